@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use jabiru::cluster::node::NodeId;
-use jabiru::router::balance::{Balance, BalanceKey, BalancePolicy, InstanceCandidate};
+use jabiru::component::balance::{Balance, BalanceKey, BalancePolicy, InstanceCandidate};
 use jabiru::session_manager::session::SessionRef;
 use jabiru::xmpp::jid::Jid;
 

@@ -20,17 +20,17 @@ use std::time::{Duration, Instant};
 use jabiru::cluster::config::Config;
 use jabiru::cluster::cookie::Cookie;
 use jabiru::cluster::driver::{self, ClusterThread};
-use jabiru::cluster::durable::change::{ChangeConfirmation, DurableChange};
-use jabiru::cluster::durable::commit_planner::CommitPlanner;
-use jabiru::cluster::durable::events::DurableSettings;
-use jabiru::cluster::durable::intent::Intent;
-use jabiru::cluster::durable::row::hlc_from_millis;
-use jabiru::cluster::durable::{DurableTables, Table, key_of};
 use jabiru::cluster::events::ClusterEvent;
 use jabiru::cluster::keyring::Keyring;
 use jabiru::cluster::node::{ClusterNode, NodeId};
-use jabiru::storage::Store as _;
-use jabiru::storage::embedded::EmbeddedStore;
+use jabiru::store::change::{ChangeConfirmation, DurableChange};
+use jabiru::store::commit_planner::CommitPlanner;
+use jabiru::store::engine::Store as _;
+use jabiru::store::engine::embedded::EmbeddedStore;
+use jabiru::store::events::DurableSettings;
+use jabiru::store::intent::Intent;
+use jabiru::store::row::hlc_from_millis;
+use jabiru::store::{DurableTables, Table, key_of};
 use support::Nodes;
 
 /// Number of accounts in the store of the part `open`.

@@ -25,8 +25,8 @@ use jabiru::cluster::events::ClusterEvents;
 use jabiru::cluster::handle::Cluster;
 use jabiru::cluster::keyring::Keyring;
 use jabiru::cluster::node::{ClusterNode, NodeId};
-use jabiru::metrics;
 use jabiru::units::Span;
+use jabiru::util::metrics;
 
 /// Sessions of the snapshot, and of the node that dies.
 const SNAPSHOT: u64 = 1_000_000;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::hash::HashFunction;
 use support::raw::HEADER;
 use support::{Node, Nodes};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

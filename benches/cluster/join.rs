@@ -11,13 +11,13 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use jabiru::cluster::durable::Table;
-use jabiru::cluster::durable::commit_planner::CommitPlanner;
-use jabiru::cluster::durable::intent::{IncomingRows, Intent};
-use jabiru::cluster::durable::layout::row_key;
 use jabiru::cluster::node::NodeId;
-use jabiru::storage::embedded::EmbeddedStore;
-use jabiru::storage::{Store as _, StoreReader as _, StoredRows};
+use jabiru::store::Table;
+use jabiru::store::commit_planner::CommitPlanner;
+use jabiru::store::engine::embedded::EmbeddedStore;
+use jabiru::store::engine::{Store as _, StoreReader as _, StoredRows};
+use jabiru::store::intent::{IncomingRows, Intent};
+use jabiru::store::layout::row_key;
 
 use crate::cpu_time::cpu_time;
 use crate::quantile;

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru::net::socket::Socket;
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::hash::HashFunction;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 
-use crate::abuse::blocks::BlockTarget;
-use crate::abuse::reports::StoredAbuseReport;
-use crate::actions::blocks;
-use crate::actions::{ActionError, blocks::parse_target};
 use crate::admin::Admin;
+use crate::admin::actions::blocks;
+use crate::admin::actions::{ActionError, blocks::parse_target};
 use crate::admin::api_tokens::format_timestamp;
 use crate::admin::control_protocol::{
     AbuseReportInfo, AbuseRequest, BlockInfo, ControlResponse, ReportedMessage,
 };
 use crate::admin::responses::{done, failed, name_older_nodes};
-use crate::s2s_manager::block_table::BlockRow;
-use crate::storage::StoreError;
+use crate::features::abuse::block_table::BlockRow;
+use crate::features::abuse::blocks::BlockTarget;
+use crate::features::abuse::reports::StoredAbuseReport;
+use crate::store::engine::StoreError;
 use crate::units::Span;
 
 /// Maximum number of reports in one answer. A report is smaller than 14 KiB, so an answer is

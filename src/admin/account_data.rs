@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::actions::messages::check_text;
 use crate::admin::Admin;
 use crate::admin::accounts::send_command;
+use crate::admin::actions::messages::check_text;
 use crate::admin::control_protocol::{
     ContactSettings, ControlResponse, OfflineMessageInfo, RosterContact,
 };
 use crate::admin::responses::{command_response, done, failed, parse_bare_jid, stored_on};
-use crate::cluster::durable::Table;
 use crate::features::time::utc;
-use crate::im::config::Config;
-use crate::im::roster_admin::mirrored;
+use crate::router::im::config::Config;
+use crate::router::im::roster_admin::mirrored;
 use crate::session_manager::account_commands::{AccountCommand, AccountCommandError};
 use crate::session_manager::contact::{Contact, RosterItem};
 use crate::session_manager::subscription::SubscriptionState;
-use crate::unix_time::system_time;
+use crate::store::Table;
+use crate::util::unix_time::system_time;
 use crate::xml::element::Element;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::VCARD;

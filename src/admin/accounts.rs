@@ -1,8 +1,8 @@
 //! Commands for accounts.
 
-use crate::actions::accounts::{AccountDetails, AccountFilter};
-use crate::actions::{ActionError, accounts};
 use crate::admin::Admin;
+use crate::admin::actions::accounts::{AccountDetails, AccountFilter};
+use crate::admin::actions::{ActionError, accounts};
 use crate::admin::control_protocol::{BannedAccount, ControlResponse, UserInfo};
 use crate::admin::responses::{done, failed, stored_on};
 use crate::features::time::utc;

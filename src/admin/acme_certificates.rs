@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::acme::CertificateStatus;
 use crate::admin::Admin;
+use crate::admin::acme::CertificateStatus;
 use crate::features::time::utc;
 
 /// A certificate that the cluster orders by ACME.

@@ -12,10 +12,10 @@ use crate::admin::Admin;
 use crate::admin::alarms::MachineAlarmLog;
 use crate::admin::node_report::{Activity, WITH_HISTORY, request_reports};
 use crate::admin::session_history::SessionHistory;
-use crate::metrics;
 use crate::router::UnfinishedWork;
-use crate::supervision::lock;
-use crate::unix_time::now_millis;
+use crate::util::metrics;
+use crate::util::supervision::lock;
+use crate::util::unix_time::now_millis;
 
 /// Interval between two samples of this node's counters of stanzas and logins.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);

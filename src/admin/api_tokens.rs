@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
 use crate::admin::Admin;
-use crate::cluster::durable::change::{ChangeError, DurableChange, Precondition};
-use crate::cluster::durable::{Table, key_of};
 use crate::features::time::utc;
-use crate::storage::StoreError;
-use crate::stream::sasl::hash::HashFunction;
-use crate::unix_time::{now_seconds, system_time};
+use crate::sasl::hash::HashFunction;
+use crate::store::change::{ChangeError, DurableChange, Precondition};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
+use crate::util::unix_time::{now_seconds, system_time};
 
 /// First part of the key of a token's row; the id of the token follows.
 const SETTING_NAME: &str = "API tokens";
@@ -326,7 +326,7 @@ pub(super) fn format_timestamp(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     fn row() -> StoredApiToken {
         StoredApiToken {

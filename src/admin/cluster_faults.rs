@@ -8,7 +8,7 @@ use crate::admin::node_report::{NodeReport, ReceivedReport};
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 use crate::units::Span;
-use crate::unix_time::now_millis;
+use crate::util::unix_time::now_millis;
 
 /// Maximum difference between the clocks of two nodes; a larger one is reported as a fault.
 /// Unmeasured default: users hardly notice a smaller difference in the times of their messages.

@@ -16,7 +16,7 @@ use crate::cluster::ephemeral_rows::ComponentRow;
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
-use crate::router::component_instance::InstanceNumber;
+use crate::component::instance::InstanceNumber;
 use crate::session_manager::session::SessionRef;
 
 /// Request to another node about the component instances that are connected there. Encoded as JSON,

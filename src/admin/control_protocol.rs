@@ -6,15 +6,15 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
-use crate::actions::purge::{PurgeResult, StoredMessageKind};
+use crate::admin::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
+use crate::admin::actions::purge::{PurgeResult, StoredMessageKind};
 use crate::admin::api_tokens::{ApiTokenInfo, Scope};
 use crate::admin::import::{ImportPart, ImportResult};
 use crate::admin::logins::LoginReport;
 use crate::admin::report::ClusterStatus;
 use crate::cluster::history::ClusterHistoryEvent;
-use crate::cluster::registry::Removal;
-use crate::router::component_instance::InstanceNumber;
+use crate::component::instance::InstanceNumber;
+use crate::store::node_registry::Removal;
 use crate::units::Span;
 
 /// Maximum length of a request in bytes: enough for a vCard with a photo. A longer one is refused.

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::admin::Admin;
-use crate::cluster::aligned_sleep::aligned_sleep;
-use crate::metrics;
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::metrics;
 
 /// Interval at which a node checks which nodes are missing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use std::thread::available_parallelism;
 
 use tokio::sync::oneshot;
 
-use crate::supervision::catch_panic;
+use crate::util::supervision::catch_panic;
 
 /// The passwords that wait to be hashed. The queue needs no limit of its own: the number of
 /// commands that run at the same time is limited, and each import command has a limited number of

@@ -34,8 +34,8 @@ use crate::admin::page::StatusPage;
 use crate::admin::page_access::PageAccess;
 use crate::admin::request_origin::{ClientIp, IsLocalClient};
 use crate::cluster::node::NodeState;
-use crate::metrics;
-use crate::supervision::spawn;
+use crate::util::metrics;
+use crate::util::supervision::spawn;
 
 /// Maximum number of connections of one listener. A further connection closes the oldest idle one,
 /// so that idle connections never keep a health check out. If none is idle, the further connection

@@ -2,16 +2,16 @@
 
 use std::time::SystemTime;
 
-use crate::actions::ActionError;
-use crate::actions::invitations::{self, OperatorInvitation};
 use crate::admin::Admin;
+use crate::admin::actions::ActionError;
+use crate::admin::actions::invitations::{self, OperatorInvitation};
 use crate::admin::control_protocol::{
     ControlResponse, InvitationInfo, InvitationsRequest, NewInvitation, PendingRegistration,
 };
 use crate::admin::responses::{done, failed};
+use crate::features::invitations::{CreatedInvitation, ListedInvitation};
 use crate::features::time::utc;
-use crate::invitations::{CreatedInvitation, ListedInvitation};
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 use crate::units::Span;
 
 impl From<CreatedInvitation> for NewInvitation {
@@ -100,11 +100,12 @@ pub fn list(admin: &Admin) -> Result<Vec<InvitationInfo>, StoreError> {
 /// [`StoreError`].
 pub fn registrations(admin: &Admin) -> Result<Vec<PendingRegistration>, StoreError> {
     let waiting = admin.modules.invites.pending_registrations()?.into_iter();
-    let info =
-        |registration: crate::invitations::approval::UnapprovedRegistration| PendingRegistration {
+    let info = |registration: crate::features::invitations::approval::UnapprovedRegistration| {
+        PendingRegistration {
             account: registration.account,
             address: registration.address,
             since: utc(registration.since),
-        };
+        }
+    };
     Ok(waiting.map(info).collect())
 }

@@ -15,8 +15,8 @@ use crate::admin::{Admin, topic};
 use crate::cluster::node::{NodeName, NodeState};
 use crate::cluster::node_request::NodeRequest;
 use crate::session_manager::node_drain::DrainOutcome;
-use crate::supervision::spawn;
 use crate::units::Span;
+use crate::util::supervision::spawn;
 
 /// Maximum number of commands on the control socket that are handled at the same time; further ones
 /// wait.

@@ -3,14 +3,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::actions::ActionError;
-use crate::actions::accounts::parse_account;
 use crate::admin::Admin;
+use crate::admin::actions::ActionError;
+use crate::admin::actions::accounts::parse_account;
 use crate::admin::alarms::{self, Alarm};
 use crate::admin::report::ClusterStatus;
 use crate::cluster::node::NodeState;
 use crate::session_manager::failed_logins::{self, FailedLogins};
-use crate::unix_time::since_1970;
+use crate::util::unix_time::since_1970;
 use crate::xmpp::jid::BareJid;
 
 /// Whether an account can log in, and which logins have failed.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::metrics;
+use crate::util::metrics;
 
 /// How long a caller waits for a measurement, so that an unresponsive disk does not delay the
 /// metrics. The measurement itself continues. Unmeasured default.

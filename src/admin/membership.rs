@@ -23,7 +23,7 @@ use crate::cluster::node::{NodeId, NodeName, NodeState};
 use crate::cluster::node_request::NodeRequest;
 use crate::cluster::peer::DepartureCause;
 use crate::cluster::seeds;
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 
 /// Time limit for replicating all durable rows when a node joins or leaves the cluster. Unmeasured
 /// default: a million rows take seconds.

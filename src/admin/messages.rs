@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::actions::messages;
 use crate::admin::Admin;
+use crate::admin::actions::messages;
 use crate::admin::control_protocol::{ControlResponse, TextMessageType};
 use crate::admin::responses::{done, failed, parse_jid};
 use crate::session_manager::all_nodes::AllNodesResult;

@@ -4,8 +4,11 @@
 pub mod abuse;
 pub mod account_data;
 pub mod accounts;
+pub mod acme;
 pub mod acme_certificates;
+pub mod actions;
 pub mod activity;
+pub mod ad_hoc_commands;
 pub mod alarms;
 pub mod api;
 pub mod api_tokens;
@@ -45,29 +48,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use crate::acme::Acme;
+use crate::admin::acme::Acme;
 use crate::admin::activity::ActivityHistory;
 use crate::admin::certificates::CertificateWatch;
 use crate::admin::lifecycle::ProcessStop;
 use crate::admin::machine::MachineMonitor;
 use crate::admin::node_report::NodeReport;
 use crate::admin::reload::ReloadQueue;
-use crate::cluster::durable::DurableTables;
 use crate::cluster::handle::Cluster;
 use crate::cluster::keyring::Keyring;
 use crate::cluster::node_request::NodeRequest;
 use crate::cluster::protocol::Protocol;
-use crate::cluster::registry::NodeRegistry;
-use crate::extension::Modules;
-use crate::im;
+use crate::component::registry::Components;
 use crate::router::Router;
-use crate::router::components::Components;
-use crate::s2s_manager::incoming_streams::IncomingStreamTable;
-use crate::s2s_manager::links::S2sLinks;
+use crate::router::extension::Modules;
+use crate::router::im;
+use crate::s2s::manager::incoming_streams::IncomingStreamTable;
+use crate::s2s::manager::links::S2sLinks;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::node_drain::NodeDrain;
 use crate::session_manager::sessions::SessionRegistry;
-use crate::storage::StoreError;
+use crate::store::DurableTables;
+use crate::store::engine::StoreError;
+use crate::store::node_registry::NodeRegistry;
 use crate::xmpp::jid::BareJid;
 
 /// Topic numbers of requests between nodes. The topic tells the receiving node what to do.
@@ -107,7 +110,7 @@ pub struct Admin {
     pub sessions: Arc<SessionRegistry>,
     /// The tables that are replicated to all nodes and stored on disk.
     pub durable: Arc<DurableTables>,
-    /// The accounts, offline messages, sessions and other data that `crate::actions` works with.
+    /// The accounts, offline messages, sessions and other data that `crate::admin::actions` works with.
     pub modules: Arc<Modules>,
     /// Delivers stanzas.
     pub router: Arc<Router>,

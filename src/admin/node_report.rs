@@ -18,7 +18,7 @@ use crate::admin::{ANSWER_TIME_MAX, Admin, topic};
 use crate::cluster::node::{NodeId, NodeState};
 use crate::cluster::peer_view::{PeerPath, PeerView};
 use crate::session_manager::groups::directory::DirectoryFault;
-use crate::unix_time::{now_millis, since_1970};
+use crate::util::unix_time::{now_millis, since_1970};
 
 /// Body of a request for a report that includes the history of sessions. Nodes of older versions
 /// ignore the body.

@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::actions::purge::{self, PurgeOptions};
 use crate::admin::Admin;
+use crate::admin::actions::purge::{self, PurgeOptions};
 use crate::admin::control_protocol::{ControlResponse, PurgeRequest};
 use crate::admin::responses::failed;
 

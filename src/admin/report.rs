@@ -18,8 +18,8 @@ use crate::admin::gone_nodes::{GoneNode, gone_nodes};
 use crate::admin::node_report::{Activity, NodeReport, ReceivedReport, request_reports};
 use crate::cluster::node::NodeId;
 use crate::cluster::protocol::Protocol;
-use crate::metrics;
-use crate::unix_time::now_millis;
+use crate::util::metrics;
+use crate::util::unix_time::now_millis;
 
 /// If the gossip of a node still arrives this long after all links to the node were lost, the node
 /// counts as unreachable, and not as dead. Gossip needs less time to notice that a node has died

@@ -1,10 +1,10 @@
 //! Responses to operators' commands, with the same wording for the same outcome.
 
-use crate::actions::accounts;
+use crate::admin::actions::accounts;
 use crate::admin::control_protocol::ControlResponse;
-use crate::cluster::durable::change::ChangeConfirmation;
 use crate::cluster::handle::Cluster;
 use crate::session_manager::account_commands::AccountCommandResult;
+use crate::store::change::ChangeConfirmation;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Parses the bare JID of an account.

@@ -8,26 +8,26 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use crate::abuse::blocks::BlockTarget;
-use crate::actions::{ActionError, blocks};
 use crate::admin::abuse::duration_text;
+use crate::admin::actions::{ActionError, blocks};
 use crate::admin::api_tokens::format_timestamp;
 use crate::admin::control_protocol::{
     ControlResponse, S2sStreamInfo, ServerBlockInfo, ServersRequest,
 };
 use crate::admin::responses::{done, failed, name_older_nodes};
 use crate::admin::{ANSWER_TIME_MAX, Admin, topic};
-use crate::cluster::aligned_sleep::aligned_sleep;
-use crate::cluster::durable::change::ChangeError;
 use crate::cluster::node_request::NodeRequest;
-use crate::error_chain::error_chain;
-use crate::s2s_manager::block_table::BlockRow;
-use crate::s2s_manager::incoming_streams::IncomingStreamEntry;
-use crate::s2s_manager::link::{S2sLink, StreamInitiator};
-use crate::s2s_manager::links::FailedS2sLink;
-use crate::stream::server::DomainPair;
+use crate::features::abuse::block_table::BlockRow;
+use crate::features::abuse::blocks::BlockTarget;
+use crate::s2s::manager::incoming_streams::IncomingStreamEntry;
+use crate::s2s::manager::link::{S2sLink, StreamInitiator};
+use crate::s2s::manager::links::FailedS2sLink;
+use crate::s2s::negotiation::DomainPair;
+use crate::store::change::ChangeError;
 use crate::units::Span;
-use crate::unix_time::now_seconds;
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::error_chain::error_chain;
+use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::Domain;
 
 /// Maximum number of streams that a node reports, because answers between nodes have a size limit.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::actions::ActionError;
-use crate::actions::accounts::parse_account;
-use crate::actions::sessions::{bare_jid, is_in_domain};
 use crate::admin::Admin;
+use crate::admin::actions::ActionError;
+use crate::admin::actions::accounts::parse_account;
+use crate::admin::actions::sessions::{bare_jid, is_in_domain};
 use crate::admin::control_protocol::SessionInfo;
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;

@@ -17,7 +17,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use crate::actions;
+use crate::admin::actions;
 use crate::admin::api_tokens::Scope;
 use crate::admin::control_protocol::{
     ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG,
@@ -29,11 +29,11 @@ use crate::admin::{
     Admin, abuse, account_data, accounts, api_tokens, components, ctl, export, groups, import,
     invitations, lifecycle, logins, membership, messages, purge, servers, sessions,
 };
-use crate::cluster::durable::backup::BackupSummary;
-use crate::cluster::durable::restore::{RestoreOptions, RestoreSummary};
 use crate::session_manager::all_nodes::AllNodesResult;
-use crate::supervision::spawn;
+use crate::store::backup::BackupSummary;
+use crate::store::restore::{RestoreOptions, RestoreSummary};
 use crate::units::Span;
+use crate::util::supervision::spawn;
 
 /// Time limit for receiving a command, and for writing its response.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);

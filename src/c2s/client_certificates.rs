@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use tracing::debug;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
 
-use crate::s2s_manager::certificate::{permits_domain, verify_path, xmpp_addresses};
+use crate::net::peer_certificate::{permits_domain, verify_path, xmpp_addresses};
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// The authorities that sign certificates of clients.

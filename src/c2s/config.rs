@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::connections::config::{PerAddressLimits, ProxyProtocol};
+use crate::net::connections::config::{PerAddressLimits, ProxyProtocol};
 use crate::net::rate_limit::TrafficRateLimit;
 use crate::units::{Size, Span};
 use crate::xmpp::jid::{BareJid, Domain};

@@ -11,12 +11,12 @@ use tracing::{Instrument, debug, debug_span};
 use crate::c2s::listener::C2sListener;
 use crate::c2s::pending_client::{C2sTransport, PendingClient};
 use crate::c2s::stream::C2sStream;
-use crate::connections::ListenerTlsMode;
-use crate::connections::address_limiter::AddressRefusal;
-use crate::connections::client_address::ClientAddressSource;
-use crate::connections::handler::ConnectionHandler;
-use crate::drain::ShutdownWatch;
+use crate::net::connections::ListenerTlsMode;
+use crate::net::connections::address_limiter::AddressRefusal;
+use crate::net::connections::client_address::ClientAddressSource;
+use crate::net::connections::handler::ConnectionHandler;
 use crate::net::socket::Socket;
+use crate::util::drain::ShutdownWatch;
 use crate::xmpp::error::{StreamCondition, StreamError};
 
 impl ConnectionHandler<C2sTransport> for C2sListener {

@@ -7,9 +7,9 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use crate::c2s::pending_client::{C2sTransport, ClientNegotiationFailure, PendingClient};
-use crate::connections::ListenerTlsMode;
-use crate::connections::STREAM_CLOSE_TIME_MAX;
 use crate::net::connection::StreamConnection;
+use crate::net::connections::ListenerTlsMode;
+use crate::net::connections::STREAM_CLOSE_TIME_MAX;
 use crate::net::socket::Socket;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::error::StreamError;

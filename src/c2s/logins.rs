@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
+use crate::c2s::negotiation::FailedLogin;
 use crate::cluster::node_request::NodeRequest;
-use crate::metrics;
+use crate::sasl::failure::SaslFailure;
 use crate::session_manager::failed_logins::FailedByAccount;
-use crate::stream::client::FailedLogin;
-use crate::stream::sasl::failure::SaslFailure;
+use crate::util::metrics;
 
 /// The log target of failed logins, for filters and for `[log] level`.
 const TARGET: &str = "jabiru::login";

@@ -7,6 +7,7 @@ mod connection;
 mod disconnect;
 pub mod listener;
 mod logins;
+pub mod negotiation;
 mod negotiation_actions;
 pub mod pending_client;
 mod registration;

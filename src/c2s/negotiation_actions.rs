@@ -6,18 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tracing::info;
 
+use crate::c2s::negotiation::{
+    ClientResumeRequest, InlineFeatures, ResumedClientStream, SaslAccountLookup, VerifiedFastToken,
+};
 use crate::c2s::pending_client::PendingClient;
 use crate::c2s::resumption::ResumedSession;
 use crate::features::time::utc;
+use crate::sasl::failure::SaslFailure;
+use crate::sasl::plain::PlainPasswordCheck;
+use crate::sasl::token::{FastTokenLogin, TokenMechanism};
 use crate::session_manager::accounts::login_tokens::IssuedLoginToken;
 use crate::session_manager::csi::CsiState;
 use crate::session_manager::session;
-use crate::stream::client::{
-    ClientResumeRequest, InlineFeatures, ResumedClientStream, SaslAccountLookup, VerifiedFastToken,
-};
-use crate::stream::sasl::failure::SaslFailure;
-use crate::stream::sasl::plain::PlainPasswordCheck;
-use crate::stream::sasl::token::{FastTokenLogin, TokenMechanism};
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::namespaces::FAST;

@@ -1,6 +1,6 @@
 //! Negotiation of a client's connection, from the accepted socket to a bound session.
 //!
-//! The protocol is in `stream::client`. This module does the I/O and the other work that the
+//! The protocol is in `c2s::negotiation`. This module does the I/O and the other work that the
 //! protocol code requests.
 
 use std::collections::VecDeque;
@@ -17,23 +17,23 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use crate::c2s::listener::C2sListener;
-use crate::c2s::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
-use crate::c2s::stream::{BoundClient, C2sStream};
-use crate::connections::address_limiter::AddressPermit;
-use crate::connections::{ListenerTlsMode, websocket_stream_error, xml_stream_error};
-use crate::drain::ShutdownWatch;
-use crate::metrics;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::outbox::{Outbox, OutboxItem};
-use crate::net::socket::Socket;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::BoundSession;
-use crate::stream::client::{
+use crate::c2s::negotiation::{
     ClientChannel, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
     EstablishedClientStream,
 };
-use crate::stream::sasl::plain::PasswordLogin;
-use crate::stream::sasl::scram::ChannelBindings;
+use crate::c2s::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
+use crate::c2s::stream::{BoundClient, C2sStream};
+use crate::net::connection::{ConnectionEvent, StreamConnection};
+use crate::net::connections::address_limiter::AddressPermit;
+use crate::net::connections::{ListenerTlsMode, websocket_stream_error, xml_stream_error};
+use crate::net::outbox::{Outbox, OutboxItem};
+use crate::net::socket::Socket;
+use crate::sasl::plain::PasswordLogin;
+use crate::sasl::scram::ChannelBindings;
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::session::BoundSession;
+use crate::util::drain::ShutdownWatch;
+use crate::util::metrics;
 use crate::xml::framer::{Frame, Framer};
 use crate::xmpp::error::{StreamCondition, StreamError};
 

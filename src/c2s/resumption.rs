@@ -13,21 +13,21 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 
 use crate::c2s::listener::C2sListener;
+use crate::c2s::negotiation::ClientResumeRequest;
 use crate::c2s::stream::C2sStream;
 use crate::c2s::stream::stream_management::StreamManagementState;
 use crate::c2s::suspended_stream::{StreamDescription, SuspendedC2sStream};
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
-use crate::drain::ShutdownWatch;
+use crate::net::ack;
 use crate::net::connection::StreamConnection;
 use crate::net::outbox::Outbox;
 use crate::router::resumption::DISCONNECTED_AFTER;
 use crate::session_manager::client_tokens::ClientTokens;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::stream::ack;
-use crate::stream::client::ClientResumeRequest;
-use crate::supervision::{catch_panic, spawn};
+use crate::util::drain::ShutdownWatch;
+use crate::util::supervision::{catch_panic, spawn};
 use crate::xmpp::jid::BareJid;
 
 /// Topics of requests to other nodes.
@@ -272,7 +272,7 @@ fn encode(answer: &impl Serialize) -> Bytes {
 mod tests {
     use super::*;
     use crate::session_manager::session_handover::SessionHandover;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
     use crate::xmpp::jid::{FullJid, Jid};
 
     #[test]

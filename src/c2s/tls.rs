@@ -12,8 +12,8 @@ use crate::c2s::pending_client::{C2sTransport, ClientNegotiationFailure, Pending
 use crate::net::client_hello::offers_extended_secret;
 use crate::net::connection::StreamConnection;
 use crate::net::socket::Socket;
+use crate::sasl::scram::ChannelBindings;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::stream::sasl::scram::ChannelBindings;
 
 impl PendingClient<'_> {
     /// Starts TLS, and returns the channel bindings. Data that the server has read before that is

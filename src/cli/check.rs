@@ -10,29 +10,29 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::auth::{AuthAnswer, AuthOperation, AuthServices};
 use crate::cli::Exit;
 use crate::cli::node::PasswordArgs;
 use crate::config::Config;
-use crate::error_chain::error_chain;
+use crate::net::ack::AckSupport;
 use crate::net::outbox::Outbox;
+use crate::net::peer_certificate::Roots;
 use crate::net::peer_tls::PeerTlsInfo;
 use crate::net::tls::Certificates;
-use crate::s2s_manager::certificate::Roots;
-use crate::s2s_manager::connector::{
+use crate::s2s::manager::connector::{
     NegotiatedS2sStream, NegotiationOutcome, S2sConnectStep, S2sConnector,
 };
-use crate::s2s_manager::dane::{DaneResult, Tlsa};
-use crate::s2s_manager::endpoint::S2sEndpoint;
-use crate::s2s_manager::resolver::S2sResolver;
-use crate::s2s_manager::trust::Trust;
+use crate::s2s::manager::dane::{DaneResult, Tlsa};
+use crate::s2s::manager::endpoint::S2sEndpoint;
+use crate::s2s::manager::resolver::S2sResolver;
+use crate::s2s::manager::trust::Trust;
+use crate::s2s::negotiation::DomainPair;
+use crate::s2s::negotiation::outgoing::S2sPurpose;
 use crate::server::startup_checks;
+use crate::session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
 use crate::session_manager::groups::definition::MEMBERS_MAX;
 use crate::session_manager::groups::directory_reader::read_groups;
-use crate::stream::ack::AckSupport;
-use crate::stream::server::DomainPair;
-use crate::stream::server::outgoing::S2sPurpose;
-use crate::supervision::spawn;
+use crate::util::error_chain::error_chain;
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// Time limit for ending the stream and closing the connection. Unmeasured default.
@@ -363,7 +363,7 @@ fn describe_addresses(endpoint: &S2sEndpoint, addresses: &[std::net::SocketAddr]
     format!("{endpoint}: {}", addresses.join(", "))
 }
 
-fn s2s_config(config: &Config) -> anyhow::Result<crate::s2s_manager::config::Config> {
+fn s2s_config(config: &Config) -> anyhow::Result<crate::s2s::manager::config::Config> {
     let settings = config.s2s_manager.clone().normalised();
     settings.map_err(|(key, text)| anyhow::anyhow!("{key}: {text:?} is not a domain"))
 }

@@ -8,7 +8,7 @@ use clap::{Command, CommandFactory};
 
 use super::Cli;
 use crate::config::Config;
-use crate::metrics;
+use crate::util::metrics;
 
 const INTERFACE: &str = include_str!("../../tests/released/interface.txt");
 const REFERENCE: &str = include_str!("../../tests/released/reference.toml");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 
-use crate::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
+use crate::admin::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
 use crate::admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
@@ -148,7 +148,7 @@ fn groups_table(groups: &[GroupInfo]) -> String {
 
 fn members_table(group: &GroupMembers) -> String {
     let mut rows = vec![["MEMBER", "NAME", "BY"].map(str::to_owned).to_vec()];
-    let row = |member: &crate::actions::groups::GroupMemberInfo| {
+    let row = |member: &crate::admin::actions::groups::GroupMemberInfo| {
         vec![member.member.clone(), member.name.clone(), member.by.clone()]
     };
     rows.extend(group.members.iter().map(row));

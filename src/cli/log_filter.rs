@@ -6,7 +6,7 @@ mod former_modules;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
 
-use crate::cli::log_filter::former_modules::{FORMER_MODULES, MIXED_TARGETS};
+use crate::cli::log_filter::former_modules::{FORMER_MODULES, MIXED_TARGETS, MOVED_FOLDERS};
 
 /// Creates the log filter from a level, or from directives like `info,jabiru::c2s=debug`.
 ///
@@ -35,7 +35,12 @@ fn with_present_modules(filter: &str) -> String {
         let level =
             rest.rsplit_once('=').map_or(Ok(LevelFilter::TRACE), |(_, level)| level.parse());
         let shows_debug = level.is_ok_and(|level| level >= LevelFilter::DEBUG);
-        for &(former, present) in FORMER_MODULES {
+        for &(former, present) in MOVED_FOLDERS {
+            if let Some(inside) = name.strip_prefix(former).filter(|inside| !inside.is_empty()) {
+                all.push(format!("{present}{inside}{rest}"));
+            }
+        }
+        for &(former, present) in MOVED_FOLDERS.iter().chain(FORMER_MODULES) {
             let is_renamed = former.starts_with(name) && !present.starts_with(name);
             // at other levels, the directive would also hide lines that have never been in the
             // former module
@@ -68,13 +73,24 @@ mod tests {
     #[test]
     fn former_names_apply_to_present_modules() {
         check("jabiru::router::lost=debug", "jabiru::router::node_changes", Level::DEBUG, true);
-        check("info,jabiru::xep=debug", "jabiru::features::commands", Level::DEBUG, true);
+        check("info,jabiru::xep=debug", "jabiru::admin::ad_hoc_commands", Level::DEBUG, true);
         check("jabiru::door", "jabiru::c2s::stream", Level::TRACE, true);
         check("info,jabiru::door=warn", "jabiru::c2s::resumption", Level::INFO, false);
         // a module that exists, but has lost some of its lines to another one
         let backup = "jabiru::cluster::durable::backup=info";
-        check(backup, "jabiru::cluster::durable::backup", Level::INFO, true);
-        check(backup, "jabiru::cluster::durable::restore", Level::INFO, true);
+        check(backup, "jabiru::store::backup", Level::INFO, true);
+        check(backup, "jabiru::store::restore", Level::INFO, true);
+    }
+
+    #[test]
+    fn former_names_apply_inside_moved_folders() {
+        let links = "jabiru::s2s::manager::links";
+        check("info,jabiru::s2s_manager=debug", links, Level::DEBUG, true);
+        check("info,jabiru::s2s_manager::links=debug", links, Level::DEBUG, true);
+        check("info,jabiru::s2s_manager::writer=debug", links, Level::DEBUG, false);
+        check("info,jabiru::cluster=debug", "jabiru::store::driver", Level::DEBUG, true);
+        let filter = "jabiru::cluster::durable=info,jabiru::cluster=debug";
+        check(filter, "jabiru::store::driver", Level::DEBUG, false);
     }
 
     #[test]
@@ -89,13 +105,13 @@ mod tests {
     fn former_names_hide_no_lines_of_other_modules() {
         check("warn,jabiru::door=debug", "jabiru::login", Level::INFO, true);
         check("info,jabiru::door=warn", "jabiru::login", Level::INFO, true);
-        check("info,jabiru::door=warn", "jabiru::s2s_manager::link_task", Level::INFO, true);
+        check("info,jabiru::door=warn", "jabiru::s2s::manager::link_task", Level::INFO, true);
         check("info,jabiru::router=warn", "jabiru::session_manager::sessions", Level::INFO, true);
     }
 
     #[test]
     fn other_filters_stay_as_they_are() {
-        for filter in ["", "info", "jabiru=debug", "info,jabiru::cluster=trace", "rustls=off"] {
+        for filter in ["", "info", "jabiru=debug", "info,jabiru::net=trace", "rustls=off"] {
             assert_eq!(with_present_modules(filter), filter);
         }
     }
@@ -121,6 +137,10 @@ mod tests {
                 .or_else(|_| fs::read_to_string(path.join("mod.rs")))
                 .unwrap_or_default();
             assert!(text.contains("tracing::"), "{former}: no log lines in {present}");
+        }
+        for &(former, present) in MOVED_FOLDERS {
+            let folder = sources.join(present.trim_start_matches("jabiru::").replace("::", "/"));
+            assert!(folder.is_dir(), "{former}: {present} does not exist");
         }
     }
 }

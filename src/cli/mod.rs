@@ -53,10 +53,10 @@ use crate::cli::log_filter::log_filter;
 use crate::cli::log_limiter::LogLimiter;
 use crate::cli::log_output::{LogOutput, level_prefix};
 use crate::config::{Config, ConfigOrigin, LogFormat};
-use crate::error_chain::error_chain;
 use crate::server;
 use crate::server::reload::SetLogLevel;
-use crate::supervision::spawn_critical;
+use crate::util::error_chain::error_chain;
+use crate::util::supervision::spawn_critical;
 
 /// If `--config` names no configuration file, the first of these that exists is used.
 const CONFIG_FILES: [&str; 2] = ["jabiru.toml", "/etc/jabiru/jabiru.toml"];
@@ -386,7 +386,7 @@ fn serve(config: Config, origin: ConfigOrigin) -> Exit {
     for note in config.warnings() {
         tracing::warn!("{note}");
     }
-    crate::supervision::log_panics();
+    crate::util::supervision::log_panics();
     // each session is an open file; raise the soft limit to the hard one
     match rlimit::increase_nofile_limit(rlimit::INFINITY) {
         Ok(files) => tracing::info!(files, "open files allowed"),

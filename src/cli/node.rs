@@ -16,8 +16,8 @@ use crate::cli::control_socket::{
 };
 use crate::cli::user_status::UserStatusArgs;
 use crate::cli::{Exit, import, invitations, table, user_status};
-use crate::cluster::durable::backup;
 use crate::config::Config;
+use crate::store::backup;
 use crate::units::Span;
 
 /// Path in the request for a backup to standard output. `jabiru backup` passes its standard output

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::actions::purge::{PurgeResult, StoredMessageKind};
+use crate::admin::actions::purge::{PurgeResult, StoredMessageKind};
 use crate::admin::control_protocol::{ControlRequest, ControlResponse, PurgeRequest};
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};

@@ -12,7 +12,7 @@ use crate::admin::control_protocol::{
 use crate::admin::gone_nodes::GoneNode;
 use crate::admin::report::{ClusterStatus, NodeStatus};
 use crate::features::time::utc;
-use crate::unix_time::{since_1970, system_time};
+use crate::util::unix_time::{since_1970, system_time};
 
 /// Table of all nodes, followed by a summary, everything that is wrong, and remarks that are no
 /// faults.

@@ -11,7 +11,7 @@ use crate::cli::control_socket::{
     LoadConfig, SocketArgs, print_json, print_response, send_request,
 };
 use crate::features::time::utc;
-use crate::unix_time::system_time;
+use crate::util::unix_time::system_time;
 
 /// Arguments of `jabiru user status`.
 #[derive(Debug, Args)]

@@ -13,7 +13,7 @@ use crate::cluster::events::ClusterEvent;
 use crate::cluster::events::ClusterEvents;
 use crate::cluster::handle::{Cluster, ProcessedDelivery};
 use crate::cluster::node::NodeId;
-use crate::metrics;
+use crate::util::metrics;
 
 /// Maximum number of times that a delivery is passed to upper modules. If processing fails each
 /// time, the delivery is dropped. Normally the upper modules give up earlier, and return an error

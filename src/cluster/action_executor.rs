@@ -68,7 +68,7 @@ impl Cluster {
             CoreAction::Returned { to, body, token, reason } => {
                 debug!(%to, ?reason, "a delivery was returned");
                 if reason == ReturnReason::TooLarge {
-                    crate::metrics::add(crate::metrics::ENVELOPES_TOO_LARGE, 1);
+                    crate::util::metrics::add(crate::util::metrics::ENVELOPES_TOO_LARGE, 1);
                     if let Some(count) = state.too_large_warning.record_event() {
                         let bytes = body.len();
                         warn!(%to, bytes, count, "returned a delivery to its sender: it is too large to be sent to another node");
@@ -86,7 +86,7 @@ impl Cluster {
             CoreAction::PathChanged { to } => self.requests.path_changed(to),
             CoreAction::Members(members) => {
                 self.requests.retain_members(&members);
-                crate::metrics::set(crate::metrics::NODES, members.count());
+                crate::util::metrics::set(crate::util::metrics::NODES, members.count());
                 self.members.send_replace(Arc::clone(&members));
                 self.events.send(ClusterEvent::Members(members));
             }
@@ -97,11 +97,11 @@ impl Cluster {
                 self.history.record_loss(&node, cause, nodes)
             }
             CoreAction::QueueBlocked { node, waiting, blocked } => {
-                crate::metrics::set(crate::metrics::QUEUES_BLOCKED, blocked);
+                crate::util::metrics::set(crate::util::metrics::QUEUES_BLOCKED, blocked);
                 warn!(node = %node.name, waiting, "deliveries to a node do not move: it has not acknowledged the first one, and the others wait behind it");
             }
             CoreAction::QueueUnblocked { node, blocked } => {
-                crate::metrics::set(crate::metrics::QUEUES_BLOCKED, blocked);
+                crate::util::metrics::set(crate::util::metrics::QUEUES_BLOCKED, blocked);
                 info!(node = %node.name, "deliveries to a node move again");
             }
             CoreAction::Rows(rows) => self.events.send(ClusterEvent::Rows(rows)),

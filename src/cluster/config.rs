@@ -8,10 +8,10 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::cluster::core_settings::CoreSettings;
-use crate::cluster::durable::events;
 use crate::cluster::node::NodeName;
 use crate::cluster::protocol::Protocol;
 use crate::net::listen_address;
+use crate::store::events;
 use crate::units::Span;
 
 /// Settings of the configuration section `[cluster]`.

@@ -25,7 +25,7 @@ use crate::cluster::keyring::Keyring;
 use crate::cluster::node::{ClusterNode, NodeId};
 use crate::cluster::protocol::Protocol;
 use crate::cluster::seed_list::Seeds;
-use crate::supervision::{critical, spawn_critical_thread};
+use crate::util::supervision::{critical, spawn_critical_thread};
 
 /// Time limit for sending the goodbye frames when this node leaves the cluster.
 const GOODBYE_TIME_MAX: Duration = Duration::from_secs(2);

@@ -13,12 +13,12 @@ use crate::cluster::core_events::{CoreEvent, DialFailure, LinkOrigin};
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::handle::Cluster;
 use crate::cluster::handshake::{AuthenticatedPeer, Handshaker};
-use crate::cluster::log_rate_limiter::LogRateLimiter;
 use crate::cluster::mesh;
 use crate::cluster::node::{NodeId, NodeState};
 use crate::cluster::peer_view::PeerView;
 use crate::cluster::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
-use crate::metrics;
+use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::metrics;
 
 /// Time limit for connecting to a host. A host that takes longer counts as unreachable. The limit
 /// is far longer than a round trip within any site (not measured).

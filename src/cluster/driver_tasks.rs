@@ -25,7 +25,7 @@ use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::node::{ClusterNode, NodeId};
 use crate::cluster::proof::HandshakeError;
 use crate::cluster::seeds;
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 
 /// Maximum number of accepted connections that are in the handshake at a time. Further ones wait in
 /// the kernel.

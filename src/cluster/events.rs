@@ -72,7 +72,7 @@ pub enum ClusterEvent {
 }
 
 /// Sending half of the event queue.
-pub(super) struct ClusterEventSender {
+pub(crate) struct ClusterEventSender {
     sender: mpsc::UnboundedSender<ClusterEvent>,
     backlog: Arc<EventBacklog>,
 }
@@ -101,7 +101,7 @@ impl ClusterEventSender {
         (Self { sender, backlog: Arc::clone(&backlog) }, ClusterEvents { receiver, backlog })
     }
 
-    pub(super) fn send(&self, event: ClusterEvent) {
+    pub(crate) fn send(&self, event: ClusterEvent) {
         self.backlog.count.fetch_add(1, Ordering::Relaxed);
         if let Err(mpsc::error::SendError(ClusterEvent::Delivery { ack_duty, .. })) =
             self.sender.send(event)

@@ -23,10 +23,10 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::cluster::keyring::Keyring;
-use crate::cluster::log_rate_limiter::LogRateLimiter;
 use crate::cluster::node::NodeId;
 use crate::cluster::seal::{DatagramError, DatagramOpener, DatagramSealer};
-use crate::metrics;
+use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::metrics;
 
 /// Maximum size of a UDP datagram over IPv4.
 const DATAGRAM_BYTES_MAX: usize = 65_507;

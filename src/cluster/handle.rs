@@ -34,7 +34,6 @@ use crate::cluster::events::{ClusterEventSender, ClusterEvents};
 use crate::cluster::frame::ENVELOPE_BYTES_MAX;
 use crate::cluster::frame::MeshFrame;
 use crate::cluster::history::{ClusterHistory, ClusterHistoryEvent};
-use crate::cluster::log_rate_limiter::LogRateLimiter;
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::moment::Moment;
 use crate::cluster::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
@@ -42,9 +41,10 @@ use crate::cluster::node_request::{self, NodeRequests, RequestKind};
 use crate::cluster::peer_view::PeerView;
 use crate::cluster::protocol::Protocol;
 use crate::cluster::readiness_state::Readiness;
-use crate::cluster::registry::NodeRegistry;
 use crate::cluster::seed_list::Seeds;
-use crate::supervision::lock;
+use crate::store::node_registry::NodeRegistry;
+use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::supervision::lock;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
 /// closed, and envelopes that were not received are sent again on the next connection. Envelopes
@@ -61,7 +61,7 @@ pub struct Cluster {
     started: Instant,
     state: Mutex<State>,
     pub(super) members: watch::Sender<Arc<ClusterMembers>>,
-    pub(super) events: ClusterEventSender,
+    pub(crate) events: ClusterEventSender,
     processed: Mutex<ProcessedDeliveries>,
     /// Notified when [`Self::flush_now`] must be called.
     pub(super) flush_due: Notify,
@@ -86,7 +86,7 @@ pub struct Cluster {
     failing_stores: Mutex<BTreeSet<&'static str>>,
     /// Table of all nodes of the cluster, including removed ones. Set when the durable tables are
     /// open.
-    pub(super) registry: OnceLock<Weak<NodeRegistry>>,
+    pub(crate) registry: OnceLock<Weak<NodeRegistry>>,
 }
 
 /// Deliveries of other nodes that upper modules have processed since the last flush.
@@ -365,7 +365,7 @@ impl Cluster {
 
     /// Passes events to the core, and carries out the resulting actions. Frames are written at the
     /// next flush, together with those of other tasks.
-    pub(super) fn handle_events(self: &Arc<Self>, events: impl IntoIterator<Item = CoreEvent>) {
+    pub(crate) fn handle_events(self: &Arc<Self>, events: impl IntoIterator<Item = CoreEvent>) {
         let state = self.process_events(events);
         self.check_plan(&state);
         let must_write = !state.unwritten.is_empty();

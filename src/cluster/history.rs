@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::cluster::node::{ClusterNode, NodeState};
 use crate::cluster::peer::DepartureCause;
-use crate::unix_time::now_millis;
+use crate::util::unix_time::now_millis;
 
 /// Maximum number of entries in the history. A further one replaces the oldest.
 pub const ENTRIES_MAX: usize = 1_000;

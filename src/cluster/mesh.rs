@@ -22,8 +22,8 @@ use crate::cluster::handle::{Cluster, FRAMES_MAX, LinkHandle};
 use crate::cluster::handshake::AuthenticatedPeer;
 use crate::cluster::node::LinkId;
 use crate::cluster::protocol::Protocol;
-use crate::metrics;
-use crate::supervision::{lock, spawn_critical};
+use crate::util::metrics;
+use crate::util::supervision::{lock, spawn_critical};
 
 /// Size of the field before each frame that contains the frame's length.
 const LENGTH_BYTES: usize = 4;

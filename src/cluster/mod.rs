@@ -5,7 +5,6 @@
 //! Sockets and the clock are in `driver`, the secret that all nodes share in `keyring`, and tables
 //! on the disk in `durable`.
 
-pub mod aligned_sleep;
 pub mod moment;
 pub mod node;
 
@@ -49,7 +48,6 @@ pub mod cookie;
 pub mod gossip_liveness;
 pub mod gossip_transport;
 pub mod keyring;
-pub mod log_rate_limiter;
 pub mod seal;
 
 pub mod protocol;
@@ -75,11 +73,8 @@ mod admission_check;
 pub mod driver;
 mod driver_state;
 mod driver_tasks;
-pub mod durable;
 mod mesh;
-pub mod readiness;
 pub mod readiness_state;
-pub mod registry;
 mod seed_list;
 pub mod seeds;
 pub mod survey;

@@ -11,7 +11,7 @@ use tracing::warn;
 #[derive(Debug)]
 pub struct Readiness {
     obstacle: watch::Sender<Option<Arc<str>>>,
-    pub(super) is_first: watch::Sender<bool>,
+    pub(crate) is_first: watch::Sender<bool>,
 }
 
 impl Default for Readiness {
@@ -38,11 +38,11 @@ impl Readiness {
         self.is_first.send_replace(true);
     }
 
-    pub(super) fn is_declared_first(&self) -> bool {
+    pub(crate) fn is_declared_first(&self) -> bool {
         *self.is_first.borrow()
     }
 
-    pub(super) fn set_obstacle(&self, obstacle: Option<String>) {
+    pub(crate) fn set_obstacle(&self, obstacle: Option<String>) {
         let obstacle: Option<Arc<str>> = obstacle.map(Into::into);
         let is_new = self.obstacle.send_if_modified(|before| {
             let is_new = *before != obstacle;

@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::cluster::node::NodeName;
-use crate::metrics;
-use crate::supervision::lock;
+use crate::util::metrics;
+use crate::util::supervision::lock;
 
 /// Addresses where other nodes may run. They come from the configuration and from operators, or are
 /// those of nodes that were known earlier.

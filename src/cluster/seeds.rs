@@ -18,11 +18,11 @@ use crate::cluster::core_events::LinkOrigin;
 use crate::cluster::driver_state::Driver;
 use crate::cluster::gossip::Gossip;
 use crate::cluster::handle::Cluster;
-use crate::cluster::log_rate_limiter::LogRateLimiter;
 use crate::cluster::node::NodeName;
 use crate::cluster::proof::{HandshakeError, HandshakeRequest};
 use crate::cluster::seed_list::{Seeds, SilentSeed};
-use crate::supervision::lock;
+use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::supervision::lock;
 
 /// Time after which this node contacts the seeds and known nodes again while it is alone.
 /// Unmeasured default.

@@ -1,8 +1,6 @@
 //! Wire-format tests: what nodes of other versions exchange with this one over connections and
 //! gossip must not change. The expected bytes are in `tests/wire/cluster`.
 
-mod durable;
-
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -23,9 +21,9 @@ use crate::cluster::node::{ClusterNode, NodeId, NodeState};
 use crate::cluster::node_request;
 use crate::cluster::proof::{AdmissionVerdict, HandshakeProof, HandshakeRequest, HandshakeRole};
 use crate::cluster::protocol::Protocol;
-use crate::cluster::registry::{NodeRow, Removal};
 use crate::cluster::seal::{DatagramOpener, DatagramSealer};
-use crate::wire_format::WireFormatTest;
+use crate::store::node_registry::{NodeRow, Removal};
+use crate::util::wire_format::WireFormatTest;
 
 const FILE: &str = "cluster";
 

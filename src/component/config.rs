@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::component::privilege::Privileges;
-use crate::connections::config::{self, ProxyProtocol};
+use crate::net::connections::config::{self, ProxyProtocol};
 use crate::net::network::Network;
 use crate::units::{SecretText, Size, Span};
 use crate::xmpp::jid::Domain;

@@ -3,7 +3,7 @@
 //! features, the answer includes them.
 
 use crate::component::config::Component;
-use crate::router::component_instance::ComponentInstance;
+use crate::component::instance::ComponentInstance;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::kind::{IqType, Kind};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::component::config::Component;
-use crate::router::component_instance::ComponentInstance;
+use crate::component::instance::ComponentInstance;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::kind::{IqType, Kind, MessageType};

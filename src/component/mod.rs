@@ -2,11 +2,23 @@
 //!
 //! Negotiation is in `pending_component`, established streams are in `stream`.
 
+mod affinity;
+pub mod balance;
 pub mod config;
 mod delegated_disco_info;
+mod delegation;
+pub(crate) mod delivery;
 mod disco_info;
+mod flows;
+pub mod instance;
+mod instance_presence;
+mod instance_requests;
+pub mod negotiation;
 mod pending_component;
+mod presence_observers;
 pub mod privilege;
+pub(crate) mod privileged_iq;
+pub mod registry;
 mod stream;
 
 use std::collections::BTreeMap;
@@ -19,18 +31,18 @@ use tokio::net::TcpStream;
 use tracing::{Instrument, debug, debug_span};
 
 use crate::component::config::Config;
+use crate::component::negotiation::{ComponentSecret, ComponentStreamSettings};
 use crate::component::pending_component::PendingComponent;
-use crate::connections::ListenerTlsMode;
-use crate::connections::address_limiter::{AddressLimiter, AddressRefusal};
-use crate::connections::client_address::ClientAddressSource;
-use crate::connections::handler::ConnectionHandler;
-use crate::connections::refused_connections::RefusedConnections;
-use crate::drain::ShutdownWatch;
-use crate::metrics;
+use crate::component::registry::Components;
+use crate::net::connections::ListenerTlsMode;
+use crate::net::connections::address_limiter::{AddressLimiter, AddressRefusal};
+use crate::net::connections::client_address::ClientAddressSource;
+use crate::net::connections::handler::ConnectionHandler;
+use crate::net::connections::refused_connections::RefusedConnections;
 use crate::net::tls::Certificates;
 use crate::router::Router;
-use crate::router::components::Components;
-use crate::stream::component::{ComponentSecret, ComponentStreamSettings};
+use crate::util::drain::ShutdownWatch;
+use crate::util::metrics;
 use crate::xml::limits::Limits;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;

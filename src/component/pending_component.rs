@@ -1,5 +1,5 @@
 //! Negotiation of a component's connection, from the accepted socket to the routing table. The
-//! protocol is in `stream::component`.
+//! protocol is in `component::negotiation`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,24 +14,24 @@ use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use crate::component::config::Component;
-use crate::component::stream::ComponentStream;
-use crate::component::{ComponentListener, disco_info};
-use crate::connections::ListenerTlsMode;
-use crate::connections::STREAM_CLOSE_TIME_MAX;
-use crate::connections::domain_flow_control::DomainFlowControl;
-use crate::connections::recent_subscriptions::RecentSubscriptions;
-use crate::drain::ShutdownWatch;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::outbox::Outbox;
-use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
-use crate::net::socket::Socket;
-use crate::router::component_instance::InstanceToken;
-use crate::router::components::ConnectingInstance;
-use crate::stream::component::{
+use crate::component::instance::InstanceToken;
+use crate::component::negotiation::{
     ComponentStreamAction, ComponentStreamEvent, ComponentStreamMachine,
     EstablishedComponentStream, WELCOME,
 };
+use crate::component::registry::ConnectingInstance;
+use crate::component::stream::ComponentStream;
+use crate::component::{ComponentListener, disco_info};
+use crate::net::connection::{ConnectionEvent, StreamConnection};
+use crate::net::connections::ListenerTlsMode;
+use crate::net::connections::STREAM_CLOSE_TIME_MAX;
+use crate::net::outbox::Outbox;
+use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
+use crate::net::socket::Socket;
+use crate::router::domain_flow_control::DomainFlowControl;
+use crate::router::recent_subscriptions::RecentSubscriptions;
 use crate::units::Span;
+use crate::util::drain::ShutdownWatch;
 use crate::xml::framer::{Frame, Framer};
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
@@ -272,7 +272,7 @@ impl PendingComponent {
                 Ok(Some(frame)) => return Ok(frame),
                 Ok(None) => {}
                 Err(error) => {
-                    self.refuse(&crate::connections::xml_stream_error(error));
+                    self.refuse(&crate::net::connections::xml_stream_error(error));
                     return Err(ComponentNegotiationFailure::Refused);
                 }
             }

@@ -1,6 +1,6 @@
 //! Privileged entities (XEP-0356): components that may send messages, access rosters and send
 //! requests on behalf of local accounts, as configured. The presence that a component receives is
-//! in `router::presence_observers`.
+//! in `component::presence_observers`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::component::ComponentListener;
-use crate::router::component_instance::ComponentInstance;
-use crate::router::components::PresencePermission;
-use crate::supervision::spawn;
+use crate::component::instance::ComponentInstance;
+use crate::component::registry::PresencePermission;
+use crate::util::supervision::spawn;
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::forwarded::{forwarded, inside};

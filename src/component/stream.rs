@@ -12,16 +12,16 @@ use tokio::time::{interval, sleep_until, timeout};
 use tracing::{debug, error};
 
 use crate::component::config::Component;
+use crate::component::instance::{ComponentInstance, InstanceToken};
 use crate::component::{ComponentListener, delegated_disco_info, disco_info, privilege};
-use crate::connections::STREAM_CLOSE_TIME_MAX;
-use crate::connections::domain_flow_control::DomainFlowControl;
-use crate::connections::recent_subscriptions::RecentSubscriptions;
-use crate::drain::ShutdownWatch;
 use crate::net::connection::{ConnectionEvent, StreamConnection};
+use crate::net::connections::STREAM_CLOSE_TIME_MAX;
 use crate::net::outbox::Outbox;
 use crate::net::rate_limit::TrafficMeter;
 use crate::net::read_pause::ReadPause;
-use crate::router::component_instance::{ComponentInstance, InstanceToken};
+use crate::router::domain_flow_control::DomainFlowControl;
+use crate::router::recent_subscriptions::RecentSubscriptions;
+use crate::util::drain::ShutdownWatch;
 use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xmpp::content::{Depth, taken};
@@ -246,9 +246,9 @@ impl ComponentStream {
                     return Err(ComponentStreamEnd::Failed(StreamCondition::BadFormat.into()));
                 }
                 Err(error) => {
-                    return Err(ComponentStreamEnd::Failed(crate::connections::xml_stream_error(
-                        error,
-                    )));
+                    return Err(ComponentStreamEnd::Failed(
+                        crate::net::connections::xml_stream_error(error),
+                    ));
                 }
             }
         }

@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use crate::config::Config;
-use crate::connections::config::STANZA_BYTES_MAX;
+use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::units::Span;
 
 /// Warnings about unsafe values, and about values that are too high, so that the server uses lower

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use crate::component::config as component;
 use crate::component::config::{Component, WEIGHT_MAX};
+use crate::component::negotiation::INSTANCE_NAME_BYTES_MAX;
 use crate::component::privilege::PrivilegeAccess;
+use crate::component::registry::PresencePermission;
 use crate::config::Config;
-use crate::connections::config::STANZA_BYTES_MAX;
-use crate::router::components::PresencePermission;
-use crate::stream::component::INSTANCE_NAME_BYTES_MAX;
+use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::units::Span;
 use crate::xmpp::jid::Domain;
 

@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::auth::config as auth;
 use crate::cluster::hash::stable_hash;
 use crate::cluster::protocol::Protocol;
 use crate::cluster::seeds;
@@ -24,10 +23,11 @@ use crate::config::source::{
     ConfigError, ConfigSourceText, error_at_key, key_as_toml, merge, parse, read_file,
 };
 use crate::net::pem::CertificateConfig;
+use crate::sasl::credentials::Iterations;
+use crate::sasl::hash::HashFunction;
+use crate::sasl::mechanism::Mechanism;
+use crate::session_manager::auth::config as auth;
 use crate::session_manager::groups;
-use crate::stream::sasl::credentials::Iterations;
-use crate::stream::sasl::hash::HashFunction;
-use crate::stream::sasl::mechanism::Mechanism;
 use crate::units::Span;
 use crate::xmpp::jid::{BareJid, Domain};
 
@@ -47,43 +47,43 @@ pub struct Config {
     /// Files with the certificates of this server and their keys.
     pub tls: Vec<CertificateConfig>,
     /// Certificates from an authority that speaks ACME.
-    pub acme: crate::acme::config::Config,
+    pub acme: crate::admin::acme::config::Config,
     /// Authentication of clients.
     pub sasl: SaslSection,
     /// Services outside this server that manage the accounts of some domains.
-    pub auth: Vec<crate::auth::config::Config>,
+    pub auth: Vec<crate::session_manager::auth::config::Config>,
     /// Connections of clients.
     pub c2s: crate::c2s::config::Config,
     /// Connections of components.
     pub component: crate::component::config::Config,
     /// How stanzas are shared among the instances of a component.
-    pub domain_balancing: crate::router::balance::Config,
+    pub domain_balancing: crate::component::balance::Config,
     /// Incoming connections of other servers.
     pub s2s: crate::s2s::config::Config,
     /// Federation: allowed servers, their authentication, and outgoing connections.
-    pub s2s_manager: crate::s2s_manager::config::Config,
+    pub s2s_manager: crate::s2s::manager::config::Config,
     /// Sessions and offline messages.
     pub session_manager: crate::session_manager::config::Config,
     /// Message archives.
-    pub archive: crate::archive::config::Config,
+    pub archive: crate::features::archive::config::Config,
     /// Rosters and subscriptions.
-    pub im: crate::im::config::Config,
+    pub im: crate::router::im::config::Config,
     /// Shared groups that the configuration defines.
     pub group: Vec<crate::session_manager::groups::config::GroupConfig>,
     /// Shared groups that are read from an LDAP directory.
     pub directory_groups: crate::session_manager::groups::config::DirectoryGroupsConfig,
     /// Protection against spam: limits for senders outside the roster, and lists of spammers.
-    pub abuse: crate::abuse::config::Config,
+    pub abuse: crate::features::abuse::config::Config,
     /// Chat rooms.
-    pub muc: crate::muc::config::Config,
+    pub muc: crate::features::muc::config::Config,
     /// Protocol extensions: vCards, private XML, PEP, push and others.
     pub xep: crate::features::config::Config,
     /// File upload.
-    pub upload: crate::upload::config::Config,
+    pub upload: crate::features::upload::config::Config,
     /// Registration, password changes and account removal by users.
     pub register: crate::features::register::config::Config,
     /// Who may invite people, and how long invitations are valid.
-    pub invitations: crate::invitations::config::Config,
+    pub invitations: crate::features::invitations::config::Config,
     /// How this node finds the other nodes, and the limits of the cluster.
     pub cluster: crate::cluster::config::Config,
     /// The control socket, the HTTP port for monitoring, and administrators.

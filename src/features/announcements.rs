@@ -1,7 +1,7 @@
 //! Extensions that other modules implement. They are listed here so that service discovery, the
 //! stream features and `docs/protocols.md` name them.
 
-use crate::extension::{Extension, ExtensionInfo};
+use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xmpp::namespaces::{DELAY, FORWARD, HINTS};
 
 /// Clients report whether their user is active. While the user is inactive, `session_manager/csi`
@@ -19,7 +19,7 @@ const DELAYED_DELIVERY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0203: Delayed Delivery", host_features: &[DELAY], ..EMPTY };
 
 /// A message can say whether it may be stored and copied. `session_manager/offline_rules` and
-/// `archive/preferences` apply the hints about storing, `features/carbons` the one about copying.
+/// `router/archive/preferences` apply the hints about storing, `features/carbons` the one about copying.
 const PROCESSING_HINTS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0334: Message Processing Hints",
     host_features: &[HINTS],
@@ -35,7 +35,7 @@ const STANZA_FORWARDING: ExtensionInfo = ExtensionInfo {
 };
 
 /// External components, such as gateways to other networks. `component` handles their connections,
-/// `router/components` chooses the instance that gets a stanza.
+/// `component/registry` chooses the instance that gets a stanza.
 const COMPONENTS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0114: Jabber Component Protocol", ..EMPTY };
 
@@ -44,48 +44,48 @@ const COMPONENTS: ExtensionInfo =
 const PRIVILEGED_ENTITY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0356: Privileged Entity", ..EMPTY };
 
-/// `router/delegation` passes requests in certain namespaces to a component, which answers them
+/// `component/delegation` passes requests in certain namespaces to a component, which answers them
 /// instead of the server.
 const NAMESPACE_DELEGATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0355: Namespace Delegation", ..EMPTY };
 
-/// `stream/stanza_limit` announces the maximum size of a stanza to clients, components and other
+/// `net/stanza_limit` announces the maximum size of a stanza to clients, components and other
 /// servers. `s2s_manager` returns stanzas that are too large for another server to their senders.
 const STREAM_LIMITS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0478: Stream Limits Advertisement", ..EMPTY };
 
-/// Chat rooms: `muc` decides what happens in a room, `router/muc` on which nodes the room is.
+/// Chat rooms: `muc` decides what happens in a room, `features/muc/service` on which nodes the room is.
 const MULTI_USER_CHAT: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0045: Multi-User Chat", ..EMPTY };
 
-/// `muc/entry` gives each occupant of a chat room an id that does not change with the nickname and
+/// `features/muc/entry` gives each occupant of a chat room an id that does not change with the nickname and
 /// does not reveal the account.
 const OCCUPANT_IDS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0421: Occupant identifiers for semi-anonymous MUCs",
     ..EMPTY
 };
 
-/// Moderators can retract messages of a chat room. `muc/retraction` replaces a retracted message by
+/// Moderators can retract messages of a chat room. `features/muc/retraction` replaces a retracted message by
 /// a tombstone, which has no content.
 const MODERATED_RETRACTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0425: Moderated Message Retraction", ..EMPTY };
 
-/// `muc/vcard` handles the vCard of a room, which `router/muc/vcard` stores.
+/// `features/muc/vcard` handles the vCard of a room, which `features/muc/service/vcard` stores.
 const ROOM_AVATARS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0486: MUC Avatars", ..EMPTY };
 
 /// A user can give others an invitation. If a subscription request to this user contains the
-/// invitation, `im/subscriptions` approves the request without asking the user.
+/// invitation, `router/im/subscriptions` approves the request without asking the user.
 const PREAUTHENTICATED_SUBSCRIPTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0379: Pre-Authenticated Roster Subscription", ..EMPTY };
 
-/// Users create invitations by ad-hoc commands (`features/commands/invitations`). `invitations`
+/// Users create invitations by ad-hoc commands (`admin/ad_hoc_commands/invitations`). `invitations`
 /// stores them.
 const ACCOUNT_INVITATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0401: Ad-hoc Account Invitation Generation", ..EMPTY };
 
-/// A client can register an account with an invitation. `stream/client/registration` parses its
-/// requests, `invitations/registration` creates the account.
+/// A client can register an account with an invitation. `c2s/negotiation/registration` parses its
+/// requests, `features/invitations/registration` creates the account.
 const PREAUTHENTICATED_REGISTRATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0445: Pre-Authenticated In-Band Registration", ..EMPTY };
 

@@ -10,8 +10,8 @@ use memchr::memmem;
 use sha1::{Digest, Sha1};
 use sha2::Sha256;
 
-use crate::extension::{Extension, ExtensionInfo, IqAddressee, IqContext, IqResult};
 use crate::features::disco;
+use crate::router::extension::{Extension, ExtensionInfo, IqAddressee, IqContext, IqResult};
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{CAPS, CLIENT, DATA, DISCO_INFO};
 use crate::xmpp::stanza::Stanza;

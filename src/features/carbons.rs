@@ -10,7 +10,7 @@ use memchr::memmem::Finder;
 
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
-use crate::extension::{
+use crate::router::extension::{
     Answer, CopySide, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply,
     MessageHooks, Modules, SessionFlagChange, StanzaHooks,
 };

@@ -1,7 +1,7 @@
 //! Contact addresses of this server (XEP-0157), in its service discovery information.
 
-use crate::extension::{Extension, ExtensionInfo};
 use crate::features::config::ContactUris;
+use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{DATA, SERVER_INFO};
 

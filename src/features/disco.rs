@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::kind::{IqType, Kind};

@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::features::config::{Config, ExternalService};
 use crate::features::time::utc;
-use crate::stream::sasl::hash::HashFunction;
-use crate::unix_time::since_1970;
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use crate::sasl::hash::HashFunction;
+use crate::util::unix_time::since_1970;
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::Jid;

@@ -1,6 +1,6 @@
 //! Last activity (XEP-0012): uptime of this node, and the time since an account was last online.
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::kind::{IqType, Kind};

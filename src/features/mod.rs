@@ -1,16 +1,18 @@
 //! Protocol extensions: one file for each, and an entry in [`all`].
 
+pub mod abuse;
 pub mod announcements;
 pub mod archive;
 pub mod blocking;
 pub mod caps;
 pub mod carbons;
-pub mod commands;
 pub mod config;
 pub mod contact_addresses;
 pub mod disco;
 pub mod external_services;
+pub mod invitations;
 pub mod last_activity;
+pub mod muc;
 pub mod offline;
 pub mod outage_status;
 pub mod pep;
@@ -18,10 +20,8 @@ pub mod ping;
 pub mod private;
 pub mod push;
 pub mod register;
-pub mod reporting;
 pub mod server_info;
 pub mod session_establishment;
-mod spammer_lists;
 pub mod stream_management;
 pub mod time;
 pub mod upload;
@@ -29,8 +29,8 @@ pub mod vcard;
 pub mod vcard4;
 pub mod version;
 
-use crate::archive::config::Config as ArchiveConfig;
-use crate::extension::Extension;
+use crate::features::archive::config::Config as ArchiveConfig;
+use crate::router::extension::Extension;
 use crate::xml::head::Raw;
 use crate::xml::pieces::pieces;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
@@ -54,7 +54,7 @@ pub fn all(config: &config::Config, archive_config: &ArchiveConfig) -> Vec<Box<d
         Box::new(outage_status::OutageStatus { urls: config.outage_status_urls.clone() }),
         Box::new(external_services::ExternalServices::new(config)),
         Box::new(blocking::Blocking::new(config)),
-        Box::new(reporting::Reporting),
+        Box::new(abuse::reporting::Reporting),
         Box::new(carbons::Carbons),
         Box::new(vcard::Vcard { bytes_max: config.vcard_bytes_max.bytes() }),
         Box::new(private::PrivateXmlStorage {

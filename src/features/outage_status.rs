@@ -1,7 +1,7 @@
 //! Service Outage Status (XEP-0455): the address of a file in which the operators tell about
 //! outages. Clients remember the address, and read the file when they cannot connect.
 
-use crate::extension::{Extension, ExtensionInfo};
+use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::DATA;
 

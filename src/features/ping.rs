@@ -1,6 +1,6 @@
 //! Ping (XEP-0199): an empty answer, by which clients and servers test a connection.
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply};
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply};
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::PING;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::cluster::durable::change::DurableChange;
-use crate::cluster::durable::{Table, key_of};
-use crate::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
 use crate::features::pep::bookmarks;
 use crate::features::pep::store::PepStore;
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
+use crate::store::change::DurableChange;
+use crate::store::{Table, key_of};
 use crate::xml::element::Element;
 use crate::xml::head::{Ns, Raw};
 use crate::xml::pieces::children;

@@ -1,7 +1,7 @@
 //! Session establishment (RFC 3921 §3): has no effect, but older clients require an answer after
 //! resource binding. Requests without `to` are answered by the client connection.
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply};
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply};
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind};

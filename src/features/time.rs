@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use time::OffsetDateTime;
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::unix_time::since_1970;
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use crate::util::unix_time::since_1970;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::TIME;

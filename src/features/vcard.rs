@@ -2,12 +2,12 @@
 //! requests it. The module `avatar` keeps the picture in the vCard equal to the account's published
 //! avatar.
 
-use crate::cluster::durable::Table;
-use crate::cluster::durable::change::DurableChange;
-use crate::extension::{
+use crate::features::pep::avatar;
+use crate::router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
-use crate::features::pep::avatar;
+use crate::store::Table;
+use crate::store::change::DurableChange;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::{IqType, Kind};

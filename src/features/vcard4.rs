@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 
-use crate::extension::{
-    Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
-};
 use crate::features::pep::request::PubsubRequest;
 use crate::features::pep::store::PepStore;
 use crate::features::pep::{Pep, may_read};
+use crate::router::extension::{
+    Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
+};
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::kind::{IqType, Kind};

@@ -1,6 +1,6 @@
 //! Software version (XEP-0092), without the operating system for privacy.
 
-use crate::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::VERSION;

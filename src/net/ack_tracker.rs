@@ -1,7 +1,7 @@
 //! Tracks which stanzas a peer with stream management (XEP-0198) has acknowledged. Keeps written
 //! items until the peer acknowledges them. A peer that does not answer a request for an
 //! acknowledgement in time counts as lost. This module handles items as bytes; their XML is in
-//! `stream::ack`.
+//! `net::ack`.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};

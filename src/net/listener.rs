@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use crate::drain::ShutdownWatch;
+use crate::util::drain::ShutdownWatch;
 
 /// Maximum number of connections that wait in the kernel until they are accepted. Linux reduces it
 /// to `net.core.somaxconn`, 4096 by default.
@@ -321,7 +321,7 @@ mod tests {
         let listener = Listener::bind(any(), 8).expect("a free port");
         let address = listener.address().expect("it is bound");
         let mut client = TcpStream::connect(address).await.expect("the kernel answers");
-        let (trigger, drain) = crate::drain::shutdown_channel();
+        let (trigger, drain) = crate::util::drain::shutdown_channel();
         let started = tokio::spawn(trigger.drain(Duration::from_secs(60)));
         let mut begun = drain.clone();
         begun.started().await;
@@ -331,14 +331,14 @@ mod tests {
         };
         listener.serve(always_open(), drain, serve).await;
         assert_eq!(client.read_u8().await.expect("an answer"), 7);
-        assert_eq!(started.await.expect("it ends"), crate::drain::ShutdownResult::Finished);
+        assert_eq!(started.await.expect("it ends"), crate::util::drain::ShutdownResult::Finished);
     }
 
     #[tokio::test]
     async fn ended_connection_makes_room_for_the_next() {
         let listener = Listener::bind(any(), 1).expect("a free port");
         let address = listener.address().expect("it is bound");
-        let (trigger, drain) = crate::drain::shutdown_channel();
+        let (trigger, drain) = crate::util::drain::shutdown_channel();
         let serve = |mut tcp: TcpStream, _| async move {
             tokio::io::AsyncWriteExt::write_u8(&mut tcp, 7).await.expect("written");
         };
@@ -357,7 +357,7 @@ mod tests {
         let pause = || tokio::time::sleep(Duration::from_millis(5));
         let listener = Listener::bind(any(), 8).expect("a free port");
         let address = listener.address().expect("it is bound");
-        let (trigger, drain) = crate::drain::shutdown_channel();
+        let (trigger, drain) = crate::util::drain::shutdown_channel();
         let (close, closed) = watch::channel(false);
         let serve = |tcp: TcpStream, _| async move { drop(tcp) };
         let serving = tokio::spawn(listener.serve(closed, drain, serve));
@@ -372,7 +372,7 @@ mod tests {
         }
         assert_eq!(
             trigger.drain(Duration::from_secs(60)).await,
-            crate::drain::ShutdownResult::Finished
+            crate::util::drain::ShutdownResult::Finished
         );
         serving.await.expect("it ends");
     }
@@ -381,7 +381,7 @@ mod tests {
     async fn draining_waits_for_the_connections() {
         let listener = Listener::bind(any(), 8).expect("a free port");
         let address = listener.address().expect("it is bound");
-        let (trigger, drain) = crate::drain::shutdown_channel();
+        let (trigger, drain) = crate::util::drain::shutdown_channel();
         let watcher = drain.clone();
         let serving = tokio::spawn(listener.serve(always_open(), drain, move |tcp, _| {
             let mut drain = watcher.clone();
@@ -395,6 +395,6 @@ mod tests {
             tokio::join!(trigger.drain(Duration::from_secs(60)), client.read_u8());
         assert!(read.is_err(), "the server closed the connection");
         serving.await.expect("serving ends");
-        assert_eq!(drained, crate::drain::ShutdownResult::Finished);
+        assert_eq!(drained, crate::util::drain::ShutdownResult::Finished);
     }
 }

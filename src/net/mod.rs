@@ -1,21 +1,25 @@
 //! Sockets: listeners, TLS, WebSocket, and connections with a bounded outbox.
 
+pub mod ack;
 pub mod ack_tracker;
 pub mod ack_window;
 pub mod acme_challenges;
 pub mod answer_timer;
 pub mod client_hello;
 pub mod connection;
+pub mod connections;
 pub mod listen_address;
 pub mod listener;
 pub mod network;
 pub mod outbox;
+pub mod peer_certificate;
 pub mod peer_tls;
 pub mod pem;
 pub mod proxy_protocol;
 pub mod rate_limit;
 pub mod read_pause;
 pub mod socket;
+pub mod stanza_limit;
 pub mod throttled_domains;
 pub mod tls;
 pub mod tls_tickets;

@@ -25,7 +25,7 @@ use webpki::EndEntityCert;
 use crate::net::acme_challenges::{self, AcmeChallenges};
 use crate::net::pem::{CertificateConfig, TlsError, parse_pair, read_pair};
 use crate::net::tls_tickets::{TICKET_LIFETIME, TicketKeys};
-use crate::unix_time::now_seconds;
+use crate::util::unix_time::now_seconds;
 
 /// The label of the exporter for channel binding (RFC 9266 §2).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";

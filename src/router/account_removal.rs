@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
-use crate::cluster::durable::Table;
-use crate::cluster::durable::change::{
-    CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
-};
-use crate::cluster::durable::row_owners::AccountIncarnation;
-use crate::extension::Effect;
-use crate::im::subscriptions;
 use crate::router::Router;
+use crate::router::extension::Effect;
+use crate::router::im::subscriptions;
 use crate::session_manager::account_commands::AccountCommandError;
 use crate::session_manager::sessions::bound_at;
-use crate::storage::StoreError;
-use crate::supervision::{for_each_caught, spawn};
+use crate::store::Table;
+use crate::store::change::{
+    CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
+};
+use crate::store::engine::StoreError;
+use crate::store::row_owners::AccountIncarnation;
+use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::BareJid;
 

@@ -4,12 +4,12 @@
 use bytes::Bytes;
 use tracing::{debug, warn};
 
-use crate::extension::{Effect, IqAddressee, IqResult};
-use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::router::Router;
 use crate::router::account_queues::AccountQueueFull;
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::{Effect, IqAddressee, IqResult};
+use crate::router::im::subscriptions::{self, SubscriptionAttempt};
 use crate::session_manager::recovery::ReplyDuty;
 use crate::session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
 use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
@@ -191,7 +191,7 @@ impl Router {
     /// Handles `stanza` by a job in the account queue. The stanza counts as delivered when the job
     /// has ended. If the job for a request ends early, for example by a panic, the sender of the
     /// request gets an error.
-    pub(super) fn run_in_account_queue<F>(
+    pub(crate) fn run_in_account_queue<F>(
         &self,
         account: &str,
         stanza: Stanza,

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use crate::extension::{CopySide, Effect, HookVerdict};
 use crate::features::pep::displayed_sync;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
+use crate::router::extension::{CopySide, Effect, HookVerdict};
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::recovery::{
     AbandonedMessage, RecoveryItem, RecoveryReceiver, TRIES_MAX,
 };
 use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::supervision::catch_panic;
+use crate::util::supervision::catch_panic;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{Kind, PresenceType};

@@ -18,7 +18,7 @@ use crate::session_manager::congestion::is_from_own_account;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{SessionRef, SessionWriteError, SessionWriteOutcome};
-use crate::supervision::fault;
+use crate::util::supervision::fault;
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
@@ -26,7 +26,7 @@ use crate::xmpp::stanza::Stanza;
 
 /// Maximum number of times that a stanza is sent from node to node. The second time is needed if
 /// the recipient's session has ended by then, or if the account has got another home node.
-pub(super) const HOPS_MAX: u8 = 2;
+pub(crate) const HOPS_MAX: u8 = 2;
 
 /// The recipient that has not accepted a stanza: one session, or all sessions of a node.
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +78,7 @@ pub struct RouteContext {
 
 impl Router {
     /// Delivers a stanza to the sessions that were chosen for it, on this node and others.
-    pub(super) fn deliver(
+    pub(crate) fn deliver(
         &self,
         stanza: &Stanza,
         session_refs: SessionRefs,
@@ -224,7 +224,7 @@ impl Router {
     }
 
     /// Routes a serialised stanza again, for example after a failed delivery.
-    pub(super) fn reroute(&self, bytes: Bytes, context: RouteContext) {
+    pub(crate) fn reroute(&self, bytes: Bytes, context: RouteContext) {
         self.parse_for_routing(bytes, context, |stanza, context| self.route_with(stanza, context));
     }
 
@@ -246,7 +246,7 @@ impl Router {
     }
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
-    pub(super) fn return_to_sender(
+    pub(crate) fn return_to_sender(
         &self,
         stanza: &Stanza,
         context: RouteContext,
@@ -303,13 +303,13 @@ impl Router {
 
     /// The home node of an account, which makes the account's changes and stores its offline
     /// messages.
-    pub(super) fn home_node_of(&self, account: &BareJid) -> NodeId {
+    pub(crate) fn home_node_of(&self, account: &BareJid) -> NodeId {
         self.modules.cluster.members().home_node(account.as_str().as_bytes())
     }
 
     /// Sends a stanza to another node in an envelope. `header` says what that node must do with the
     /// stanza.
-    pub(super) fn send_envelope(
+    pub(crate) fn send_envelope(
         &self,
         to: NodeId,
         header: &EnvelopeHeader,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::router::component_instance::InstanceNumber;
+use crate::component::instance::InstanceNumber;
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
     use crate::cluster::frame::ENVELOPE_BYTES_MAX;
     use crate::cluster::node::NodeId;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn envelope_unpacks_to_what_was_packed() {

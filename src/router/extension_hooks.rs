@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::extension::{
+use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::{
     AccountJob, Effect, Modules, PresenceHooks, RequestAnswer, RouterHandle, VisibleAccounts,
     WaitingPlace,
 };
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::resumption::are_all_disconnected;
 use crate::router::{Router, session_ref};
 use crate::session_manager::access_model::AccessModel;
@@ -181,7 +181,7 @@ impl Router {
     }
 
     /// Reports messages that wait in the queue of a session whose client has lost its connection.
-    pub(super) fn report_messages_of_session(&self, session: &BoundSession, messages: &[Bytes]) {
+    pub(crate) fn report_messages_of_session(&self, session: &BoundSession, messages: &[Bytes]) {
         if self.local_router.offline_client_hooks().next().is_none() {
             return;
         }
@@ -193,7 +193,7 @@ impl Router {
     }
 
     /// Whether an extension wants [`Self::report_archived_message`] to be called for this account.
-    pub(super) fn wants_archived_messages(&self, account: &BareJid) -> bool {
+    pub(crate) fn wants_archived_messages(&self, account: &BareJid) -> bool {
         let mut hooks = self.local_router.offline_client_hooks();
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
@@ -201,7 +201,7 @@ impl Router {
     /// Reports a message that was archived for an account, if a client of the account is connected.
     /// Otherwise this function does nothing, because the offline store gets the message as well,
     /// and reports it.
-    pub(super) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
+    pub(crate) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
             self.report_waiting_messages(account, WaitingPlace::Archive, || {
                 std::iter::once(Cow::Borrowed(message))

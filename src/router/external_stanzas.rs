@@ -5,10 +5,10 @@
 //! account queue. The holder of a stanza's delivery token is responsible for the stanza, until a
 //! client, another node or a store has taken it over.
 
-use crate::extension::HookVerdict;
 use crate::router::Router;
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::HookVerdict;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;

@@ -4,11 +4,11 @@
 use tracing::debug;
 
 use crate::features::time::utc;
-use crate::im::presence;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
+use crate::router::im::presence;
 use crate::session_manager::last_activity::LastActivity;
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;

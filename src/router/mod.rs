@@ -8,25 +8,20 @@ mod account_lookup;
 pub mod account_queues;
 pub mod account_removal;
 pub mod account_requests;
-mod affinity;
-mod archive;
-pub mod balance;
+pub mod archive;
 pub mod client_stanzas;
-mod component_delivery;
-mod component_flows;
-pub mod component_instance;
-mod component_requests;
-pub mod components;
-mod delegation;
+pub mod cluster_backpressure;
 pub mod dispatch;
+pub mod domain_flow_control;
 pub mod envelope;
+pub mod extension;
 mod extension_hooks;
 pub mod external_stanzas;
+pub mod im;
 pub mod inbound_envelopes;
-mod instance_presence;
 pub mod iq_permission;
 pub mod last_activity;
-pub mod muc;
+pub mod local_router;
 pub mod node_changes;
 pub mod node_requests;
 mod offline_copies;
@@ -34,11 +29,9 @@ pub mod offline_fetch;
 pub mod offline_storage;
 mod outbound_iq;
 pub mod presence;
-mod presence_observers;
 pub mod presence_repair;
-mod privileged_iq;
 pub mod probes;
-pub mod remote_servers;
+pub mod recent_subscriptions;
 pub mod resumption;
 
 use std::collections::BTreeSet;
@@ -53,25 +46,24 @@ use smallvec::SmallVec;
 use tokio::sync::watch;
 use tracing::{trace, warn};
 
-use crate::archive::MessageArchive;
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::cluster::node::NodeId;
-use crate::extension::{CopySide, HookVerdict, Modules};
-use crate::im;
-use crate::local_router::LocalRouter;
+use crate::component::delivery::ComponentQueue;
+use crate::component::registry::Components;
+use crate::features::archive::routing::ArchiveRetries;
+use crate::features::muc::service::Muc;
 use crate::router::account_queues::AccountQueues;
-use crate::router::archive::ArchiveRetries;
-use crate::router::component_delivery::ComponentQueue;
-use crate::router::components::Components;
+use crate::router::archive::MessageArchive;
 use crate::router::dispatch::RouteContext;
 use crate::router::envelope::SessionRefs;
-use crate::router::muc::Muc;
+use crate::router::extension::{CopySide, HookVerdict, Modules};
+use crate::router::local_router::LocalRouter;
 use crate::router::offline_storage::UnstoredMessages;
 use crate::router::outbound_iq::OutboundIqs;
 use crate::router::presence_repair::PresenceExchange;
 use crate::router::resumption::{FormerSession, is_better_stored};
-use crate::s2s_manager::links::S2sLinks;
+use crate::s2s::manager::links::S2sLinks;
 use crate::session_manager::archive_transfers::ArchiveTransfers;
 use crate::session_manager::congestion::Congestion;
 use crate::session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
@@ -86,41 +78,41 @@ use crate::xmpp::stanza::Stanza;
 /// Routes stanzas. Other modules decide what is to be done with a stanza, and the router does it.
 #[derive(Debug)]
 pub struct Router {
-    this: Weak<Self>,
-    modules: Arc<Modules>,
-    local_router: LocalRouter,
-    s2s_links: Arc<S2sLinks<DeliveryToken>>,
-    config: im::config::Config,
-    account_queues: Arc<AccountQueues>,
+    pub(crate) this: Weak<Self>,
+    pub(crate) modules: Arc<Modules>,
+    pub(crate) local_router: LocalRouter,
+    pub(crate) s2s_links: Arc<S2sLinks<DeliveryToken>>,
+    pub(crate) config: im::config::Config,
+    pub(crate) account_queues: Arc<AccountQueues>,
     /// The other nodes that were visible at the last change of membership.
-    known_nodes: Mutex<BTreeSet<NodeId>>,
+    pub(crate) known_nodes: Mutex<BTreeSet<NodeId>>,
     /// Whether this node was preferred as home node at the last change of membership: see
     /// `ClusterMembers::is_home_candidate`.
-    was_home_candidate: AtomicBool,
+    pub(crate) was_home_candidate: AtomicBool,
     /// Nodes that have asked for the presence of this node's sessions, but are not visible yet.
-    nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
+    pub(crate) nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
     /// When this node last noticed the loss of another node; `None`: never.
-    last_node_loss: Mutex<Option<Instant>>,
+    pub(crate) last_node_loss: Mutex<Option<Instant>>,
     /// Messages that wait to be written to the offline store, by account.
-    unstored_messages: DashMap<Box<str>, UnstoredMessages>,
+    pub(crate) unstored_messages: DashMap<Box<str>, UnstoredMessages>,
     /// For each session that has just become available, the sessions with which it has exchanged
     /// presence.
-    presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
+    pub(crate) presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
-    awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
+    pub(crate) awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
     /// Former sessions of this node that were resumed, here or on another node.
-    former_sessions: DashMap<SessionNumber, FormerSession>,
+    pub(crate) former_sessions: DashMap<SessionNumber, FormerSession>,
     /// Messages that are being sent to archives.
-    archive_transfers: Arc<ArchiveTransfers>,
+    pub(crate) archive_transfers: Arc<ArchiveTransfers>,
     /// Messages that were sent to an archive again and may be in it already, by account.
-    archive_retries: DashMap<Box<str>, ArchiveRetries>,
-    components: Arc<Components>,
+    pub(crate) archive_retries: DashMap<Box<str>, ArchiveRetries>,
+    pub(crate) components: Arc<Components>,
     /// Stanzas that wait for an instance of a component, by domain.
-    component_queues: DashMap<Box<str>, ComponentQueue>,
+    pub(crate) component_queues: DashMap<Box<str>, ComponentQueue>,
     /// The chat rooms.
-    muc: Muc,
+    pub(crate) muc: Muc,
     /// Requests of this server, and of components in the name of accounts, that wait for an answer.
-    outbound_iqs: OutboundIqs,
+    pub(crate) outbound_iqs: OutboundIqs,
 }
 
 /// Unfinished work of this node. If all fields are 0, the node may stop.
@@ -271,7 +263,7 @@ impl Router {
     /// delivered to sessions, sent to the recipient's home node, answered, returned or dropped. In
     /// the first two cases, `accept` is called first. It returns the stanza to deliver or store,
     /// for example with an archive id.
-    fn plan_and_deliver(
+    pub(crate) fn plan_and_deliver(
         &self,
         mut stanza: Stanza,
         to: &Jid,

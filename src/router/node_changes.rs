@@ -11,13 +11,13 @@ use tracing::info;
 
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
-use crate::extension::PresenceHooks;
-use crate::im::presence;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::PresenceHooks;
+use crate::router::im::presence;
 use crate::session_manager::session::BoundSession;
-use crate::supervision::{catch_panic, for_each_caught};
+use crate::util::supervision::{catch_panic, for_each_caught};
 use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::kind::PresenceType;
 
@@ -95,7 +95,7 @@ impl Router {
 
     /// Waits until the last changes of a lost node are on this node's disk. Must be called before
     /// this node acts as home node in place of the lost node.
-    pub(super) async fn wait_for_lost_node_changes(&self) {
+    pub(crate) async fn wait_for_lost_node_changes(&self) {
         let lost = *self.last_node_loss.lock().unwrap_or_else(PoisonError::into_inner);
         if lost.is_some_and(|lost| lost.elapsed() < SETTLE_TIME) {
             self.modules.durable.flush().await;

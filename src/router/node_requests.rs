@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tracing::{info, warn};
 
-use crate::cluster::durable::Table;
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::cluster::node_request::NodeRequest;
-use crate::extension::Effect;
-use crate::im::roster_admin;
+use crate::component::privileged_iq;
+use crate::features::muc::service as muc;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
-use crate::router::{muc, privileged_iq};
+use crate::router::extension::Effect;
+use crate::router::im::roster_admin;
+use crate::sasl::credentials::Credentials;
 use crate::session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult,
 };
@@ -22,8 +22,9 @@ use crate::session_manager::all_nodes::{self, Announcement};
 use crate::session_manager::congestion;
 use crate::session_manager::offline_copies;
 use crate::session_manager::session::SessionRef;
-use crate::stream::sasl::credentials::Credentials;
-use crate::supervision::for_each_caught;
+use crate::store::Table;
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::util::supervision::for_each_caught;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::{BareJid, Jid};

@@ -13,9 +13,9 @@ use std::time::{Duration, SystemTime};
 use tracing::{debug, warn};
 
 use crate::cluster::node_request::NodeRequest;
-use crate::extension::WaitingPlace;
 use crate::net::outbox::OutboxItem;
 use crate::router::Router;
+use crate::router::extension::WaitingPlace;
 use crate::router::offline_storage::with_delay;
 use crate::session_manager::congestion::is_from_own_account;
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
@@ -25,7 +25,7 @@ use crate::session_manager::offline_copies::{
 };
 use crate::session_manager::offline_rules::{OfflineDecision, decide_offline};
 use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 

@@ -23,7 +23,7 @@ use crate::session_manager::offline_delivery::OfflinePage;
 use crate::session_manager::session::{
     BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
 };
-use crate::supervision::fault;
+use crate::util::supervision::fault;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Maximum number of requests to a home node that does not answer. With the pauses between them,

@@ -11,14 +11,14 @@ use std::time::SystemTime;
 use bytes::{BufMut, Bytes, BytesMut};
 use tracing::warn;
 
-use crate::extension::WaitingPlace;
 use crate::features::time::utc;
-use crate::metrics;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
+use crate::router::extension::WaitingPlace;
 use crate::session_manager::offline::{OfflineMessage, SenderQuotas};
 use crate::session_manager::offline_rules::{OfflineDecision, decide_offline};
-use crate::supervision::fault;
+use crate::util::metrics;
+use crate::util::supervision::fault;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;

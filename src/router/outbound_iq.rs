@@ -9,9 +9,9 @@ use dashmap::DashMap;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::extension::{decode_request_id, encode_request_id};
 use crate::router::Router;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::{decode_request_id, encode_request_id};
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
@@ -33,7 +33,7 @@ impl Router {
     /// Sends a request in the name of an account or domain of this server, and returns the answer,
     /// or an error if none arrives within [`ANSWER_TIME_MAX`]. `None`: the stanza has no `to`, or
     /// is not a request.
-    pub(super) async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
+    pub(crate) async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
         if self.outbound_iqs.len() >= REQUESTS_MAX {
             return request.error(StanzaCondition::ResourceConstraint.into());
         }

@@ -8,18 +8,18 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::cluster::node::NodeId;
-use crate::extension::{HookVerdict, VisibleAccounts};
-use crate::im::presence;
 use crate::net::outbox::OutboxItem;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
+use crate::router::extension::{HookVerdict, VisibleAccounts};
+use crate::router::im::presence;
 use crate::session_manager::contacts::PresenceContacts;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionWriteError, SessionWriteOutcome,
 };
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 use crate::xmpp::circular::Circular;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
@@ -251,7 +251,7 @@ impl Router {
 
     /// Routes stanzas again that a session has not received. Another task does it, because the caller
     /// may hold locks.
-    pub(super) fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
+    pub(crate) fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move { router.reroute_unwritten(items) });
     }

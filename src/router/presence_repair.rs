@@ -15,11 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::cluster::node::NodeId;
-use crate::extension::HookVerdict;
 use crate::router::Router;
+use crate::router::extension::HookVerdict;
 use crate::session_manager::contacts::PresenceContacts;
 use crate::session_manager::session::{BoundSession, SessionNumber};
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::stanza::Stanza;
 

@@ -30,8 +30,8 @@ use crate::session_manager::session::{
     BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef,
 };
 use crate::session_manager::sessions::{SessionEntries, bound_at};
-use crate::supervision::spawn;
-use crate::unix_time::since_1970;
+use crate::util::supervision::spawn;
+use crate::util::unix_time::since_1970;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
@@ -177,7 +177,7 @@ impl Router {
     }
 
     /// The session of this node with this number, if it was resumed a short time ago.
-    pub(super) fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+    pub(crate) fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
     }
 
@@ -186,7 +186,7 @@ impl Router {
     /// # Errors
     /// Returns the stanza if the session was not resumed, or if too many stanzas wait for its
     /// successor.
-    pub(super) fn forward_to_successor(
+    pub(crate) fn forward_to_successor(
         &self,
         number: SessionNumber,
         item: OutboxItem<DeliveryToken>,

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::connections::config::{PerAddressLimits, ProxyProtocol, STANZA_BYTES_MAX};
+use crate::net::connections::config::{PerAddressLimits, ProxyProtocol, STANZA_BYTES_MAX};
 use crate::units::{Size, Span};
 use crate::xml::limits::Limits;
 

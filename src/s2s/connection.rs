@@ -1,5 +1,5 @@
 //! A stream that another server has opened, from the accepted socket to its end. The protocol is in
-//! `stream/server/incoming`; this module does the I/O, and passes stanzas to the router.
+//! `s2s/negotiation/incoming`; this module does the I/O, and passes stanzas to the router.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,28 +12,28 @@ use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info};
 
-use crate::connections::ListenerTlsMode;
-use crate::connections::domain_flow_control::DomainFlowControl;
-use crate::connections::recent_subscriptions::RecentSubscriptions;
-use crate::connections::resumption_table::ResumptionEntry;
-use crate::drain::ShutdownWatch;
-use crate::metrics;
 use crate::net::ack_window::AckTooHigh;
 use crate::net::connection::{ConnectionEvent, StreamConnection};
+use crate::net::connections::ListenerTlsMode;
+use crate::net::connections::resumption_table::ResumptionEntry;
 use crate::net::peer_tls::PeerTlsInfo;
 use crate::net::socket::Socket;
 use crate::net::traffic_meters::StreamRateLimiter;
+use crate::router::domain_flow_control::DomainFlowControl;
+use crate::router::recent_subscriptions::RecentSubscriptions;
 use crate::s2s::S2sListener;
-use crate::s2s::reverse_direction::{ReverseDirection, ReverseEvent, SuspendedS2sStream};
-use crate::s2s_manager::incoming_streams::IncomingStreamGuard;
-use crate::s2s_manager::stream_sender::PeerNotReading;
-use crate::s2s_manager::transit::TransitToken;
-use crate::s2s_manager::trust::S2sPeerTrust;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::stream::server::incoming::{
+use crate::s2s::manager::incoming_streams::IncomingStreamGuard;
+use crate::s2s::manager::stream_sender::PeerNotReading;
+use crate::s2s::manager::transit::TransitToken;
+use crate::s2s::manager::trust::S2sPeerTrust;
+use crate::s2s::negotiation::incoming::{
     DialbackRequest, IncomingS2sAction, IncomingS2sEvent, IncomingS2sMachine,
 };
-use crate::stream::server::{DialbackResult, DomainPair, S2sChannel, S2sProof};
+use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sChannel, S2sProof};
+use crate::s2s::reverse_direction::{ReverseDirection, ReverseEvent, SuspendedS2sStream};
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::util::drain::ShutdownWatch;
+use crate::util::metrics;
 use crate::xml::framer::{Frame, Framer};
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::stanza::Stanza;
@@ -287,7 +287,7 @@ impl<'a> S2sConnection<'a> {
                     );
                 }
                 Err(error) => {
-                    self.refuse(&crate::connections::xml_stream_error(error));
+                    self.refuse(&crate::net::connections::xml_stream_error(error));
                     return Err(S2sConnectionEnd::Refused);
                 }
             }

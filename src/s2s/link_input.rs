@@ -8,13 +8,13 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::{Instrument, debug, debug_span};
 
-use crate::connections::cluster_backpressure::ClusterBackpressure;
-use crate::connections::recent_subscriptions::RecentSubscriptions;
-use crate::metrics;
 use crate::net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use crate::router::Router;
-use crate::s2s_manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas};
-use crate::supervision::{catch_panic, spawn};
+use crate::router::cluster_backpressure::ClusterBackpressure;
+use crate::router::recent_subscriptions::RecentSubscriptions;
+use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas};
+use crate::util::metrics;
+use crate::util::supervision::{catch_panic, spawn};
 
 /// How long a link may be paused after each stanza because other nodes have not processed its
 /// earlier stanzas. During a longer pause, the link's channel could fill up, and the link would

@@ -4,10 +4,10 @@
 use tokio::time::{sleep, timeout};
 
 use crate::s2s::connection::{S2sConnection, S2sConnectionEnd};
+use crate::s2s::manager::link::S2sLinkProperties;
+use crate::s2s::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
+use crate::s2s::negotiation::{DomainPair, S2sEnvironment, S2sProof};
 use crate::s2s::reverse_direction::{ReverseDirection, SuspendedS2sStream};
-use crate::s2s_manager::link::S2sLinkProperties;
-use crate::stream::server::incoming::{IncomingS2sAction, IncomingS2sEvent};
-use crate::stream::server::{DomainPair, S2sEnvironment, S2sProof};
 
 impl S2sConnection<'_> {
     /// Handles the start of stream management. `id`: the peer can resume the stream with this id;

@@ -1,7 +1,7 @@
 //! The direction from this server to the peer on a stream that the peer has opened. It carries
 //! elements that are not stanzas, such as acknowledgements. If the stream is bidirectional
 //! (XEP-0288), it also carries this server's stanzas to the peer, and serves as a link
-//! (`s2s_manager::link`).
+//! (`s2s::manager::link`).
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -15,13 +15,13 @@ use tracing::debug;
 use crate::net::ack_window::AckTooHigh;
 use crate::net::connection::StreamConnection;
 use crate::net::outbox::{Outbox, OutboxAction, OutboxItem};
-use crate::s2s_manager::link::{S2sLink, S2sLinkProperties};
-use crate::s2s_manager::link_rate_limiter::S2sLinkRateLimiter;
-use crate::s2s_manager::links::S2sLinks;
-use crate::s2s_manager::stream_sender::{PeerNotReading, S2sStreamSender};
-use crate::s2s_manager::transit::TransitToken;
+use crate::s2s::manager::link::{S2sLink, S2sLinkProperties};
+use crate::s2s::manager::link_rate_limiter::S2sLinkRateLimiter;
+use crate::s2s::manager::links::S2sLinks;
+use crate::s2s::manager::stream_sender::{PeerNotReading, S2sStreamSender};
+use crate::s2s::manager::transit::TransitToken;
+use crate::s2s::negotiation::DomainPair;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::stream::server::DomainPair;
 
 /// Maximum size of the elements, such as acknowledgements, that wait for the peer. Above it, the
 /// stream is closed. Unmeasured default.

@@ -5,14 +5,14 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::connections::STREAM_CLOSE_TIME_MAX;
-use crate::metrics;
+use crate::net::ack;
 use crate::net::connection::{ConnectionEvent, StreamConnection};
+use crate::net::connections::STREAM_CLOSE_TIME_MAX;
 use crate::s2s::connection::{S2sConnection, S2sConnectionEnd};
-use crate::s2s_manager::transit::TransitToken;
+use crate::s2s::manager::transit::TransitToken;
+use crate::s2s::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::stream::ack;
-use crate::stream::server::incoming::{IncomingS2sAction, IncomingS2sEvent};
+use crate::util::metrics;
 use crate::xml::framer::Frame;
 use crate::xmpp::error::{StreamCondition, StreamError};
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::abuse::{AbuseFilter, AbuseTables, LocalEntities};
-use crate::cluster::durable::DurableTables;
 use crate::config::Config;
+use crate::features::abuse::{AbuseFilter, AbuseTables, LocalEntities};
 use crate::server::domain_names;
 use crate::server::operator_settings::admins;
 use crate::session_manager::contacts::ContactStore;
 use crate::session_manager::sessions::SessionRegistry;
+use crate::store::DurableTables;
 
 /// Creates the filter that applies the rules in `[abuse]`.
 pub(super) fn new_abuse(

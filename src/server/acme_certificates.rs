@@ -8,14 +8,14 @@ use axum::Router;
 use axum::http::{StatusCode, Uri};
 use tokio::net::TcpListener;
 
-use crate::acme::{self, Acme};
+use crate::admin::acme::{self, Acme};
 use crate::admin::http;
 use crate::config::Config;
 use crate::net::pem::TlsError;
 use crate::net::tls::Certificates;
 use crate::server::errors::ServerStartError;
 use crate::server::operator_settings::bind_http;
-use crate::supervision::spawn_critical;
+use crate::util::supervision::spawn_critical;
 use crate::xmpp::jid::Domain;
 
 /// Reads the certificates of this node: those in `[[tls]]`, and those that the cluster has obtained

@@ -18,13 +18,13 @@ use crate::cluster::keyring::Keyring;
 use crate::cluster::node::ClusterNode;
 use crate::cluster::proof::AdmissionVerdict;
 use crate::cluster::protocol::Protocol;
-use crate::cluster::registry::{NodeRegistry, Removal};
 use crate::cluster::survey::Surveyor;
 use crate::config::Config;
 use crate::server::errors::ServerStartError;
 use crate::server::listeners::{self, BoundListeners};
 use crate::server::service_manager;
-use crate::storage::embedded::EmbeddedStore;
+use crate::store::engine::embedded::EmbeddedStore;
+use crate::store::node_registry::{NodeRegistry, Removal};
 
 /// Interval at which a removed node asks again whether it may start. It must ask repeatedly,
 /// because the command that readmits it may be run on another node.

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use crate::cluster::durable::DurableTables;
 use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange};
 use crate::cluster::events::{ClusterEvent, ClusterEvents};
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
 use crate::router::Router;
 use crate::session_manager::sessions::SessionRegistry;
-use crate::supervision::{catch_panic, fault};
+use crate::store::DurableTables;
+use crate::util::supervision::{catch_panic, fault};
 
 /// Why this process has to exit.
 #[derive(Debug, thiserror::Error)]

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use crate::cluster::handle::Cluster;
 use crate::component::ComponentListener;
+use crate::component::negotiation::ComponentSecret;
+use crate::component::registry::{ComponentRules, Components, PresencePermission};
 use crate::config::Config;
 use crate::net::tls::Certificates;
 use crate::router::Router;
-use crate::router::components::{ComponentRules, Components, PresencePermission};
 use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::stream::component::ComponentSecret;
 use crate::xmpp::jid::Domain;
 
 /// Creates the registry of components, with the configured rules for each of their domains.

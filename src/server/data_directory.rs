@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use crate::cluster::durable::DurableTables;
-use crate::cluster::durable::backup::replace_file;
 use crate::cluster::handle::Cluster;
 use crate::cluster::node::NodeId;
 use crate::config::Config;
+use crate::features::upload::Uploads;
 use crate::server::errors::ServerStartError;
 use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::unix_time::now_millis;
-use crate::upload::Uploads;
+use crate::store::DurableTables;
+use crate::store::backup::replace_file;
+use crate::util::unix_time::now_millis;
 
 /// The file with the generation of the last start, in the data directory.
 const GENERATION_FILE: &str = "generation";

@@ -1,11 +1,11 @@
 //! Settings of the durable tables, which every node has on its disk, and which of them are merged
 //! field by field after a network split.
 
-use crate::cluster::durable::events::DurableSettings;
-use crate::cluster::durable::fields::FieldCodec;
 use crate::config::Config;
-use crate::muc;
+use crate::features::muc;
 use crate::session_manager::accounts;
+use crate::store::events::DurableSettings;
+use crate::store::fields::FieldCodec;
 
 /// How rows are split into fields, for the tables that are merged field by field after a network
 /// split.

@@ -28,7 +28,7 @@ pub enum ServerStartError {
     Listen(#[from] crate::net::listener::ListenError),
     /// The trusted certificate authorities cannot be read.
     #[error(transparent)]
-    Roots(#[from] crate::s2s_manager::certificate::RootsError),
+    Roots(#[from] crate::net::peer_certificate::RootsError),
     /// The authorities for certificates of clients cannot be read.
     #[error(transparent)]
     ClientAuthorities(#[from] crate::c2s::client_certificates::ClientAuthoritiesError),
@@ -49,10 +49,10 @@ pub enum ServerStartError {
     Cluster(#[from] driver::ClusterStartError),
     /// The database cannot be opened.
     #[error(transparent)]
-    Store(#[from] crate::storage::embedded::StoreOpenError),
+    Store(#[from] crate::store::engine::embedded::StoreOpenError),
     /// The durable tables cannot be read.
     #[error(transparent)]
-    Durable(#[from] crate::cluster::durable::DurableError),
+    Durable(#[from] crate::store::DurableError),
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}")]
     DataDirectory {
@@ -74,7 +74,7 @@ pub enum ServerStartError {
     },
     /// The database cannot be read.
     #[error(transparent)]
-    StoreRead(#[from] crate::storage::StoreError),
+    StoreRead(#[from] crate::store::engine::StoreError),
     /// The secret of a component cannot be read.
     #[error("component.domains: the secret of {domain} {what}")]
     Secret {
@@ -85,7 +85,7 @@ pub enum ServerStartError {
     },
     /// An external authentication service cannot be used.
     #[error("[[auth]]: {0}")]
-    AuthService(#[from] crate::auth::ServiceError),
+    AuthService(#[from] crate::session_manager::auth::ServiceError),
     /// A running node must stop, for this reason.
     #[error(transparent)]
     End(#[from] cluster_events::ProcessExitReason),

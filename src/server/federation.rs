@@ -5,21 +5,21 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use crate::cluster::keyring::Keyring;
+use crate::component::registry::Components;
 use crate::config::Config;
-use crate::extension::Modules;
+use crate::net::peer_certificate::Roots;
 use crate::net::tls::Certificates;
 use crate::router::Router;
-use crate::router::components::Components;
+use crate::router::extension::Modules;
+use crate::s2s::manager::incoming_streams::IncomingStreamTable;
+use crate::s2s::manager::links::S2sLinks;
+use crate::s2s::manager::received_stanza::{self, CHANNELS_MAX, S2sStanzaSink};
+use crate::s2s::manager::resolver::S2sResolver;
+use crate::s2s::manager::trust::Trust;
 use crate::s2s::{self, S2sListener};
-use crate::s2s_manager::certificate::Roots;
-use crate::s2s_manager::incoming_streams::IncomingStreamTable;
-use crate::s2s_manager::links::S2sLinks;
-use crate::s2s_manager::received_stanza::{self, CHANNELS_MAX, S2sStanzaSink};
-use crate::s2s_manager::resolver::S2sResolver;
-use crate::s2s_manager::trust::Trust;
 use crate::server::errors::ServerStartError;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::supervision::spawn_critical;
+use crate::util::supervision::spawn_critical;
 
 /// The modules for other servers, before their tasks are started.
 pub(super) struct Federation {

@@ -13,16 +13,16 @@ use tracing::info;
 use crate::c2s::listener::C2sListener;
 use crate::c2s::pending_client::C2sTransport;
 use crate::cluster::handle::Cluster;
-use crate::cluster::readiness::wait_until_joined;
 use crate::config::Config;
-use crate::connections::ListenerTlsMode;
-use crate::connections::client_address::ClientAddressSource;
-use crate::connections::config::ProxyProtocol;
-use crate::connections::handler::ConnectionHandler;
-use crate::drain::ShutdownWatch;
+use crate::net::connections::ListenerTlsMode;
+use crate::net::connections::client_address::ClientAddressSource;
+use crate::net::connections::config::ProxyProtocol;
+use crate::net::connections::handler::ConnectionHandler;
 use crate::net::listener::{ListenError, Listener};
 use crate::session_manager::node_drain::NodeDrain;
-use crate::supervision::spawn_critical;
+use crate::store::readiness::wait_until_joined;
+use crate::util::drain::ShutdownWatch;
+use crate::util::supervision::spawn_critical;
 
 /// A bound listener, the transport of its connections, and the source of their clients' addresses:
 /// the socket, or a load balancer that sends them.

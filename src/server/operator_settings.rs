@@ -7,21 +7,21 @@ use std::sync::Arc;
 
 use tokio::net::TcpListener;
 
+use crate::admin::ad_hoc_commands::Commands;
 use crate::admin::{Admin, api, http};
+use crate::c2s::negotiation::registration::RegistrationRules;
 use crate::config::Config;
-use crate::extension::Extension;
-use crate::features::commands::Commands;
+use crate::features::invitations::RegistrationPolicy;
 use crate::features::register::Register;
 use crate::features::server_info::ServerInfo;
-use crate::features::upload::Upload;
-use crate::invitations::RegistrationPolicy;
+use crate::features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
+use crate::features::upload::disk_space::DiskSpace;
+use crate::features::upload::slot_requests::Upload;
 use crate::net::tls::Certificates;
+use crate::router::extension::Extension;
 use crate::server::domain_names;
 use crate::server::errors::ServerStartError;
-use crate::stream::client::registration::RegistrationRules;
-use crate::supervision::spawn_critical;
-use crate::upload::config::{DomainBaseUrl, HttpsBaseUrl};
-use crate::upload::disk_space::DiskSpace;
+use crate::util::supervision::spawn_critical;
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// The extensions for registration, commands, file upload and server information, as they are

@@ -10,10 +10,10 @@ use crate::cluster::cookie::COOKIE_VARIABLE;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::config::Config;
 use crate::config::difference::differing_keys;
-use crate::error_chain::error_chain;
 use crate::server::RunningServer;
 use crate::server::startup_checks::check;
 use crate::session_manager::groups;
+use crate::util::error_chain::error_chain;
 
 /// Keys that take effect when the configuration is reloaded, besides the section `[abuse]`. All
 /// others need a restart.

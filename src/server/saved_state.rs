@@ -11,9 +11,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::cluster::aligned_sleep::aligned_sleep;
 use crate::cluster::handle::Cluster;
 use crate::cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
+use crate::util::aligned_sleep::aligned_sleep;
 
 /// The file with the addresses of the other nodes, one per line.
 const NODES_FILE: &str = "nodes";

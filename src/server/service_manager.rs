@@ -12,7 +12,7 @@ use std::time::Duration;
 use tracing::debug;
 
 use crate::cluster::handle::Cluster;
-use crate::cluster::readiness::wait_until_joined;
+use crate::store::readiness::wait_until_joined;
 
 /// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";

@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
 use crate::admin::{Admin, lifecycle};
-use crate::drain::ShutdownResult;
 use crate::router::UnfinishedWork;
 use crate::server::{RunningServer, saved_state, service_manager};
+use crate::util::drain::ShutdownResult;
 
 /// Maximum time of a stop after the clients have disconnected, or after `[server] stop_time_max` if
 /// some have not. Stanzas that disks, other nodes and other servers have not accepted by then are

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::acme;
+use crate::admin::acme;
 use crate::admin::acme_certificates::AcmeCertificateInfo;
 use crate::admin::certificates::CertificateWatch;
-use crate::auth::AuthServices;
 use crate::c2s::client_certificates::ClientAuthorities;
 use crate::cluster::cookie::{COOKIE_VARIABLE, CookieError};
 use crate::cluster::keyring::Keyring;
 use crate::cluster::node::NodeName;
+use crate::component::negotiation::ComponentSecret;
 use crate::config::Config;
-use crate::s2s_manager::certificate::Roots;
-use crate::s2s_manager::resolver::S2sResolver;
+use crate::net::peer_certificate::Roots;
+use crate::s2s::manager::resolver::S2sResolver;
 use crate::server::acme_certificates::{self, certificate_domains};
 use crate::server::data_directory::check_data_directory;
 use crate::server::errors::ServerStartError;
+use crate::session_manager::auth::AuthServices;
 use crate::session_manager::node_drain::ClientEndpoint;
-use crate::stream::component::ComponentSecret;
 use crate::units::read_text;
 use crate::xmpp::jid::Domain;
 
@@ -128,15 +128,15 @@ pub(super) fn node_name(config: &Config) -> Result<NodeName, ServerStartError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error_chain::error_chain;
-    use crate::s2s_manager;
+    use crate::s2s::manager;
+    use crate::util::error_chain::error_chain;
 
     #[test]
     fn missing_trust_anchors_are_reported_if_they_are_used() {
         for (enabled, dane, is_reported) in
             [(true, true, true), (true, false, false), (false, true, false)]
         {
-            let s2s_manager = s2s_manager::config::Config {
+            let s2s_manager = manager::config::Config {
                 enabled,
                 dane,
                 dane_anchors: "/nowhere/anchors".into(),

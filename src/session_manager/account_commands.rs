@@ -9,12 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError};
 use crate::cluster::handle::Cluster;
 use crate::cluster::node_request::NodeRequestError;
+use crate::sasl::credentials::Credentials;
 use crate::session_manager::contact::RosterItem;
 use crate::session_manager::subscription::SubscriptionState;
-use crate::stream::sasl::credentials::Credentials;
+use crate::store::change::{ChangeConfirmation, ChangeError};
 use crate::xmpp::jid::BareJid;
 
 /// Identifies, among all requests between nodes, those that carry account commands.
@@ -110,8 +110,8 @@ pub enum AccountCommandError {
     NoAnswer,
 }
 
-impl From<crate::storage::StoreError> for AccountCommandError {
-    fn from(error: crate::storage::StoreError) -> Self {
+impl From<crate::store::engine::StoreError> for AccountCommandError {
+    fn from(error: crate::store::engine::StoreError) -> Self {
         Self::Change(error.into())
     }
 }

@@ -17,17 +17,15 @@ use bytes::Bytes;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::{
-    ChangeConfirmation, ChangeError, DurableChange, Precondition,
-};
-use crate::cluster::durable::fields::{FieldCodec, FieldValues, without_field_times};
-use crate::cluster::durable::row_owners::AccountIncarnation;
-use crate::cluster::durable::{DurableTables, Table};
+use crate::sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
 use crate::session_manager::accounts::external_accounts::ExternalAccounts;
 use crate::session_manager::accounts::sha512_keys::sha512_keys_change;
-use crate::storage::StoreError;
-use crate::stream::sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
-use crate::unix_time::{now_seconds, system_time};
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
+use crate::store::engine::StoreError;
+use crate::store::fields::{FieldCodec, FieldValues, without_field_times};
+use crate::store::row_owners::AccountIncarnation;
+use crate::store::{DurableTables, Table};
+use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
 /// How a row of the table `accounts` is split into the fields that are merged independently.

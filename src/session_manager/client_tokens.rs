@@ -18,12 +18,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use crate::metrics;
+use crate::net::ack;
 use crate::net::outbox::Outbox;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
 use crate::session_manager::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
-use crate::stream::ack;
+use crate::util::metrics;
 use crate::xmpp::jid::FullJid;
 
 /// Counts the stanzas of one client. For each message, it creates a delivery token, which stands

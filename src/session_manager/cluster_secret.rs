@@ -14,13 +14,13 @@ use bytes::Bytes;
 use tracing::{debug, warn};
 use zeroize::Zeroizing;
 
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::value_cache::ValueCache;
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::cluster::keyring::Keyring;
 use crate::cluster::members::ClusterMember;
-use crate::cluster::readiness::wait_until_joined;
-use crate::unix_time::now_millis;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::readiness::wait_until_joined;
+use crate::store::value_cache::ValueCache;
+use crate::store::{DurableTables, Table, key_of};
+use crate::util::unix_time::now_millis;
 
 /// First part of the secret's key in the table `settings`. The time of writing and a random number
 /// follow.

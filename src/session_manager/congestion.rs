@@ -27,7 +27,7 @@ use crate::net::outbox::OutboxLevel;
 use crate::net::throttled_domains::ThrottledDomains;
 use crate::session_manager::csi::carbon_original;
 use crate::session_manager::session::{SessionNumber, SessionRef};
-use crate::supervision::{spawn, spawn_critical};
+use crate::util::supervision::{spawn, spawn_critical};
 use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind, MessageType};
 use crate::xmpp::stanza::Stanza;
@@ -489,7 +489,7 @@ fn original_sender(copy: &Stanza) -> Option<Jid> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
     use std::collections::HashSet;
 
     #[test]

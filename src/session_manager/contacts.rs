@@ -14,8 +14,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::session_manager::contact::{Contact, ContactSubscription};
 use crate::session_manager::groups::SharedGroups;
 use crate::session_manager::groups::snapshot::{GroupView, WriteRosterItem};
@@ -23,7 +21,9 @@ use crate::session_manager::roster_summary::{
     RosterChangeCounters, RosterSummaries, RosterSummary,
 };
 use crate::session_manager::row_cache::AccountRowCache;
-use crate::storage::StoreError;
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::BareJid;
 
 /// The rosters and subscriptions of all accounts.

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::handle::Cluster;
 use crate::cluster::node_request::NodeRequest;
-use crate::unix_time::now_millis;
+use crate::util::unix_time::now_millis;
 use crate::xmpp::jid::BareJid;
 
 /// Identifies, among all requests between nodes, those for the failed logins of an account.

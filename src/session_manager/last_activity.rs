@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table};
-use crate::storage::StoreError;
-use crate::unix_time::{now_seconds, system_time};
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table};
+use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
 /// Maximum size of a status text, in bytes. A longer one is not stored. Unmeasured default: longer

@@ -10,6 +10,7 @@ pub mod account_commands;
 pub mod accounts;
 pub mod all_nodes;
 pub mod archive_transfers;
+pub mod auth;
 pub mod client_tokens;
 pub mod cluster_secret;
 pub mod config;

@@ -19,7 +19,7 @@ use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::{NodeId, NodeState};
 use crate::cluster::node_request::NodeRequest;
 use crate::session_manager::sessions::SessionRegistry;
-use crate::supervision::spawn;
+use crate::util::supervision::spawn;
 use crate::xmpp::error::{StreamCondition, StreamError};
 
 /// Identifies, among all requests between nodes, those that ask a node at which address clients

@@ -15,8 +15,6 @@ use dashmap::{DashMap, DashSet};
 use tokio::sync::mpsc;
 use tracing::debug;
 
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of, owner_of};
 use crate::cluster::handle::Cluster;
 use crate::cluster::hash::stable_hash;
 use crate::session_manager::config::Config;
@@ -30,9 +28,11 @@ use crate::session_manager::offline_quota::{OfflineQuotas, OfflineUsage, QuotaOw
 use crate::session_manager::recovery::RecoverySender;
 use crate::session_manager::session_ref::SessionRef;
 use crate::session_manager::sync_wait::SyncWait;
-use crate::storage::StoreError;
-use crate::supervision::spawn_critical;
-use crate::unix_time::micros;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of, owner_of};
+use crate::util::supervision::spawn_critical;
+use crate::util::unix_time::micros;
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::stanza::Stanza;
 

@@ -308,7 +308,7 @@ impl Drop for OfflineCopy {
 mod tests {
     use super::*;
     use crate::cluster::node::NodeId;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn offline_copy_requests_keep_their_wire_format() {

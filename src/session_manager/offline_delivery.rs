@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tracing::{debug, error, warn};
 
-use crate::cluster::durable::{Table, key_of, owner_of};
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
@@ -22,8 +21,9 @@ use crate::session_manager::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id
 use crate::session_manager::recovery::{RecoveryItem, TRIES_MAX};
 use crate::session_manager::session_ref::SessionRef;
 use crate::session_manager::sync_wait::UnsyncedNodes;
-use crate::storage::StoreError;
-use crate::supervision::spawn;
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of, owner_of};
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
 /// Numbers that identify, among all requests between nodes, those to an account's home node about

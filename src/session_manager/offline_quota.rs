@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 
 use crate::session_manager::config::Config;
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// How long the count of an account's stored messages may be reused. Unmeasured default: longer

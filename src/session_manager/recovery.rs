@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::metrics;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
+use crate::util::metrics;
 use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::stanza::Stanza;
 

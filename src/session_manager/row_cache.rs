@@ -7,7 +7,7 @@ use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use tracing::warn;
 
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 
 /// Cached rows of one table, by account. For each account, the caller supplies a change counter,
 /// which increases with each change of the account's rows.

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::cluster::durable::row_owners::AccountIncarnation;
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::net::outbox::{Outbox, OutboxError, OutboxItem};
 use crate::session_manager::client_tokens::ClientTokens;
@@ -19,7 +18,8 @@ use crate::session_manager::delivery_token::{DeliveryToken, Duty};
 use crate::session_manager::pep_interests::PepInterests;
 pub use crate::session_manager::session_ref::{SessionNumber, SessionRef};
 pub use crate::session_manager::write_outcome::{SessionWriteError, SessionWriteOutcome};
-use crate::supervision::lock;
+use crate::store::row_owners::AccountIncarnation;
+use crate::util::supervision::lock;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::{FullJid, Jid};
 use crate::xmpp::stanza::{Stanza, is_stanza};

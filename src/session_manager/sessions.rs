@@ -18,7 +18,6 @@ use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::cluster::handle::Cluster;
 use crate::cluster::node::NodeId;
-use crate::metrics;
 use crate::net::outbox::{Outbox, OutboxItem, OutboxLevel};
 use crate::session_manager::accounts::AccountStore;
 use crate::session_manager::config::{Config, ConflictPolicy};
@@ -30,7 +29,8 @@ use crate::session_manager::session::{
     BoundSession, SessionNumber, SessionWriteError, SessionWriteOutcome,
 };
 use crate::session_manager::session_handover::SessionHandover;
-use crate::unix_time::now_millis;
+use crate::util::metrics;
+use crate::util::unix_time::now_millis;
 use crate::xmpp::error::{StanzaCondition, StanzaError, StreamError};
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 

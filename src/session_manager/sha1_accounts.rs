@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tracing::{debug, info};
 
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::value_cache::ValueCache;
-use crate::cluster::durable::{DurableTables, Table, key_of};
+use crate::sasl::hash::HashFunction;
 use crate::session_manager::accounts::AccountStore;
-use crate::storage::StoreError;
-use crate::stream::sasl::hash::HashFunction;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::value_cache::ValueCache;
+use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// First part of the key of a durable row that marks an account with SCRAM-SHA-1 keys only. The

@@ -7,8 +7,8 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::ChangeConfirmation;
 use crate::cluster::node::NodeId;
+use crate::sasl::credentials::{Credentials, Iterations};
 use crate::session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError,
 };
@@ -22,8 +22,8 @@ use crate::session_manager::offline;
 use crate::session_manager::offline_delivery::{self, OfflinePage};
 use crate::session_manager::session::SessionRef;
 use crate::session_manager::subscription::SubscriptionState;
-use crate::stream::sasl::credentials::{Credentials, Iterations};
-use crate::wire_format::WireFormatTest;
+use crate::store::change::ChangeConfirmation;
+use crate::util::wire_format::WireFormatTest;
 use crate::xmpp::jid::BareJid;
 
 const FILE: &str = "session_manager";

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::hash::HashFunction;
 
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{DOMAIN, Node, Nodes, run, wait_for};
@@ -104,10 +104,10 @@ fn removed_account_leaves_nothing_behind() {
 
 #[test]
 fn interrupted_removal_is_completed() {
-    use jabiru::cluster::durable::fields::without_field_times;
-    use jabiru::cluster::durable::row::DurableRow;
-    use jabiru::storage::embedded::EmbeddedStore;
-    use jabiru::storage::{Store, StoreReader, StoreWrite};
+    use jabiru::store::engine::embedded::EmbeddedStore;
+    use jabiru::store::engine::{Store, StoreReader, StoreWrite};
+    use jabiru::store::fields::without_field_times;
+    use jabiru::store::row::DurableRow;
     let mut nodes = Nodes::start(1);
     for user in ["romeo", "juliet"] {
         nodes.account(user, "secret");

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use jabiru::auth::config as auth;
+use jabiru::session_manager::auth::config as auth;
 
 use crate::support::raw::Raw;
 use crate::support::{self, JABIRU, Nodes, SOON, succeed, wait_for};
@@ -314,7 +314,7 @@ fn reference_configuration_has_every_key_with_its_default() {
         ..Default::default()
     };
     expected.component.domains.insert(gateway.clone(), component);
-    let policy = jabiru::router::balance::BalancePolicy {
+    let policy = jabiru::component::balance::BalancePolicy {
         component_number: Some(1_000),
         prefer_local: Some(false),
         ..Default::default()

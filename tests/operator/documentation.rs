@@ -10,12 +10,12 @@ const UNSAID: [&str; 7] = ["|", "RFC 6120", "RFC 7395", "BOSH", "SASL", "Bind 2"
 
 #[test]
 fn protocols_page_lists_the_announced_features() {
-    let im = jabiru::im::all(&jabiru::im::config::Config::default());
+    let im = jabiru::router::im::all(&jabiru::router::im::config::Config::default());
     let xep = jabiru::features::all(
         &jabiru::features::config::Config::default(),
-        &jabiru::archive::config::Config::default(),
+        &jabiru::features::archive::config::Config::default(),
     );
-    let room = jabiru::upload::disk_space::DiskSpace::new("uploads".into(), 0);
+    let room = jabiru::features::upload::disk_space::DiskSpace::new("uploads".into(), 0);
     let own = jabiru::server::operator_settings::operator_extensions(
         &jabiru::config::Config::default(),
         &room,

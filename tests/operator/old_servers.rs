@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::hash::HashFunction;
 use tempfile::TempDir;
 
 use crate::support::deadline::{ended_within, terminate};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru::net::peer_tls::AnyCertificateVerifier;
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::hash::HashFunction;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};

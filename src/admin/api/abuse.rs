@@ -9,7 +9,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::ActionError;
+use crate::admin::actions::ActionError;
 use crate::admin::api::extractors::{JsonBody, QueryParams, Segment};
 use crate::admin::api::parse_limit;
 use crate::admin::api::problem::Problem;

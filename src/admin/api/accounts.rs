@@ -9,8 +9,8 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::accounts::{self, AccountDetails, AccountFilter};
 use crate::admin::Admin;
+use crate::admin::actions::accounts::{self, AccountDetails, AccountFilter};
 use crate::admin::api::extractors::{JsonBody, QueryParams, Segment};
 use crate::admin::api::problem::Problem;
 use crate::admin::api::{days_to_duration, parse_limit};

@@ -10,9 +10,9 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::accounts::{self, AccountFilter};
-use crate::actions::sessions;
 use crate::admin::Admin;
+use crate::admin::actions::accounts::{self, AccountFilter};
+use crate::admin::actions::sessions;
 use crate::admin::api::extractors::{QueryParams, Segment};
 use crate::admin::api::parse_limit;
 use crate::admin::api::problem::Problem;

@@ -10,9 +10,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::ActionError;
-use crate::actions::groups::{self, GroupInfo, GroupMembers, GroupSettings};
 use crate::admin::Admin;
+use crate::admin::actions::ActionError;
+use crate::admin::actions::groups::{self, GroupInfo, GroupMembers, GroupSettings};
 use crate::admin::api::extractors::{JsonBody, Segment, Segments};
 use crate::admin::api::problem::Problem;
 

@@ -10,8 +10,8 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::ActionError;
-use crate::actions::invitations::{self, OperatorInvitation};
+use crate::admin::actions::ActionError;
+use crate::admin::actions::invitations::{self, OperatorInvitation};
 use crate::admin::api::accounts::parse_path_account;
 use crate::admin::api::extractors::{JsonBody, Segment};
 use crate::admin::api::problem::Problem;

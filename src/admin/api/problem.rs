@@ -6,12 +6,12 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tracing::warn;
 
-use crate::actions::ActionError;
-use crate::actions::rooms::RoomError;
+use crate::admin::actions::ActionError;
+use crate::admin::actions::rooms::RoomError;
 use crate::admin::servers::ServersError;
-use crate::cluster::durable::change::ChangeError;
 use crate::session_manager::account_commands::AccountCommandError;
-use crate::storage::StoreError;
+use crate::store::change::ChangeError;
+use crate::store::engine::StoreError;
 
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]

@@ -9,8 +9,8 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
 use crate::admin::Admin;
+use crate::admin::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
 use crate::admin::api::days_to_duration;
 use crate::admin::api::extractors::JsonBody;
 use crate::admin::api::problem::Problem;

@@ -9,14 +9,14 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions::accounts;
-use crate::actions::messages::check_text;
-use crate::actions::rooms::{self, REASON_BYTES_MAX, RoomAffiliation, RoomError};
 use crate::admin::Admin;
+use crate::admin::actions::accounts;
+use crate::admin::actions::messages::check_text;
+use crate::admin::actions::rooms::{self, REASON_BYTES_MAX, RoomAffiliation, RoomError};
 use crate::admin::api::extractors::{JsonBody, QueryParams, Segment, Segments};
 use crate::admin::api::parse_limit;
 use crate::admin::api::problem::Problem;
-use crate::router::muc::admin::RoomSummary;
+use crate::features::muc::service::admin::RoomSummary;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

@@ -9,8 +9,8 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::actions;
 use crate::admin::Admin;
+use crate::admin::actions;
 use crate::admin::api::accounts::parse_path_account;
 use crate::admin::api::extractors::{QueryParams, Segment};
 use crate::admin::api::parse_limit;

@@ -1,9 +1,9 @@
 //! The archive preferences of an account (XEP-0441): as a row of the durable tables, and as the
 //! element `<prefs/>` in imported and exported files. XEP-0227 itself has no element for them.
 
-use crate::archive::config::ArchivePolicy;
-use crate::cluster::durable::Table;
-use crate::cluster::durable::change::DurableChange;
+use crate::features::archive::config::ArchivePolicy;
+use crate::store::Table;
+use crate::store::change::DurableChange;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::MAM;

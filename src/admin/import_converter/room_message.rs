@@ -1,7 +1,7 @@
 //! Converts archived messages of chat rooms to rows.
 
-use crate::archive::{ArchivePosition, MessageArchive};
-use crate::cluster::durable::change::DurableChange;
+use crate::router::archive::{ArchivePosition, MessageArchive};
+use crate::store::change::DurableChange;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER, STANZA_ID};

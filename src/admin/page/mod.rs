@@ -19,7 +19,7 @@ use hyper_util::service::TowerToHyperService;
 use crate::admin::Admin;
 use crate::admin::api;
 use crate::admin::page_access::{self, PageAccess};
-use crate::stream::sasl::hash::HashFunction;
+use crate::sasl::hash::HashFunction;
 
 /// Start of the URL paths at which the page requests its data. The rest of the path is as in the
 /// HTTP API.

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use memchr::memmem::find;
 
-use crate::stream::ack;
+use crate::net::ack;
 use crate::xml::pieces::pieces;
 use crate::xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 

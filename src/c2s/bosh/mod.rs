@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::c2s::bosh::session::BoshRequest;
 use crate::cluster::node::NodeId;
-use crate::connections::address_limiter::AddressPermit;
+use crate::net::connections::address_limiter::AddressPermit;
 
 /// A request with more bytes than this is large. At most [`LARGE_MAX`] large requests are read at
 /// the same time, because clients can send them before they have authenticated.

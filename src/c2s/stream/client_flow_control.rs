@@ -10,10 +10,10 @@ use tokio::time::sleep_until;
 
 use crate::c2s::listener::C2sListener;
 use crate::c2s::stream::C2sStream;
-use crate::connections::cluster_backpressure::ClusterBackpressure;
 use crate::net::read_pause::ReadPause;
 use crate::net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use crate::net::traffic_meters::SharedTrafficMeter;
+use crate::router::cluster_backpressure::ClusterBackpressure;
 use crate::xmpp::jid::BareJid;
 
 /// Counts what the server reads from one client, to decide when it must pause reading.

@@ -34,11 +34,11 @@ use crate::c2s::web::progress::HttpProgress;
 use crate::c2s::web::request::{is_allowed_origin, refuse};
 use crate::cluster::node::{NodeId, NodeState};
 use crate::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest, NodeRequestError};
-use crate::connections::address_limiter::AddressRefusal;
-use crate::connections::config::STANZA_BYTES_MAX;
-use crate::drain::ShutdownWatch;
+use crate::net::connections::address_limiter::AddressRefusal;
+use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::net::socket::Socket;
-use crate::supervision::spawn;
+use crate::util::drain::ShutdownWatch;
+use crate::util::supervision::spawn;
 
 /// URL path of BOSH requests.
 pub(super) const PATH: &str = "/http-bind";
@@ -510,7 +510,7 @@ fn encode(value: &impl Serialize) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn node_requests_keep_their_wire_format() {

@@ -26,10 +26,10 @@ use tracing::{debug, warn};
 use crate::c2s::listener::C2sListener;
 use crate::c2s::web::progress::HttpProgress;
 use crate::c2s::web::request::refuse;
-use crate::connections::address_limiter::AddressPermit;
-use crate::upload::disk_space::FileOrigin;
-use crate::upload::slot::{UNKNOWN_MEDIA_TYPE, URL_PATH, UploadSlot};
-use crate::upload::{PutError, Uploads};
+use crate::features::upload::disk_space::FileOrigin;
+use crate::features::upload::slot::{UNKNOWN_MEDIA_TYPE, URL_PATH, UploadSlot};
+use crate::features::upload::{PutError, Uploads};
+use crate::net::connections::address_limiter::AddressPermit;
 
 /// Bytes read from the disk at a time. Unmeasured default.
 const READ_BYTES: usize = 32 << 10;

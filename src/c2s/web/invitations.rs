@@ -1,4 +1,4 @@
-//! The web pages of invitations (`invitations::page`): shows them, and creates accounts from their
+//! The web pages of invitations (`features::invitations::page`): shows them, and creates accounts from their
 //! forms.
 
 use std::net::IpAddr;
@@ -14,12 +14,12 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::c2s::listener::C2sListener;
-use crate::invitations::InvitationLookup;
-use crate::invitations::apps::System;
-use crate::invitations::invitation::{Invitation, InvitationToken};
-use crate::invitations::page::{self, Visitor};
-use crate::invitations::registration::RegisterError;
-use crate::stream::client::registration::{NewAccountRequest, PresentedInvitation};
+use crate::c2s::negotiation::registration::{NewAccountRequest, PresentedInvitation};
+use crate::features::invitations::InvitationLookup;
+use crate::features::invitations::apps::System;
+use crate::features::invitations::invitation::{Invitation, InvitationToken};
+use crate::features::invitations::page::{self, Visitor};
+use crate::features::invitations::registration::RegisterError;
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::Domain;
 

@@ -29,15 +29,15 @@ use tracing::debug;
 
 use crate::c2s::bosh::BoshSessions;
 use crate::c2s::listener::C2sListener;
+use crate::c2s::negotiation::{ClientChannel, ClientStreamMachine};
 use crate::c2s::pending_client::{C2sTransport, ClientNegotiationFailure, PendingClient};
 use crate::c2s::web::progress::{HttpProgress, UNSENT_BYTES_MAX};
-use crate::connections::address_limiter::{AddressPermit, AddressRefusal};
 use crate::net::connection::StreamConnection;
+use crate::net::connections::address_limiter::{AddressPermit, AddressRefusal};
 use crate::net::socket::Socket;
 use crate::net::socket::websocket::WebSocket;
+use crate::sasl::scram::ChannelBindings;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::stream::client::{ClientChannel, ClientStreamMachine};
-use crate::stream::sasl::scram::ChannelBindings;
 
 /// Maximum size of a request's headers. Unmeasured default.
 const REQUEST_HEADER_BYTES_MAX: usize = 16 * 1024;

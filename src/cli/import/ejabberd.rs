@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use crate::admin::import::{PIE, preferences_element};
-use crate::archive::config::ArchivePolicy;
 use crate::cli::import::archives::{self, jid_of};
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::mongooseim::{self, PreferenceRows};
@@ -15,6 +14,7 @@ use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, scram_credentials,
 };
 use crate::cli::import::sql::{SqlRow, read_rows};
+use crate::features::archive::config::ArchivePolicy;
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{
     BLOCKING, CLIENT, DATA, MUC_ADMIN, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER, VCARD,

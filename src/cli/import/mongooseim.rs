@@ -7,12 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Map, Value};
 
 use crate::admin::import::preferences_element;
-use crate::archive::config::ArchivePolicy;
 use crate::cli::import::archived_message::{ArchivedMessage, DataOwner, room_message};
 use crate::cli::import::erlang::{self, ErlangTerm};
 use crate::cli::import::prosody::{form_field, offline_message};
 use crate::cli::import::source::{decode_hex, scram_credentials};
 use crate::cli::import::sql::SqlRow;
+use crate::features::archive::config::ArchivePolicy;
 use crate::features::time::utc_millis;
 use crate::xml::element::Element;
 use crate::xml::escape::{escape_text, write_attribute};
@@ -225,7 +225,7 @@ mod tests {
     use base64::engine::general_purpose::STANDARD;
 
     use super::*;
-    use crate::stream::sasl::hash::HashFunction;
+    use crate::sasl::hash::HashFunction;
 
     /// Checks the examples in MongooseIM's description of its password format against their
     /// passwords.

@@ -12,13 +12,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::admin::import::{PIE, PIE_SCRAM, preferences_element};
-use crate::archive::config::ArchivePolicy;
 use crate::cli::import::archived_message::{archive_element, without_sender_address};
 use crate::cli::import::lua::{LuaParser, LuaTable, LuaValue};
 use crate::cli::import::pie;
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, decode_hex, decode_percent, read_text,
 };
+use crate::features::archive::config::ArchivePolicy;
 use crate::features::time::utc;
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{

@@ -5,7 +5,7 @@
 /// this module.
 ///
 /// A module whose present name begins with its former one has no entry, because a filter matches
-/// the beginning of a target.
+/// the beginning of a target. The same holds inside [`MOVED_FOLDERS`].
 pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::archive", "jabiru::features::archive::store"),
     ("jabiru::archive::aging", "jabiru::features::archive::store::retention"),
@@ -15,10 +15,11 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::archive::storing", "jabiru::features::archive::store::writer"),
     ("jabiru::cluster::asks", "jabiru::cluster::node_request"),
     ("jabiru::cluster::doorman", "jabiru::cluster::admission_check"),
-    ("jabiru::cluster::durable::backup", "jabiru::cluster::durable::restore"),
-    ("jabiru::cluster::durable::writer", "jabiru::cluster::durable::commit_thread"),
-    ("jabiru::cluster::joining", "jabiru::cluster::readiness"),
+    ("jabiru::cluster::durable::backup", "jabiru::store::restore"),
+    ("jabiru::cluster::durable::writer", "jabiru::store::commit_thread"),
+    ("jabiru::cluster::joining", "jabiru::store::readiness"),
     ("jabiru::cluster::line", "jabiru::cluster::action_executor"),
+    ("jabiru::cluster::registry", "jabiru::store::node_registry"),
     ("jabiru::cluster::tending", "jabiru::cluster::driver_tasks"),
     ("jabiru::cluster::transport", "jabiru::cluster::gossip_transport"),
     ("jabiru::door::c2s", "jabiru::c2s::connection"),
@@ -29,10 +30,10 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::door::entry", "jabiru::c2s::negotiation_actions"),
     ("jabiru::door::entry", "jabiru::c2s::pending_client"),
     ("jabiru::door::entry", "jabiru::login"),
-    ("jabiru::door::kept", "jabiru::connections::resumption_table"),
+    ("jabiru::door::kept", "jabiru::net::connections::resumption_table"),
     ("jabiru::door::leaving", "jabiru::c2s::disconnect"),
     ("jabiru::door::registering", "jabiru::c2s::registration"),
-    ("jabiru::door::registering", "jabiru::invitations::registration"),
+    ("jabiru::door::registering", "jabiru::features::invitations::registration"),
     ("jabiru::door::resuming", "jabiru::c2s::resumption"),
     ("jabiru::door::s2s", "jabiru::s2s"),
     ("jabiru::door::s2s::ending", "jabiru::s2s::stream_end"),
@@ -40,38 +41,40 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::door::s2s::peer", "jabiru::s2s::connection"),
     ("jabiru::door::s2s::reverse", "jabiru::s2s::reverse_direction"),
     ("jabiru::door::securing", "jabiru::c2s::tls"),
-    ("jabiru::door::strangers", "jabiru::connections::refused_connections"),
+    ("jabiru::door::strangers", "jabiru::net::connections::refused_connections"),
     ("jabiru::door::web", "jabiru::c2s::web"),
     ("jabiru::door::web::files", "jabiru::c2s::web::files"),
-    ("jabiru::im::subscribing", "jabiru::im::subscriptions"),
+    ("jabiru::im::subscribing", "jabiru::router::im::subscriptions"),
     ("jabiru::router::abroad", "jabiru::features::pep::remote_clients"),
     ("jabiru::router::act", "jabiru::router::dispatch"),
     ("jabiru::router::act", "jabiru::session_manager::sessions"),
-    ("jabiru::router::archiving", "jabiru::router::archive"),
+    ("jabiru::router::archiving", "jabiru::features::archive::routing"),
     ("jabiru::router::asking", "jabiru::router::iq_permission"),
     ("jabiru::router::capabilities", "jabiru::features::pep::capabilities"),
-    ("jabiru::router::delegating", "jabiru::router::delegation"),
-    ("jabiru::router::elsewhere", "jabiru::router::remote_servers"),
-    ("jabiru::router::in_name", "jabiru::router::privileged_iq"),
+    ("jabiru::router::components", "jabiru::component::registry"),
+    ("jabiru::router::delegating", "jabiru::component::delegation"),
+    ("jabiru::router::elsewhere", "jabiru::s2s::routing"),
+    ("jabiru::router::in_name", "jabiru::component::privileged_iq"),
     ("jabiru::router::incoming", "jabiru::router::inbound_envelopes"),
     ("jabiru::router::lost", "jabiru::router::node_changes"),
-    ("jabiru::router::muc::archiving", "jabiru::router::muc::archive"),
-    ("jabiru::router::muc::copying", "jabiru::router::muc::replication"),
-    ("jabiru::router::muc::moving", "jabiru::router::muc::handover"),
-    ("jabiru::router::muc::moving", "jabiru::router::muc::home_change"),
-    ("jabiru::router::muc::telling", "jabiru::router::muc::occupant_delivery"),
+    ("jabiru::router::muc::archiving", "jabiru::features::muc::service::archive"),
+    ("jabiru::router::muc::copying", "jabiru::features::muc::service::replication"),
+    ("jabiru::router::muc::moving", "jabiru::features::muc::service::handover"),
+    ("jabiru::router::muc::moving", "jabiru::features::muc::service::home_change"),
+    ("jabiru::router::muc::telling", "jabiru::features::muc::service::occupant_delivery"),
     ("jabiru::router::notifying", "jabiru::features::pep::notifier"),
     ("jabiru::router::orders", "jabiru::router::node_requests"),
-    ("jabiru::router::passing", "jabiru::router::component_delivery"),
+    ("jabiru::router::passing", "jabiru::component::delivery"),
     ("jabiru::router::removal", "jabiru::router::account_removal"),
     ("jabiru::router::requests", "jabiru::router::account_requests"),
     ("jabiru::router::storing", "jabiru::router::offline_storage"),
     ("jabiru::router::waking", "jabiru::features::push::notifier"),
     ("jabiru::router::waking::answers", "jabiru::features::push::answers"),
-    ("jabiru::s2s_manager::connect", "jabiru::s2s_manager::happy_eyeballs"),
-    ("jabiru::s2s_manager::keep", "jabiru::s2s_manager::link_task"),
-    ("jabiru::s2s_manager::outgoing", "jabiru::s2s_manager::connector"),
-    ("jabiru::s2s_manager::writer", "jabiru::s2s_manager::link_writer"),
+    ("jabiru::s2s_manager::certificate", "jabiru::net::peer_certificate"),
+    ("jabiru::s2s_manager::connect", "jabiru::s2s::manager::happy_eyeballs"),
+    ("jabiru::s2s_manager::keep", "jabiru::s2s::manager::link_task"),
+    ("jabiru::s2s_manager::outgoing", "jabiru::s2s::manager::connector"),
+    ("jabiru::s2s_manager::writer", "jabiru::s2s::manager::link_writer"),
     ("jabiru::server::admitted", "jabiru::server::admission"),
     ("jabiru::server::doors", "jabiru::server::listeners"),
     ("jabiru::server::ending", "jabiru::server::shutdown"),
@@ -83,14 +86,29 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::session_manager::handing", "jabiru::session_manager::offline_delivery"),
     ("jabiru::session_manager::known", "jabiru::session_manager::row_cache"),
     ("jabiru::session_manager::made_up", "jabiru::session_manager::cluster_secret"),
-    ("jabiru::upload::questions", "jabiru::upload::node_requests"),
-    ("jabiru::xep::commands", "jabiru::features::commands"),
+    ("jabiru::upload::questions", "jabiru::features::upload::node_requests"),
+    ("jabiru::xep::commands", "jabiru::admin::ad_hoc_commands"),
     ("jabiru::xep::register", "jabiru::features::register"),
+];
+
+/// Folders that have moved as a whole: the former name and the present one. The modules inside have
+/// kept their names, unless [`FORMER_MODULES`] lists them.
+pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
+    ("jabiru::abuse", "jabiru::features::abuse"),
+    ("jabiru::acme", "jabiru::admin::acme"),
+    ("jabiru::auth", "jabiru::session_manager::auth"),
+    ("jabiru::cluster::durable", "jabiru::store"),
+    ("jabiru::im", "jabiru::router::im"),
+    ("jabiru::router::muc", "jabiru::features::muc::service"),
+    ("jabiru::s2s_manager", "jabiru::s2s::manager"),
+    ("jabiru::storage", "jabiru::store::engine"),
+    ("jabiru::upload", "jabiru::features::upload"),
 ];
 
 /// Present log targets whose debug messages came from a former module, but whose other messages did
 /// not. A directive for the former module applies to them only if it shows debug messages.
 /// Otherwise, `FORMER=error` would also hide warnings that were never in the former module.
-/// `jabiru::s2s` is in this list because a directive for it also applies to `jabiru::s2s_manager`.
-pub(super) const MIXED_TARGETS: [&str; 3] =
-    ["jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];
+/// `jabiru::component` and `jabiru::s2s` are in this list because a directive for a module also
+/// applies to the modules inside it.
+pub(super) const MIXED_TARGETS: [&str; 4] =
+    ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];

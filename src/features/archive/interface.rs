@@ -1,27 +1,27 @@
 //! The archives as the router, chat rooms and operators' commands use them: see
-//! `crate::archive::MessageArchive`.
+//! `crate::router::archive::MessageArchive`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::archive::config::ArchivePolicy;
-use crate::archive::id::ArchiveId;
-use crate::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
-use crate::archive::{
-    AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, OldMessageCounts,
-};
-use crate::cluster::durable::backup::FurtherBackupRows;
-use crate::cluster::durable::change::{ChangeError, DurableChange};
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
+use crate::features::archive::config::ArchivePolicy;
 use crate::features::archive::room_requests;
 use crate::features::archive::store::preferences::ArchivePreferences;
 use crate::features::archive::store::{ArchiveStore, ArchivedConversation, Tail};
+use crate::router::archive::id::ArchiveId;
+use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
+use crate::router::archive::{
+    AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, OldMessageCounts,
+};
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::storage::StoreError;
+use crate::store::backup::FurtherBackupRows;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::{BareJid, Jid};

@@ -1,9 +1,9 @@
 //! Parses archive queries and preferences. No I/O.
 
-use crate::archive::config::ArchivePolicy;
-use crate::archive::id::ArchiveId;
+use crate::features::archive::config::ArchivePolicy;
 use crate::features::archive::store::paging::{ArchiveQuery, RsmPosition};
 use crate::features::archive::store::preferences::ArchivePreferences;
+use crate::router::archive::id::ArchiveId;
 use crate::xml::element::Element;
 use crate::xmpp::date;
 use crate::xmpp::error::{StanzaCondition, StanzaError};

@@ -112,8 +112,8 @@ pub fn preferences(preferences: &ArchivePreferences) -> Element {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::id::ArchiveId;
     use crate::features::archive::store::record::ArchiveRecord;
+    use crate::router::archive::id::ArchiveId;
 
     fn entry(micros: u64) -> ArchiveEntry {
         let message =

@@ -4,6 +4,7 @@
 //! `store` has the messages. The router, chat rooms and operators' commands use it through
 //! `interface`.
 
+pub mod config;
 mod interface;
 pub mod log;
 pub mod mam_request;
@@ -11,18 +12,19 @@ pub mod mam_xml;
 pub mod reader;
 pub mod replicated_log;
 mod room_requests;
+pub(crate) mod routing;
 pub mod store;
 
 use std::sync::{Arc, OnceLock};
 
-use crate::archive::MessageArchive;
-use crate::archive::config::Config;
-use crate::extension::{
-    Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, RouterHandle,
-};
 use crate::features::announcements::FeatureAnnouncement;
+use crate::features::archive::config::Config;
 use crate::features::archive::mam_request::MamQuery;
 use crate::features::archive::store::ArchiveStore;
+use crate::router::archive::MessageArchive;
+use crate::router::extension::{
+    Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, RouterHandle,
+};
 use crate::session_manager::session::SessionRef;
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaCondition;

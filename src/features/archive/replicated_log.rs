@@ -20,9 +20,6 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use crate::cluster::aligned_sleep::aligned_sleep;
-use crate::cluster::durable::clock::AHEAD_MAX;
-use crate::cluster::durable::store_health::StoreHealth;
 use crate::cluster::handle::Cluster;
 use crate::cluster::members::{ClusterMember, ClusterMembers};
 use crate::cluster::node::{NodeId, NodeName};
@@ -37,9 +34,12 @@ use crate::features::archive::log::requests::{
     find_missing,
 };
 use crate::features::archive::log::store::{ArchiveLog, Retention};
-use crate::metrics;
-use crate::storage::StoreError;
-use crate::supervision::{lock, spawn_critical_thread};
+use crate::store::clock::AHEAD_MAX;
+use crate::store::engine::StoreError;
+use crate::store::store_health::StoreHealth;
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::metrics;
+use crate::util::supervision::{lock, spawn_critical_thread};
 
 /// The topic number of requests between nodes about archives, by which the receiving node passes
 /// them to this module.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::archive::rooms::SenderVisibility;
 use crate::features::archive::mam_request::{self, MamQuery};
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::paging::ArchiveQuery;
 use crate::features::archive::{mam_xml, reader};
+use crate::router::archive::rooms::SenderVisibility;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;

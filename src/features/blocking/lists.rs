@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::session_manager::row_cache::AccountRowCache;
-use crate::storage::StoreError;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Size limit of the cache: the number of lists plus the number of addresses in them. A full cache

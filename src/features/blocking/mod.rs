@@ -10,18 +10,18 @@ use bytes::Bytes;
 
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
-use crate::extension::{
-    Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, Modules,
-    SessionFlagChange, StanzaHooks,
-};
+use crate::features::abuse::reporting;
 use crate::features::blocking::lists::{
     AccountBlockList, AccountBlockLists, BlockListChange, is_self_or_server,
 };
 use crate::features::config::Config;
-use crate::features::reporting;
+use crate::router::extension::{
+    Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, Modules,
+    SessionFlagChange, StanzaHooks,
+};
 use crate::session_manager::contact::Contact;
 use crate::session_manager::session;
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 use crate::xml::element::Element;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};

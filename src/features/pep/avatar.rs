@@ -8,17 +8,19 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use sha1::{Digest, Sha1};
 
-use crate::cluster::durable::Table;
-use crate::cluster::durable::change::DurableChange;
-use crate::extension::{Effect, Extension, ExtensionInfo, IqContext, Modules, RouterHandle};
 use crate::features::pep::may_read;
 use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::pubsub_xml::{self, PepEvent};
 use crate::features::pep::store::{PepItem, PepStore};
+use crate::router::extension::{
+    Effect, Extension, ExtensionInfo, IqContext, Modules, RouterHandle,
+};
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::row_cache::AccountRowCache;
-use crate::storage::StoreError;
-use crate::unix_time::micros;
+use crate::store::Table;
+use crate::store::change::DurableChange;
+use crate::store::engine::StoreError;
+use crate::util::unix_time::micros;
 use crate::xml::element::Element;
 use crate::xml::head::Raw;
 use crate::xml::pieces::{children, pieces};

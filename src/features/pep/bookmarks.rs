@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use crate::cluster::durable::change::DurableChange;
-use crate::cluster::durable::{Table, key_of};
-use crate::extension::{Effect, Extension, ExtensionInfo};
 use crate::features::pep::options::{PepNodeOptions, SendLastItem};
 use crate::features::pep::pubsub_xml::{self, PepEvent};
 use crate::features::pep::store::{PepItem, PepStore};
+use crate::router::extension::{Effect, Extension, ExtensionInfo};
 use crate::session_manager::access_model::AccessModel;
-use crate::storage::StoreError;
-use crate::unix_time::micros;
+use crate::store::change::DurableChange;
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
+use crate::util::unix_time::micros;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};

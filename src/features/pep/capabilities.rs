@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use tracing::{debug, trace};
 
-use crate::extension::{RouterHandle, VisibleAccounts};
 use crate::features::caps::{self, ClientCaps};
 use crate::features::pep::notifier::PepNotifier;
+use crate::router::extension::{RouterHandle, VisibleAccounts};
 use crate::session_manager::pep_interests::{PepInterests, PepNodeNames};
 use crate::session_manager::session::BoundSession;
 use crate::xml::element::Element;

@@ -3,13 +3,13 @@
 
 use bytes::Bytes;
 
-use crate::extension::{Effect, IqContext, IqReply, IqResult};
 use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::pubsub_xml::{self, PepEvent};
 use crate::features::pep::request::PubsubRequest;
 use crate::features::pep::store::{PepItem, PepItemMetadata, PepStore};
 use crate::features::pep::{Pep, avatar, bookmarks, displayed_sync, subscriptions};
-use crate::unix_time::micros;
+use crate::router::extension::{Effect, IqContext, IqReply, IqResult};
+use crate::util::unix_time::micros;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;

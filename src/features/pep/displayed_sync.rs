@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use memchr::memmem::Finder;
 
-use crate::extension::{Extension, ExtensionInfo};
 use crate::features::pep::options::{PUBLISH_OPTIONS, PepNodeOptions, SendLastItem};
+use crate::router::extension::{Extension, ExtensionInfo};
 use crate::session_manager::access_model::AccessModel;
 use crate::xml::element::Element;
 use crate::xml::escape::may_hold;

@@ -23,15 +23,15 @@ mod visible_nodes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::extension::{
-    Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, Modules, PresenceHooks,
-    RouterHandle, VisibleAccounts,
-};
 use crate::features::config;
 use crate::features::pep::notifier::PepNotifier;
 use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::request::PubsubRequest;
 use crate::features::pep::store::{PepItem, PepStore};
+use crate::router::extension::{
+    Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, Modules, PresenceHooks,
+    RouterHandle, VisibleAccounts,
+};
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::session::BoundSession;
 use crate::xml::element::Element;
@@ -301,7 +301,7 @@ fn answer_for_server(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     Ok(Element::new("pubsub", PUBSUB).child(items).to_bytes(CLIENT).into())
 }
 
-fn owner_reply(element: Element) -> crate::extension::IqReply {
+fn owner_reply(element: Element) -> crate::router::extension::IqReply {
     Element::new("pubsub", PUBSUB_OWNER).child(element).to_bytes(CLIENT).into()
 }
 

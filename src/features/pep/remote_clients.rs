@@ -9,7 +9,6 @@ use bytes::Bytes;
 use dashmap::mapref::one::RefMut;
 use tracing::warn;
 
-use crate::extension::{Effect, RouterHandle};
 use crate::features::caps::ClientCaps;
 use crate::features::pep::capabilities::{capabilities_request, is_capabilities_answer};
 use crate::features::pep::notifier::{
@@ -17,9 +16,10 @@ use crate::features::pep::notifier::{
     subscribers,
 };
 use crate::features::pep::options::SendLastItem;
+use crate::router::extension::{Effect, RouterHandle};
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::pep_interests::{PepInterests, PepNodeNames};
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;

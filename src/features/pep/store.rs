@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::features::pep::options::PepNodeOptions;
-use crate::storage::StoreError;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Marks the key of a row that contains the configuration of a PEP node. These rows are adjacent,
@@ -250,10 +250,10 @@ fn unreadable() -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::durable::owner_of;
     use crate::features::pep::options::SendLastItem;
     use crate::session_manager::access_model::AccessModel;
-    use crate::wire_format::WireFormatTest;
+    use crate::store::owner_of;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn pubsub_row_format() {

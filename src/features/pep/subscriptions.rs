@@ -1,11 +1,11 @@
 //! Explicit subscriptions to PEP nodes (XEP-0060 §6), which depend neither on the capabilities of
 //! the client nor on the roster. `notifier` delivers the notifications.
 
-use crate::extension::{Effect, IqContext, IqReply, IqResult};
 use crate::features::pep::may_read;
 use crate::features::pep::options::SendLastItem;
 use crate::features::pep::pubsub_xml::{self, PepEvent};
 use crate::features::pep::store::{BATCH_MAX, PepStore};
+use crate::router::extension::{Effect, IqContext, IqReply, IqResult};
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::PUBSUB_ERRORS;

@@ -4,7 +4,7 @@
 use crate::features::pep::bookmarks;
 use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::store::{PepItem, PepStore};
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
 impl PepStore<'_> {

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use crate::extension::{Modules, RouterHandle, encode_request_id};
 use crate::features::push::notification::{PushResponse, parse_response};
 use crate::features::push::notifier::{PushNotifier, SentPushNotification};
 use crate::features::push::registrations::{PushRegistration, read_registrations, store_changes};
-use crate::metrics;
-use crate::supervision::spawn;
+use crate::router::extension::{Modules, RouterHandle, encode_request_id};
+use crate::util::metrics;
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 

@@ -1,7 +1,7 @@
 //! Decides whether a message is worth a push notification: texts, calls and invitations are, typing
 //! notifications and read markers are not. No I/O.
 
-use crate::archive::content::is_user_content;
+use crate::router::archive::content::is_user_content;
 use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{CARBONS, CLIENT, FORWARD};
 use crate::xmpp::stanza::Stanza;

@@ -12,17 +12,17 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::extension::{
-    Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, OfflineClientHooks,
-    RouterHandle, WaitingPlace,
-};
 use crate::features::config::Config;
 use crate::features::push::answers::ID_PREFIX;
 use crate::features::push::notifier::PushNotifier;
 use crate::features::push::registrations::{
     PushKey, PushRegistration, StoredPushRegistration, read_registrations, store_changes,
 };
-use crate::unix_time::micros;
+use crate::router::extension::{
+    Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, OfflineClientHooks,
+    RouterHandle, WaitingPlace,
+};
+use crate::util::unix_time::micros;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};

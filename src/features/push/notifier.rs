@@ -13,15 +13,15 @@ use tracing::debug;
 
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
-use crate::extension::{Effect, Modules, RouterHandle, WaitingPlace};
 use crate::features::push::filter::is_worth_push;
 use crate::features::push::notification::notification_payload;
 use crate::features::push::rate_limiter::PushRateLimiter;
 use crate::features::push::registrations::{PushKey, PushRegistration, PushRegistrations};
-use crate::metrics;
+use crate::router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
 use crate::session_manager::session::DISCONNECTED;
 use crate::session_manager::sessions::SessionEntries;
-use crate::supervision::spawn;
+use crate::util::metrics;
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, Domain};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;

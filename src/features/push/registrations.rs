@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::session_manager::row_cache::AccountRowCache;
-use crate::storage::StoreError;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Size limit of the cache: the number of accounts plus the number of their registrations. A full
@@ -123,7 +123,7 @@ fn unreadable() -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn push_registration_row_format() {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::stream::client::registration::RegistrationRules;
+use crate::c2s::negotiation::registration::RegistrationRules;
 use crate::units::Span;
 
 /// The section `[register]`.

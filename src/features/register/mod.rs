@@ -1,15 +1,17 @@
 //! In-band registration for logged-in users (XEP-0077 §3.2, §3.3): changes a password, removes an
-//! account. New accounts are created before login, in `stream/client`.
+//! account. New accounts are created before login, in `c2s/negotiation`.
 
 pub mod config;
 
 use tracing::info;
 
-use crate::auth::AuthOperation;
-use crate::extension::{Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply};
+use crate::c2s::negotiation::registration::{RegisterQuery, RegistrationRules, registered_fields};
 use crate::features::register::config::Config;
+use crate::router::extension::{
+    Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply,
+};
 use crate::session_manager::accounts::HashError;
-use crate::stream::client::registration::{RegisterQuery, RegistrationRules, registered_fields};
+use crate::session_manager::auth::AuthOperation;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Domain, Jid};
 use crate::xmpp::namespaces::REGISTER;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-use crate::extension::RouterHandle;
-use crate::stream::server::DomainPair;
+use crate::router::extension::RouterHandle;
+use crate::s2s::negotiation::DomainPair;
 use crate::xml::element::Element;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, FEDERATION_INFO};

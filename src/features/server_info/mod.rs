@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::cluster::ephemeral_rows::S2sLinkState;
-use crate::extension::{Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, RouterHandle};
 use crate::features::server_info::consents::ServerInfoConsents;
-use crate::stream::server::DomainPair;
-use crate::supervision::spawn_critical;
+use crate::router::extension::{
+    Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, RouterHandle,
+};
+use crate::s2s::negotiation::DomainPair;
+use crate::util::supervision::spawn_critical;
 use crate::xml::element::Element;
 use crate::xmpp::jid::Domain;
 use crate::xmpp::namespaces::{

@@ -16,19 +16,21 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant as Steady, sleep_until, timeout};
 use tracing::{debug, info};
 
-use crate::auth::{AuthAnswer, AuthOperation, AuthService, AuthServices, ServiceError};
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{Table, key_of};
-use crate::metrics;
+use crate::sasl::credentials::{
+    Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
+};
+use crate::sasl::failure::{SaslFailure, SaslRefusal};
 use crate::session_manager::account_commands::{self, AccountCommand, AccountCommandError};
 use crate::session_manager::accounts::AccountStore;
 use crate::session_manager::accounts::login_tokens::within_login_time;
-use crate::storage::StoreError;
-use crate::stream::sasl::credentials::{
-    Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
+use crate::session_manager::auth::{
+    AuthAnswer, AuthOperation, AuthService, AuthServices, ServiceError,
 };
-use crate::stream::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::unix_time::now_seconds;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
+use crate::util::metrics;
+use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::BareJid;
 
 /// The last answers of a service about an account are stored in a row of the table `last`. The
@@ -432,8 +434,8 @@ fn is_within(time: u64, age_max: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::sasl::credentials::Iterations;
-    use crate::wire_format::WireFormatTest;
+    use crate::sasl::credentials::Iterations;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn external_account_rows_keep_their_wire_format() {

@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tracing::{debug, info};
 
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::cluster::durable::{Table, key_of};
+use crate::sasl::credentials::Credentials;
+use crate::sasl::failure::SaslFailure;
+use crate::sasl::hash::HashFunction;
+use crate::sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
 use crate::session_manager::accounts::AccountStore;
-use crate::storage::StoreError;
-use crate::stream::sasl::credentials::Credentials;
-use crate::stream::sasl::failure::SaslFailure;
-use crate::stream::sasl::hash::HashFunction;
-use crate::stream::sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
-use crate::unix_time::{now_seconds, system_time};
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
+use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
 /// Start of the second part of the key of a device's row. The first part is the account.
@@ -325,8 +325,8 @@ fn key(account: &BareJid, device: &str) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::sasl::scram::ChannelBindings;
-    use crate::wire_format::WireFormatTest;
+    use crate::sasl::scram::ChannelBindings;
+    use crate::util::wire_format::WireFormatTest;
 
     const DAY: u64 = 86_400;
 

@@ -12,14 +12,14 @@
 
 use tracing::info;
 
-use crate::cluster::durable::backup::SHA512_KEYS;
-use crate::cluster::durable::change::DurableChange;
-use crate::cluster::durable::{Table, key_of};
+use crate::sasl::credentials::Credentials;
+use crate::sasl::hash::HashFunction;
 use crate::session_manager::accounts::AccountStore;
 use crate::session_manager::accounts::login_tokens::within_login_time;
-use crate::storage::StoreError;
-use crate::stream::sasl::credentials::Credentials;
-use crate::stream::sasl::hash::HashFunction;
+use crate::store::backup::SHA512_KEYS;
+use crate::store::change::DurableChange;
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
 use crate::xmpp::jid::BareJid;
 
 impl AccountStore {
@@ -133,8 +133,8 @@ fn login_key(account: &BareJid, credentials: &Credentials) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::sasl::credentials::Iterations;
-    use crate::wire_format::WireFormatTest;
+    use crate::sasl::credentials::Iterations;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn scram_sha_512_keys_of_a_late_login_do_not_replace_those_of_a_new_password() {

@@ -1,4 +1,4 @@
-//! Records which state of the shared groups each client of this node knows. `im/shared_groups`
+//! Records which state of the shared groups each client of this node knows. `router/im/shared_groups`
 //! tells clients of changes.
 
 use std::collections::{BTreeSet, HashMap};

@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::auth::ServiceError;
-use crate::cluster::aligned_sleep::aligned_sleep;
-use crate::cluster::durable::change::ChangeError;
 use crate::cluster::node::NodeState;
+use crate::session_manager::auth::ServiceError;
 use crate::session_manager::groups::SharedGroups;
 use crate::session_manager::groups::definition::{GroupDefinitions, MEMBERS_MAX};
 use crate::session_manager::groups::directory_reader::{
     DirectoryReading, READING_TIME_MAX, read_groups,
 };
 use crate::session_manager::groups::stored::{DIRECTORY, directory_read_at, directory_read_change};
-use crate::storage::StoreError;
-use crate::unix_time::{now_millis, now_seconds, since_1970};
+use crate::store::change::ChangeError;
+use crate::store::engine::StoreError;
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::unix_time::{now_millis, now_seconds, since_1970};
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// How often a node checks whether it must read the directory.

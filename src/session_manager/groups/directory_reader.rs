@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::auth::{AuthService, AuthServices, DirectoryEntry, DirectorySearch, ServiceError};
+use crate::session_manager::auth::{
+    AuthService, AuthServices, DirectoryEntry, DirectorySearch, ServiceError,
+};
 use crate::session_manager::groups::config::DirectoryGroupsConfig;
 use crate::session_manager::groups::definition::{
     GROUPS_MAX, GroupDefinitions, MEMBERS_MAX, check_name,

@@ -5,7 +5,7 @@
 //! Nothing is stored for a pair of accounts: `snapshot` computes which accounts each account sees,
 //! that is, has in its roster and gets presence from. `contacts` merges these shared contacts with
 //! the accounts' own ones, so all modules that read contacts get both. When groups change,
-//! `im::shared_groups` notifies the clients.
+//! `router::im::shared_groups` notifies the clients.
 
 pub mod announced;
 pub mod config;
@@ -23,8 +23,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::{error, warn};
 
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError};
-use crate::cluster::durable::{DurableTables, Table};
 use crate::session_manager::accounts::AccountStore;
 use crate::session_manager::groups::announced::AnnouncedGroups;
 use crate::session_manager::groups::config::DirectoryGroupsConfig;
@@ -34,7 +32,9 @@ use crate::session_manager::groups::snapshot::{DomainAccounts, GroupSnapshot, Gr
 use crate::session_manager::groups::stored::{
     COMMANDS, DIRECTORY, DirectoryWriteCounts, RowsInUse, StoredGroups,
 };
-use crate::storage::StoreError;
+use crate::store::change::{ChangeConfirmation, ChangeError};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table};
 use crate::xmpp::jid::BareJid;
 
 /// The pause after a search for accounts is this many times as long as the search. So searches take

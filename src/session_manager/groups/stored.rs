@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::cluster::durable::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::session_manager::groups::definition::{GroupDefinition, GroupDefinitions, GroupMember};
-use crate::storage::StoreError;
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// Maximum number of rows in one change. Their keys take less than 300 KiB, which leaves space for
@@ -282,8 +282,8 @@ fn encode(row: &impl Serialize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::durable::owner_of;
-    use crate::wire_format::WireFormatTest;
+    use crate::store::owner_of;
+    use crate::util::wire_format::WireFormatTest;
 
     fn definition(label: &str, sees: Option<&str>, members: &[&str]) -> GroupDefinition {
         let sees = sees.map(|name| BTreeSet::from([name.to_owned()]));

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru::cluster::protocol::Protocol;
-use jabiru::stream::sasl::credentials::{Credentials, Iterations};
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::credentials::{Credentials, Iterations};
+use jabiru::sasl::hash::HashFunction;
 
 use self::belongings::Belongings;
 use crate::load::{Door, Load, Phase};

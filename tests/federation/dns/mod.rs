@@ -3,9 +3,9 @@
 mod dane;
 
 use hickory_resolver::proto::rr::{RData, RecordType};
-use jabiru::s2s_manager::config::Config;
-use jabiru::s2s_manager::endpoint::S2sEndpoint;
-use jabiru::s2s_manager::resolver::S2sResolver;
+use jabiru::s2s::manager::config::Config;
+use jabiru::s2s::manager::endpoint::S2sEndpoint;
+use jabiru::s2s::manager::resolver::S2sResolver;
 use jabiru::xmpp::jid::Domain;
 
 use crate::servers::dns::{Dns, Said, a, cname, srv};
@@ -102,7 +102,7 @@ fn missing_records_give_remote_server_not_found() {
 #[test]
 fn private_addresses_and_foreign_ports_are_refused() {
     // only loopback, so that nothing outside of this machine is reached if the check fails:
-    // `s2s_manager/public_address.rs` tests the other addresses
+    // `s2s/manager/public_address.rs` tests the other addresses
     let loopback = |dns: &Dns| {
         dns.service(XMPP, vec![srv(0, 5269, "xmpp.b.example")]);
         dns.address("xmpp.b.example", [127, 0, 0, 1]);

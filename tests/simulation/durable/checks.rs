@@ -17,13 +17,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jabiru::cluster::durable::Table;
-use jabiru::cluster::durable::change::{ChangeConfirmation, ChangeError, DurableChange};
-use jabiru::cluster::durable::checksums::{BucketChecksums, ChecksumDelta, row_hash};
-use jabiru::cluster::durable::layout::bucket_of;
-use jabiru::cluster::durable::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key, row_key};
-use jabiru::cluster::durable::row::{DurableRow, RowTimestamp, millis_from_hlc};
-use jabiru::storage::StoreWrite;
+use jabiru::store::Table;
+use jabiru::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru::store::checksums::{BucketChecksums, ChecksumDelta, row_hash};
+use jabiru::store::engine::StoreWrite;
+use jabiru::store::layout::bucket_of;
+use jabiru::store::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key, row_key};
+use jabiru::store::row::{DurableRow, RowTimestamp, millis_from_hlc};
 
 use super::disk::Disk;
 use super::world::{Seat, Time, World};

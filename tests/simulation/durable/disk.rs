@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use jabiru::storage::{StoreError, StoreReader, StoreWrite, StoredRows};
+use jabiru::store::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
 
 #[derive(Debug, Default, Clone)]
 pub struct Disk {

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use jabiru::cluster::durable::Table;
-use jabiru::cluster::durable::change::{DurableChange, Precondition};
-use jabiru::cluster::durable::commit_planner::CommitPlanner;
-use jabiru::cluster::durable::fields::{FieldCodec, FieldValues, without_field_times};
-use jabiru::cluster::durable::intent::{Intent, IntentOutcome};
-use jabiru::cluster::durable::layout::row_key;
-use jabiru::cluster::durable::row::{DurableRow, hlc_from_millis};
 use jabiru::cluster::node::NodeId;
+use jabiru::store::Table;
+use jabiru::store::change::{DurableChange, Precondition};
+use jabiru::store::commit_planner::CommitPlanner;
+use jabiru::store::fields::{FieldCodec, FieldValues, without_field_times};
+use jabiru::store::intent::{Intent, IntentOutcome};
+use jabiru::store::layout::row_key;
+use jabiru::store::row::{DurableRow, hlc_from_millis};
 
 use super::disk::Disk;
 use super::world::{Seat, Time};

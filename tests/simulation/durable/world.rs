@@ -7,22 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru::cluster::durable::Table;
-use jabiru::cluster::durable::change::{DurableChange, Precondition};
-use jabiru::cluster::durable::checksums::BucketChecksums;
-use jabiru::cluster::durable::clock::ClockReading;
-use jabiru::cluster::durable::commit_planner::{CommitPlan, CommitPlanner};
-use jabiru::cluster::durable::core::DurableCore;
-use jabiru::cluster::durable::events::{
-    DurableAction, DurableEvent, DurableLogMessage, DurableSettings,
-};
-use jabiru::cluster::durable::intent::Intent;
-use jabiru::cluster::durable::layout::HISTORY_KEY;
-use jabiru::cluster::durable::read_requests;
 use jabiru::cluster::members::{ClusterMember, ClusterMembers};
 use jabiru::cluster::node::{ClusterNode, NodeId, NodeState};
 use jabiru::cluster::node_request::NodeRequestError;
-use jabiru::storage::{StoreError, StoreReader};
+use jabiru::store::Table;
+use jabiru::store::change::{DurableChange, Precondition};
+use jabiru::store::checksums::BucketChecksums;
+use jabiru::store::clock::ClockReading;
+use jabiru::store::commit_planner::{CommitPlan, CommitPlanner};
+use jabiru::store::core::DurableCore;
+use jabiru::store::engine::{StoreError, StoreReader};
+use jabiru::store::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
+use jabiru::store::intent::Intent;
+use jabiru::store::layout::HISTORY_KEY;
+use jabiru::store::read_requests;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

@@ -1,9 +1,9 @@
 //! SASL: the answer to every way to fail, and who is logged in.
 
-use jabiru::stream::client::{ClientChannel, ClientStreamSettings, ExternalAccountDomain};
-use jabiru::stream::sasl::hash::HashFunction;
-use jabiru::stream::sasl::mechanism::Mechanism;
-use jabiru::stream::sasl::scram::ChannelBindings;
+use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings, ExternalAccountDomain};
+use jabiru::sasl::hash::HashFunction;
+use jabiru::sasl::mechanism::Mechanism;
+use jabiru::sasl::scram::ChannelBindings;
 use jabiru::xmpp::jid::{BareJid, Domain};
 
 use super::client::{ABORT, Scram, auth, plain, raw_auth, raw_response, response};

@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jabiru::stream::sasl::hash::HashFunction;
+use jabiru::sasl::hash::HashFunction;
 
 use super::play::Play;
 

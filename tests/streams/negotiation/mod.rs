@@ -12,9 +12,9 @@ mod sasl2;
 
 use std::collections::BTreeSet;
 
-use jabiru::stream::client::{ClientChannel, ClientStreamSettings};
-use jabiru::stream::sasl::hash::HashFunction;
-use jabiru::stream::sasl::scram::ChannelBindings;
+use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings};
+use jabiru::sasl::hash::HashFunction;
+use jabiru::sasl::scram::ChannelBindings;
 
 use self::client::{ABORT, Scram, plain};
 use self::play::{HEADER, Play, START_TLS, bindings, settings};

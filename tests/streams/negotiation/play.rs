@@ -6,17 +6,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use jabiru::stream::ack;
-use jabiru::stream::client::registration::NewAccountRequest;
-use jabiru::stream::client::{
+use jabiru::c2s::negotiation::registration::NewAccountRequest;
+use jabiru::c2s::negotiation::{
     ClientChannel, ClientResumeRequest, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
     ClientStreamSettings, EstablishedClientStream, InlineFeatures, ResumedClientStream,
     SaslAccountLookup, VerifiedFastToken,
 };
-use jabiru::stream::sasl::credentials::{Credentials, Iterations};
-use jabiru::stream::sasl::failure::{SaslFailure, SaslRefusal};
-use jabiru::stream::sasl::scram::ChannelBindings;
-use jabiru::stream::sasl::token::FastTokenLogin;
+use jabiru::net::ack;
+use jabiru::sasl::credentials::{Credentials, Iterations};
+use jabiru::sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru::sasl::scram::ChannelBindings;
+use jabiru::sasl::token::FastTokenLogin;
 use jabiru::xml::element::Element;
 use jabiru::xml::framer::{Frame, Framer};
 use jabiru::xml::head::Raw;
@@ -194,7 +194,7 @@ impl Play {
     pub(crate) fn message(&self) -> String {
         let Some(Heard::Element(raw)) = self.ear.heard.last() else { return String::new() };
         let text = String::from_utf8(raw.content().to_vec()).expect("UTF-8");
-        match jabiru::stream::sasl::decode(&text) {
+        match jabiru::sasl::decode(&text) {
             Ok(message) => String::from_utf8(message.unwrap_or_default()).unwrap_or_default(),
             Err(_) => String::new(),
         }

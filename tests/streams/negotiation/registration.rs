@@ -1,7 +1,7 @@
 //! In-band registration before authentication (XEP-0077 §3.1).
 
-use jabiru::stream::client::registration::{InvitationRequirement, RegistrationRules};
-use jabiru::stream::client::{ClientChannel, ClientStreamSettings};
+use jabiru::c2s::negotiation::registration::{InvitationRequirement, RegistrationRules};
+use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings};
 
 use super::play::{HEADER, Play, bindings, settings};
 use super::{plain, rows};

@@ -2,10 +2,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jabiru::stream::client::{ClientChannel, ClientStreamSettings, InlineFeatures};
-use jabiru::stream::sasl::hash::HashFunction;
-use jabiru::stream::sasl::mechanism::Mechanism;
-use jabiru::stream::sasl::scram::ChannelBindings;
+use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings, InlineFeatures};
+use jabiru::sasl::hash::HashFunction;
+use jabiru::sasl::mechanism::Mechanism;
+use jabiru::sasl::scram::ChannelBindings;
 use jabiru::xmpp::jid::BareJid;
 
 use super::binding::bind;

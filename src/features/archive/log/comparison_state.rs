@@ -97,7 +97,7 @@ impl ComparisonState {
 mod tests {
     use super::*;
     use crate::features::archive::log::requests::encode;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn archive_log_marks_keep_their_format() {

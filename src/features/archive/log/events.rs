@@ -10,7 +10,7 @@ use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 use crate::features::archive::log::record::OwnedRecord;
 use crate::features::archive::log::requests::{ListedOwner, LogRequest, WantedRecords};
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 
 /// An event for the state machine.
 #[derive(Debug, Clone)]

@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn archive_log_files_keep_their_format() {
         let mut wire_format =
-            crate::wire_format::WireFormatTest::load("archive", "files of the log");
+            crate::util::wire_format::WireFormatTest::load("archive", "files of the log");
         let value = Some(Bytes::from_static(b"x"));
         let record = LogRecord { id: RecordId::new(1_790_000_000_000_000, 300), value };
         let mut frame = Vec::new();

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 
 /// A position in the order in which a node has stored its records. Another node remembers it, and
 /// later asks only for archives that have changed after it.

@@ -18,7 +18,7 @@ use crate::features::archive::log::record::{OwnedRecord, decode_records};
 use crate::features::archive::log::requests::{
     FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, decode, remaining,
 };
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 
 /// How many disks must have a new record before it is confirmed. If fewer nodes can store it, fewer
 /// disks are enough.

@@ -24,7 +24,7 @@ use crate::features::archive::log::record::{
 use crate::features::archive::log::record_store::{
     OwnerPage, RangeDigest, RecordStore, StorePosition,
 };
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 
 /// Records are added to an answer until they have this size, in bytes. The last record may exceed
 /// it: even if that record has the maximum size, a message between nodes has room for the answer.
@@ -538,7 +538,7 @@ mod tests {
     use super::*;
     use crate::features::archive::log::record::LogRecord;
     use crate::features::archive::log::store::ArchiveLog;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     const OWNER: &str = "a@im";
 

@@ -571,7 +571,7 @@ impl Drop for SegmentWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire_format::WireFormatTest;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn archive_log_segments_keep_their_format() {

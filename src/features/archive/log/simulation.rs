@@ -26,7 +26,7 @@ use crate::features::archive::log::record_store::{
 };
 use crate::features::archive::log::replication::ReplicationCore;
 use crate::features::archive::log::requests::{self, LogRequest};
-use crate::storage::StoreError;
+use crate::store::engine::StoreError;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -8,10 +8,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::cluster::durable::backup::replace_file;
 use crate::features::archive::log::frame::{
     FrameKind, FramePlace, encode_frame, is_damage, read_frame,
 };
+use crate::store::backup::replace_file;
 
 /// The number with which the checksums of a small file begin. Other files of the log have a random
 /// one, so that no text from a client can look like valid data. Small files contain no text from

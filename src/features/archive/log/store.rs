@@ -33,8 +33,8 @@ use crate::features::archive::log::segment::{
     SegmentFile, SegmentName, SegmentWriter, rewrite_damaged,
 };
 use crate::features::archive::log::state_file::{read_state_file, replace_state_file};
-use crate::storage::StoreError;
-use crate::supervision::lock;
+use crate::store::engine::StoreError;
+use crate::util::supervision::lock;
 
 /// A journal of this size, in bytes, is full: it is rewritten as segments. Meanwhile, the whole
 /// journal is in memory.
@@ -1482,7 +1482,7 @@ mod tests {
     fn archive_log_starts_keep_their_format() {
         let epochs = vec![Epoch { id: 300, first_journal: 1 }, Epoch { id: 7, first_journal: 300 }];
         let mut wire_format =
-            crate::wire_format::WireFormatTest::load("archive", "starts of the log");
+            crate::util::wire_format::WireFormatTest::load("archive", "starts of the log");
         let encode = |epochs: &Vec<Epoch>| postcard::to_stdvec(epochs).expect("plain");
         wire_format
             .check_codec("epochs", &epochs, encode, |bytes| postcard::from_bytes(bytes).ok());

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::archive::id::ArchiveId;
-use crate::archive::{ArchiveExport, ArchivePosition};
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::row_owners::AccountIncarnation;
-use crate::cluster::durable::{Table, key_of};
 use crate::cluster::hash::stable_hash;
 use crate::features::archive::log::record::OwnedRecord;
 use crate::features::archive::log::requests::APPEND_BYTES_MAX;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord, LoggedMessage};
 use crate::features::time::utc_millis;
-use crate::storage::StoreError;
+use crate::router::archive::id::ArchiveId;
+use crate::router::archive::{ArchiveExport, ArchivePosition};
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::row_owners::AccountIncarnation;
+use crate::store::{Table, key_of};
 use crate::xml::element::Element;
 use crate::xmpp::date;
 use crate::xmpp::jid::{BareJid, Jid};

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::archive::OldMessageCounts;
-use crate::cluster::durable::backup::{BackupRow, FurtherBackupRows};
-use crate::cluster::durable::row_owners::AccountIncarnation;
-use crate::cluster::durable::{Table, key_of};
 use crate::features::archive::log::record::{OwnedRecord, RecordId};
 use crate::features::archive::log::requests::{CountRequest, ExportRequest};
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::record::{LoggedMessage, archive_id};
-use crate::storage::StoreError;
-use crate::supervision::spawn;
+use crate::router::archive::OldMessageCounts;
+use crate::store::backup::{BackupRow, FurtherBackupRows};
+use crate::store::engine::StoreError;
+use crate::store::row_owners::AccountIncarnation;
+use crate::store::{Table, key_of};
+use crate::util::supervision::spawn;
 
 /// Maximum number of pages that wait to be written to a backup. If there are more, no further ones
 /// are requested.

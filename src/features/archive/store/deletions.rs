@@ -12,13 +12,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use crate::archive::id::ArchiveId;
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{DurableTables, Table, key_of};
 use crate::features::archive::log::record::RecordId;
 use crate::features::archive::replicated_log::RetentionPolicy;
 use crate::features::archive::store::record::{ArchiveRecord, record_id};
-use crate::storage::StoreError;
+use crate::router::archive::id::ArchiveId;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
 
 /// In the key of a mark, this prefix stands between the owner and the id. It is greater than any
 /// message's position, so marks follow all messages of their owner. Versions without the log ignore

@@ -18,9 +18,6 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinError, spawn_blocking};
 use tracing::{info, warn};
 
-use crate::archive::id::ArchiveId;
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{Table, key_of, owner_of};
 use crate::cluster::home_node::home_node;
 use crate::features::archive::log::record::{LogRecord, OwnedRecord};
 use crate::features::archive::replicated_log::ReceivedRecords;
@@ -32,10 +29,13 @@ use crate::features::archive::store::write_queue::ArchiveWrite;
 use crate::features::archive::store::{
     ArchiveStore, OwnerSettings, RECENT_MICROS, ReplicatedPlace, Tail,
 };
+use crate::router::archive::id::ArchiveId;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::storage::StoreError;
-use crate::supervision::lock;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of, owner_of};
+use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
 /// Maximum number of messages that are moved together.

@@ -4,7 +4,7 @@
 //! 1970.
 //!
 //! The position is later than those of all earlier messages in the archive. An id consists of the
-//! position and the message's deduplication id. `router::archive` sends messages to the home node.
+//! position and the message's deduplication id. `features::archive::routing` sends messages to the home node.
 //! An account that is created again after its removal has another incarnation, by which the old
 //! messages are told apart from its own.
 //!
@@ -35,16 +35,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
-use crate::archive::ArchivePosition;
-use crate::archive::config::{ArchivePolicy, Config};
-use crate::archive::content::is_archivable;
-use crate::archive::id::ArchiveId;
-use crate::cluster::durable::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
-use crate::cluster::durable::row_owners::AccountIncarnation;
-use crate::cluster::durable::{DurableTables, Table};
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
-use crate::extension::Modules;
+use crate::features::archive::config::{ArchivePolicy, Config};
 use crate::features::archive::replicated_log::{
     ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
 };
@@ -53,14 +46,21 @@ use crate::features::archive::store::late_messages::LateMessages;
 use crate::features::archive::store::preferences::ArchivePreferences;
 use crate::features::archive::store::record::ArchiveRecord;
 use crate::features::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
-use crate::metrics;
+use crate::router::archive::ArchivePosition;
+use crate::router::archive::content::is_archivable;
+use crate::router::archive::id::ArchiveId;
+use crate::router::extension::Modules;
 use crate::session_manager::contacts::ContactStore;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::offline::OfflineStore;
 use crate::session_manager::row_cache::AccountRowCache;
-use crate::storage::StoreError;
-use crate::supervision::{lock, spawn_critical};
+use crate::store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
+use crate::store::engine::StoreError;
+use crate::store::row_owners::AccountIncarnation;
+use crate::store::{DurableTables, Table};
+use crate::util::metrics;
+use crate::util::supervision::{lock, spawn_critical};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 

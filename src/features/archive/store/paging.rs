@@ -3,9 +3,9 @@
 
 use std::cmp::{max, min};
 
-use crate::archive::id::ArchiveId;
 use crate::features::archive::store::record::ArchiveEntry;
-use crate::storage::StoreError;
+use crate::router::archive::id::ArchiveId;
+use crate::store::engine::StoreError;
 use crate::xmpp::jid::Jid;
 
 /// Approximate maximum size, in bytes, of the messages on a page: a quarter of the default of

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::archive::config::ArchivePolicy;
-use crate::cluster::durable::Table;
-use crate::cluster::durable::change::DurableChange;
+use crate::features::archive::config::ArchivePolicy;
+use crate::store::Table;
+use crate::store::change::DurableChange;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// The preferences of one account. New fields are only added at the end, because the stored form

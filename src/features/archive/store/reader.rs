@@ -7,9 +7,6 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use crate::archive::id::ArchiveId;
-use crate::cluster::durable::row_owners::AccountIncarnation;
-use crate::cluster::durable::{DurableTables, Table};
 use crate::features::archive::log::record::{LogRecord, RecordId};
 use crate::features::archive::log::store::ArchiveLog;
 use crate::features::archive::store::paging::{
@@ -19,9 +16,12 @@ use crate::features::archive::store::record::{
     ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,
 };
 use crate::features::archive::store::{ArchiveStore, OWN_IDS_MAX, RECENT_MICROS, TableStart, Tail};
+use crate::router::archive::id::ArchiveId;
 use crate::session_manager::dedup::DedupId;
-use crate::storage::StoreError;
-use crate::supervision::lock;
+use crate::store::engine::StoreError;
+use crate::store::row_owners::AccountIncarnation;
+use crate::store::{DurableTables, Table};
+use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
 /// Minimum number of rows read at once. It is greater than 1, because the limit of a read also

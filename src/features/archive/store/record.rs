@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::id::ArchiveId;
-use crate::cluster::durable::row_owners::AccountIncarnation;
 use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::router::archive::id::ArchiveId;
+use crate::store::row_owners::AccountIncarnation;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::RETRACTION;
@@ -154,11 +154,11 @@ impl ArchiveRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::config::ArchivePolicy;
-    use crate::cluster::durable::key_of;
+    use crate::features::archive::config::ArchivePolicy;
     use crate::features::archive::store::deletions::{mark_key, mark_value};
     use crate::features::archive::store::preferences::ArchivePreferences;
-    use crate::wire_format::WireFormatTest;
+    use crate::store::key_of;
+    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn logged_message_belongs_to_one_account_of_its_name() {

@@ -12,18 +12,18 @@ use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use crate::archive::id::ArchiveId;
-use crate::cluster::aligned_sleep::aligned_sleep;
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{Table, key_of, owner_of};
 use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
 use crate::features::archive::log::record_store::{OwnerPage, RecordStore};
 use crate::features::archive::log::requests::count_before;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::paging::ArchiveEntries;
 use crate::features::archive::store::record::{ArchiveEntry, record_id};
-use crate::storage::StoreError;
-use crate::supervision::lock;
+use crate::router::archive::id::ArchiveId;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of, owner_of};
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
 /// How often all archives are checked. Unmeasured default: messages that are too old are hidden

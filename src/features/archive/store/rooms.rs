@@ -8,21 +8,21 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use tracing::warn;
 
-use crate::archive::ArchivePosition;
-use crate::archive::config::ArchivePolicy;
-use crate::archive::id::ArchiveId;
-use crate::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
-use crate::cluster::durable::change::{ChangeError, DurableChange};
-use crate::cluster::durable::{Table, key_of};
+use crate::features::archive::config::ArchivePolicy;
 use crate::features::archive::log::record::RecordId;
 use crate::features::archive::store::deletions::parse_mark;
 use crate::features::archive::store::paging::ArchiveEntries;
 use crate::features::archive::store::record::ArchiveRecord;
 use crate::features::archive::store::write_queue::ArchiveWrite;
 use crate::features::archive::store::{ArchiveStore, OwnerSettings, Tail};
+use crate::router::archive::ArchivePosition;
+use crate::router::archive::id::ArchiveId;
+use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::storage::StoreError;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
 use crate::xmpp::jid::BareJid;
 
 /// Maximum number of messages that are removed in one change.

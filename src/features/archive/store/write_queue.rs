@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
 
-use crate::archive::id::ArchiveId;
-use crate::cluster::durable::change::DurableChange;
-use crate::cluster::durable::{Table, key_of};
 use crate::features::archive::log::record::{LogRecord, OwnedRecord};
 use crate::features::archive::store::record::{ArchiveRecord, encode_logged, record_id};
+use crate::router::archive::id::ArchiveId;
 use crate::session_manager::delivery_token::DeliveryToken;
+use crate::store::change::DurableChange;
+use crate::store::{Table, key_of};
 use crate::xmpp::jid::BareJid;
 
 /// The maximum size of all waiting messages in bytes. Further messages are delivered without being

@@ -12,15 +12,15 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::cluster::durable::DurableTables;
-use crate::cluster::durable::change::DurableChange;
 use crate::features::archive::log::requests::APPEND_BYTES_MAX;
 use crate::features::archive::replicated_log::ReplicatedLog;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::write_queue::ArchiveWrite;
-use crate::metrics;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::supervision::spawn;
+use crate::store::DurableTables;
+use crate::store::change::DurableChange;
+use crate::util::metrics;
+use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
 /// Maximum number of batches that are on their way to disks. At this limit, further messages wait

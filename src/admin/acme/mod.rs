@@ -1,0 +1,445 @@
+//! Certificates from an authority that speaks ACME (RFC 8555). One node orders the certificates for
+//! the whole cluster: the home node of the rows that store them. Every node writes the certificates
+//! into files in its data directory, from which [`Certificates`] reads them. Every node answers the
+//! authority's challenges.
+//!
+//! The ACME client, which orders the certificates, is only compiled with the cargo feature `acme`.
+
+pub mod config;
+#[cfg(feature = "acme")]
+mod http;
+#[cfg(feature = "acme")]
+mod order;
+mod rows;
+#[cfg(feature = "acme")]
+mod schedule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use tokio::time::sleep;
+use tracing::{error, info, warn};
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
+
+use crate::admin::acme::config::{Config, dns_name};
+use crate::admin::acme::rows::{AcmeRow, AcmeRows, IssuedCertificate, OrderAttempt};
+use crate::cluster::keyring::Keyring;
+use crate::cluster::node_request::NodeRequest;
+use crate::net::acme_challenges::AcmeChallenge;
+use crate::net::tls::Certificates;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table};
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::metrics;
+use crate::xmpp::jid::Domain;
+
+/// Name of the folder with the ordered certificates, in the data directory.
+const FOLDER: &str = "acme";
+
+/// Topic number of the requests by which a node tells the others how to answer the authority's
+/// challenges.
+const TOPIC: u8 = 31;
+
+/// How often a node checks for new certificates, and for certificates that are to be renewed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause before the next attempt if a certificate could not be written into its file. Unmeasured
+/// default.
+const WRITE_PAUSE: Duration = Duration::from_secs(60);
+
+/// The folder with the ordered certificates; `None` if ACME is off.
+pub fn folder(config: &Config, data_dir: &Path) -> Option<PathBuf> {
+    config.enabled.then(|| data_dir.join(FOLDER))
+}
+
+/// Divides domains into certificates. A domain and its subdomains get one common certificate. Other
+/// domains get their own, so a name that the authority cannot check delays only one certificate.
+/// Returns the names in each certificate, by the topmost domain among them.
+pub fn certificates_for(domains: &[Domain]) -> BTreeMap<String, BTreeSet<String>> {
+    let mut names: Vec<String> = domains.iter().filter_map(dns_name).collect();
+    names.sort_by_key(String::len);
+    let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for name in names {
+        let is_below = |domain: &&String| {
+            name.strip_suffix(domain.as_str()).is_some_and(|rest| rest.ends_with('.'))
+        };
+        let domain = all.keys().find(is_below).cloned().unwrap_or_else(|| name.clone());
+        all.entry(domain).or_default().insert(name);
+    }
+    all
+}
+
+/// Checks that the files named in the section `[acme]` can be read and have valid contents.
+///
+/// # Errors
+/// What is wrong, with the name of the file.
+#[cfg(feature = "acme")]
+pub fn check(config: &Config) -> Result<(), String> {
+    if !config.enabled {
+        return Ok(());
+    }
+    http::load_roots(&config.roots)
+        .map_err(|error| format!("{} (acme.roots): {error}", config.roots.display()))?;
+    let key = config.external_account_key_file.as_deref().map(order::read_external_key);
+    key.transpose().map(drop)
+}
+
+/// The state of all certificates, read from the files in the data directory. For use while the node
+/// does not run. `domains` are the domains that need a certificate if the configuration names none.
+pub fn installed_certificates(
+    config: &Config,
+    domains: &[Domain],
+    data_dir: &Path,
+) -> Vec<CertificateStatus> {
+    let Some(folder) = folder(config, data_dir) else { return Vec::new() };
+    let domains = if config.domains.is_empty() { domains } else { &config.domains };
+    let state = |(domain, names): (String, BTreeSet<String>)| {
+        let text = fs::read_to_string(folder.join(format!("{domain}.pem"))).unwrap_or_default();
+        let leaf = LeafCertificate::parse(&IssuedCertificate {
+            directory: String::new(),
+            chain: text,
+            key: Vec::new(),
+        });
+        let (names, expires_at) = (names.into_iter().collect(), leaf.map(|leaf| leaf.not_after));
+        CertificateStatus { domain, names, expires_at, error: None, retry_at: None }
+    };
+    certificates_for(domains).into_iter().map(state).collect()
+}
+
+/// The state of an ordered certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateStatus {
+    /// The domain of the certificate. All other names in the certificate are below this domain.
+    pub domain: String,
+    /// All names that the certificate is to have.
+    pub names: Vec<String>,
+    /// When the present certificate expires, in seconds since 1970. `None` if there is none yet.
+    pub expires_at: Option<u64>,
+    /// Why the last order failed, if it did.
+    pub error: Option<String>,
+    /// When a failed order is repeated, in seconds since 1970. `None` if the last order has not
+    /// failed, or is being repeated.
+    pub retry_at: Option<u64>,
+}
+
+/// Why a new certificate cannot be ordered.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewError {
+    /// ACME is off.
+    #[error("this node orders no certificates: [acme] enabled is false")]
+    Off,
+    /// The cluster orders no certificate for this domain.
+    #[error("no certificate is ordered for {0}; `jabiru status` lists those that are")]
+    Unknown(String),
+    /// The rows about certificates cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The request for new certificates could not be stored.
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+}
+
+/// Orders certificates for the cluster, and installs them on this node.
+#[derive(Debug)]
+pub struct Acme {
+    config: Config,
+    /// The names of each certificate, by its domain (see [`certificates_for`]).
+    certificate_names: BTreeMap<String, BTreeSet<String>>,
+    folder: PathBuf,
+    certificates: Arc<Certificates>,
+    durable: Arc<DurableTables>,
+    keyring: Arc<Keyring>,
+}
+
+impl Acme {
+    /// Creates the certificate manager. It orders nothing until `order_when_due` runs. `domains`
+    /// are the domains that need a certificate if the configuration names none.
+    pub fn new(
+        config: &Config,
+        domains: &[Domain],
+        data_dir: &Path,
+        certificates: Arc<Certificates>,
+        (durable, keyring): (Arc<DurableTables>, Arc<Keyring>),
+    ) -> Arc<Self> {
+        let domains = if config.domains.is_empty() { domains } else { &config.domains };
+        let certificate_names =
+            if config.enabled { certificates_for(domains) } else { BTreeMap::new() };
+        let (config, folder) = (config.clone(), data_dir.join(FOLDER));
+        Arc::new(Self { config, certificate_names, folder, certificates, durable, keyring })
+    }
+
+    /// Whether the configuration turns ACME on.
+    pub fn is_enabled(&self) -> bool {
+        self.config.enabled
+    }
+
+    /// The state of all certificates, as this node knows it.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn statuses(&self) -> Result<Vec<CertificateStatus>, StoreError> {
+        if self.certificate_names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let rows = AcmeRows::load(&self.durable)?;
+        let state = |(domain, names): (&String, &BTreeSet<String>)| {
+            let attempt = rows.attempts.get(domain).filter(|attempt| !attempt.error.is_empty());
+            CertificateStatus {
+                domain: domain.clone(),
+                names: names.iter().cloned().collect(),
+                expires_at: rows
+                    .issued
+                    .get(domain)
+                    .and_then(LeafCertificate::parse)
+                    .map(|leaf| leaf.not_after),
+                error: attempt.map(|attempt| attempt.error.clone()),
+                retry_at: attempt
+                    .filter(|attempt| !attempt.is_running && attempt.retry_at > 0)
+                    .map(|attempt| attempt.retry_at),
+            }
+        };
+        Ok(self.certificate_names.iter().map(state).collect())
+    }
+
+    /// Requests a new certificate for `domain`, or for all domains if it is `None`, even if the
+    /// present one is young or an order has just failed. Returns the domains for which a
+    /// certificate was requested.
+    ///
+    /// # Errors
+    /// [`RenewError`].
+    pub async fn renew(&self, domain: Option<&str>) -> Result<Vec<String>, RenewError> {
+        if !self.config.enabled {
+            return Err(RenewError::Off);
+        }
+        let is_selected = |known: &&String| domain.is_none_or(|domain| domain == known.as_str());
+        let domains: Vec<String> =
+            self.certificate_names.keys().filter(is_selected).cloned().collect();
+        if let Some(domain) = domain.filter(|_| domains.is_empty()) {
+            return Err(RenewError::Unknown(domain.to_owned()));
+        }
+        let rows = AcmeRows::load(&self.durable)?;
+        let change = |domain: &String| {
+            let attempt = OrderAttempt {
+                node: self.durable.cluster().me().id,
+                is_running: false,
+                directory: String::new(),
+                names: Vec::new(),
+                failures: 0,
+                retry_at: 0,
+                error: rows
+                    .attempts
+                    .get(domain)
+                    .map(|attempt| attempt.error.clone())
+                    .unwrap_or_default(),
+                is_renewal_requested: true,
+            };
+            DurableChange::put(Table::Settings, OrderAttempt::key(domain), attempt.encode())
+        };
+        self.durable.change(domains.iter().map(change).collect::<Vec<_>>()).await?;
+        Ok(domains)
+    }
+
+    /// Writes the certificates that the cluster has ordered into files, so that this node uses
+    /// them. Never returns.
+    pub async fn install(self: Arc<Self>) {
+        let mut installed = None;
+        loop {
+            // the counter is read before the rows, so that a change in between causes another read
+            let changes = self.durable.write_count(Table::Settings);
+            if installed != Some(changes) {
+                let is_done = match AcmeRows::load(&self.durable) {
+                    Ok(rows) => self.write_files(&rows),
+                    Err(error) => {
+                        warn!(%error, "cannot read the certificates of the cluster");
+                        false
+                    }
+                };
+                match is_done {
+                    true => installed = Some(changes),
+                    // the cause, such as a full disk, may last
+                    false => sleep(WRITE_PAUSE).await,
+                }
+            }
+            aligned_sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Writes new certificates into their files, and removes obsolete files. Returns `false` if an
+    /// issued certificate could not be decrypted or written.
+    fn write_files(&self, rows: &AcmeRows) -> bool {
+        let failing = self.certificate_names.keys().filter_map(|domain| rows.attempts.get(domain));
+        let failing = failing.filter(|attempt| !attempt.error.is_empty()).count();
+        metrics::set(metrics::ACME_FAILING, failing);
+        let mut missing =
+            self.certificate_names.keys().filter(|domain| !rows.issued.contains_key(*domain));
+        let is_complete = missing.next().is_none();
+        let (mut changed, mut is_done) = (Vec::new(), true);
+        for (domain, issued) in
+            rows.issued.iter().filter(|(domain, _)| self.certificate_names.contains_key(*domain))
+        {
+            let Some(key) = self.keyring.open(domain, &issued.key) else {
+                warn!(
+                    domain,
+                    "cannot decrypt the key of a certificate: it was encrypted with a cookie that this node does not have"
+                );
+                is_done = false;
+                continue;
+            };
+            let text = [&key.secret[..], issued.chain.as_bytes()].concat();
+            let path = self.folder.join(format!("{domain}.pem"));
+            if fs::read(&path).is_ok_and(|before| before == text) {
+                continue;
+            }
+            match write_private(&path, &text) {
+                Ok(()) => changed.push(domain.as_str()),
+                Err(error) => {
+                    is_done = false;
+                    error!(%error, path = %path.display(), "cannot write a certificate");
+                }
+            }
+        }
+        // an obsolete file may still be in use until all new certificates are there
+        let was_tidied = is_complete && is_done && self.remove_obsolete_files();
+        if changed.is_empty() && !was_tidied {
+            return is_done;
+        }
+        match self.certificates.reload() {
+            Ok(()) => info!(domains = changed.join(", "), "new certificates are in use"),
+            Err(error) => error!(%error, "certificates cannot be read again: the old ones stay"),
+        }
+        is_done
+    }
+
+    /// Removes the files of certificates that are no longer ordered. Returns whether it has removed
+    /// any.
+    fn remove_obsolete_files(&self) -> bool {
+        let files = fs::read_dir(&self.folder).into_iter().flatten();
+        let is_other = |path: &PathBuf| {
+            let name = path.file_stem().and_then(|name| name.to_str());
+            name.is_none_or(|name| !self.certificate_names.contains_key(name))
+        };
+        let others = files.filter_map(|file| Some(file.ok()?.path())).filter(is_other);
+        others.filter(|path| fs::remove_file(path).is_ok()).count() > 0
+    }
+}
+
+/// Handles a request in which another node tells this one how to answer the authority's challenges.
+/// The authority may connect to any node. Returns the request if it has another topic.
+pub fn answer(certificates: &Certificates, request: NodeRequest) -> Option<NodeRequest> {
+    if request.topic != TOPIC {
+        return Some(request);
+    }
+    if let Ok((challenges, _)) = postcard::take_from_bytes::<Vec<AcmeChallenge>>(&request.body) {
+        certificates.challenges().add(challenges, Instant::now());
+        request.answer(Bytes::new());
+    }
+    None
+}
+
+/// The data of a certificate that decide when it must be renewed: its validity and its names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct LeafCertificate {
+    /// Start of the validity, in seconds since 1970.
+    not_before: u64,
+    not_after: u64,
+    names: BTreeSet<String>,
+}
+
+impl IssuedCertificate {
+    /// The certificate of this server, which is the first one in the chain. `None` if it cannot be
+    /// decoded.
+    fn certificate(&self) -> Option<CertificateDer<'static>> {
+        CertificateDer::pem_slice_iter(self.chain.as_bytes()).next()?.ok()
+    }
+}
+
+impl LeafCertificate {
+    fn parse(issued: &IssuedCertificate) -> Option<Self> {
+        let certificate = issued.certificate()?;
+        let (_, certificate) = parse_x509_certificate(&certificate).ok()?;
+        let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
+        let names = certificate.subject_alternative_name().ok()??.value.general_names.iter();
+        let names = names.filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+            _ => None,
+        });
+        Some(Self {
+            not_before: seconds(certificate.validity().not_before.timestamp()),
+            not_after: seconds(certificate.validity().not_after.timestamp()),
+            names: names.collect(),
+        })
+    }
+}
+
+/// Writes a file that only the user of this process can read, or replaces it. After a crash, the
+/// file contains either the old or the new text.
+fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
+    if let Some(folder) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    }
+    let temporary = path.with_extension("new");
+    // a file left by a crash may have other permissions
+    let _ = fs::remove_file(&temporary);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    file.write_all(text)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn each_domain_has_a_certificate_with_the_names_below_it() {
+        let domains = [
+            "conference.im.example",
+            "im.example",
+            "irc.im.example",
+            "notim.example",
+            "a.example",
+            "M\u{fc}nchen.example",
+            "192.0.2.1",
+        ];
+        let domains = domains.map(|name| Domain::parse(name).expect("a domain"));
+        let found: Vec<(String, Vec<String>)> = certificates_for(&domains)
+            .into_iter()
+            .map(|(domain, names)| (domain, names.into_iter().collect()))
+            .collect();
+        let expected: [(&str, &[&str]); 4] = [
+            ("a.example", &["a.example"]),
+            ("im.example", &["conference.im.example", "im.example", "irc.im.example"]),
+            ("notim.example", &["notim.example"]),
+            ("xn--mnchen-3ya.example", &["xn--mnchen-3ya.example"]),
+        ];
+        assert_eq!(found.len(), expected.len(), "{found:?}");
+        for ((domain, names), expected) in found.iter().zip(expected) {
+            assert_eq!(domain, expected.0);
+            assert_eq!(names, expected.1);
+        }
+    }
+
+    #[test]
+    fn certificate_file_is_readable_by_its_owner_only() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("acme/im.example.pem");
+        for text in ["one", "two"] {
+            write_private(&path, text.as_bytes()).expect("written");
+            assert_eq!(fs::read_to_string(&path).expect("readable"), text);
+        }
+        let mode = |path: &Path| fs::metadata(path).expect("there").permissions().mode() & 0o777;
+        assert_eq!((mode(&path), mode(&folder.path().join("acme"))), (0o600, 0o700));
+    }
+}

@@ -1,0 +1,420 @@
+//! Makes one order (RFC 8555 §7.4): opens the account, answers the challenges for all names, and
+//! fetches the certificate.
+//!
+//! The cluster's cookie is a secret that all its nodes know.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::pending;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use instant_acme::{
+    Account, AccountBuilder, AccountCredentials, AuthorizationStatus, CertificateIdentifier,
+    ChallengeType, Error, ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus,
+    Problem, RetryPolicy,
+};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+use zeroize::Zeroizing;
+
+use crate::admin::acme::config::ChallengeKind;
+use crate::admin::acme::http::{AcmeHttpClient, SharedRetryAfter, load_roots};
+use crate::admin::acme::rows::{IssuedCertificate, account_key};
+use crate::admin::acme::{Acme, LeafCertificate, TOPIC};
+use crate::net::acme_challenges::AcmeChallenge;
+use crate::net::tls::parse_combined;
+use crate::store::Table;
+use crate::store::change::DurableChange;
+use crate::units::read_text;
+use crate::util::error_chain::error_chain;
+
+/// How long the authority may take for each of two steps: checking the names, and issuing the
+/// certificate.
+const POLLS: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(120));
+
+/// After the check of one name has failed, this node waits at most this long for the results of the
+/// other names. Unmeasured default.
+const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// How often this node asks the authority whether it has checked the names.
+const NAMES_PAUSE: Duration = Duration::from_millis(500);
+
+/// How long another node may take to confirm that it knows the challenges.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum length of a text from the authority, in characters; the rest is cut off.
+const TEXT_CHARACTERS_MAX: usize = 300;
+
+/// Prefix of the ACME error types (RFC 8555 §6.7).
+const PROBLEM: &str = "urn:ietf:params:acme:error:";
+
+/// Why an order has brought no certificate.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum AcmeOrderError {
+    /// The names that the authority could not check or does not accept, each with the reason.
+    Names(Vec<(String, String)>),
+    /// Any other reason.
+    Other(String),
+}
+
+impl AcmeOrderError {
+    /// A text for operators: the reason, and what they can do about it. This depends on
+    /// `challenge`, the way in which the authority checks names.
+    pub(super) fn message(&self, challenge: ChallengeKind) -> String {
+        let names = match self {
+            Self::Other(reason) => return reason.clone(),
+            Self::Names(names) => names.iter().map(|(name, reason)| format!("{name}: {reason}")),
+        };
+        let cure = match challenge {
+            ChallengeKind::Http => "port 80 to [acme] listen of any node",
+            ChallengeKind::Tls => "port 443 to a TLS port for clients of any node",
+        };
+        let names = names.collect::<Vec<_>>().join("; ");
+        format!("{names}; DNS must lead each name to this cluster, and {cure}")
+    }
+}
+
+impl From<Error> for AcmeOrderError {
+    fn from(error: Error) -> Self {
+        let Error::Api(problem) = error else {
+            return Self::Other(without_control_characters(&error_chain(&error)));
+        };
+        let names = problem.subproblems.iter().filter_map(|subproblem| {
+            let Some(Identifier::Dns(name)) = &subproblem.identifier else { return None };
+            Some((
+                without_control_characters(name),
+                without_control_characters(subproblem.detail.as_deref().unwrap_or("refused")),
+            ))
+        });
+        let names: Vec<_> = names.collect();
+        if !names.is_empty() {
+            return Self::Names(names);
+        }
+        let cure = match kind(&problem) {
+            "externalAccountRequired" => "; set [acme] external_account",
+            "unsupportedContact" | "invalidContact" => "; correct [acme] contact",
+            "userActionRequired" => "; accept the new terms on the website of the authority",
+            _ => "",
+        };
+        Self::Other(format!("the authority refuses: {}{cure}", reason(&problem)))
+    }
+}
+
+/// Makes a text from the authority safe for logs and terminals, and limits its length.
+fn without_control_characters(text: &str) -> String {
+    text.chars()
+        .map(|character| if character.is_control() { ' ' } else { character })
+        .take(TEXT_CHARACTERS_MAX)
+        .collect()
+}
+
+fn kind(problem: &Problem) -> &str {
+    problem.r#type.as_deref().and_then(|kind| kind.strip_prefix(PROBLEM)).unwrap_or_default()
+}
+
+fn reason(problem: &Problem) -> String {
+    without_control_characters(problem.detail.as_deref().unwrap_or(kind(problem)))
+}
+
+fn failed(error: impl std::fmt::Display) -> AcmeOrderError {
+    AcmeOrderError::Other(error.to_string())
+}
+
+impl Acme {
+    /// Orders a certificate for `names`. `domain` is the domain under which the certificate is
+    /// stored. `replaced` is the present certificate, if there is one. If the authority asks for a
+    /// pause, its end is stored in `retry_after`.
+    pub(super) async fn order(
+        &self,
+        (domain, names): (&str, &BTreeSet<String>),
+        replaced: Option<&IssuedCertificate>,
+        retry_after: &SharedRetryAfter,
+    ) -> Result<IssuedCertificate, AcmeOrderError> {
+        let mut order = self.open_order(names, replaced, retry_after).await?;
+        let kind = match self.config.challenge {
+            ChallengeKind::Http => ChallengeType::Http01,
+            ChallengeKind::Tls => ChallengeType::TlsAlpn01,
+        };
+        let mut challenges = Vec::new();
+        let mut authorizations = order.authorizations();
+        while let Some(authorization) = authorizations.next().await {
+            let mut authorization = authorization?;
+            if authorization.status != AuthorizationStatus::Pending {
+                continue;
+            }
+            let name = authorization.identifier().to_string();
+            let Some(challenge) = authorization.challenge(kind.clone()) else {
+                return Err(failed("the authority does not offer the kind of [acme] challenge"));
+            };
+            let answer = challenge.key_authorization().as_str().to_owned();
+            challenges.push(AcmeChallenge { name, token: challenge.token.clone(), answer });
+        }
+        self.share_challenges(challenges.clone()).await;
+        let mut authorizations = order.authorizations();
+        while let Some(authorization) = authorizations.next().await {
+            let mut authorization = authorization?;
+            if authorization.status == AuthorizationStatus::Pending
+                && let Some(mut challenge) = authorization.challenge(kind.clone())
+            {
+                challenge.set_ready().await?;
+            }
+        }
+        let checked = tokio::select! {
+            checked = order.poll_ready(&POLLS) => checked,
+            never = self.share_challenges_with_new_nodes(challenges) => match never {},
+        };
+        match checked {
+            Ok(OrderStatus::Ready) => {}
+            checked => {
+                let refused = refused_names(&mut order).await;
+                return Err(match checked {
+                    _ if !refused.is_empty() => AcmeOrderError::Names(refused),
+                    Ok(_) => failed("the authority has cancelled the order"),
+                    Err(error) => error.into(),
+                });
+            }
+        }
+        let key = Zeroizing::new(order.finalize().await?);
+        let chain = order.poll_certificate(&POLLS).await?;
+        self.check_and_seal(domain, names, (&key, chain))
+    }
+
+    /// Opens an order for `names`. `replaced` is the certificate that the new one replaces. If the
+    /// authority no longer knows the cluster's account, a new account is created.
+    async fn open_order(
+        &self,
+        names: &BTreeSet<String>,
+        replaced: Option<&IssuedCertificate>,
+        retry_after: &SharedRetryAfter,
+    ) -> Result<Order, AcmeOrderError> {
+        let identifiers: Vec<Identifier> = names.iter().cloned().map(Identifier::Dns).collect();
+        let account = self.account(false, retry_after).await?;
+        if let Some(id) = replaced.and_then(certificate_id) {
+            // an order that names the certificate that it replaces is exempt from some rate limits
+            // (RFC 9773 §5)
+            match account.new_order(&NewOrder::new(&identifiers).replaces(id)).await {
+                Ok(order) => return Ok(order),
+                Err(error) => debug!(%error, "ordering without naming the replaced certificate"),
+            }
+        }
+        match account.new_order(&NewOrder::new(&identifiers)).await {
+            Err(Error::Api(problem)) if kind(&problem) == "accountDoesNotExist" => {
+                let account = self.account(true, retry_after).await?;
+                Ok(account.new_order(&NewOrder::new(&identifiers)).await?)
+            }
+            order => Ok(order?),
+        }
+    }
+
+    /// The cluster's account at the authority. Creates one if none is stored, or if `is_lost` is
+    /// `true`: the authority no longer knows the stored one.
+    pub(super) async fn account(
+        &self,
+        is_lost: bool,
+        retry_after: &SharedRetryAfter,
+    ) -> Result<Account, AcmeOrderError> {
+        let directory = self.config.directory.as_deref().unwrap_or_default();
+        let key = account_key(directory);
+        let stored = self.durable.get(Table::Settings, &key).map_err(failed)?;
+        let opened = stored.and_then(|sealed| self.keyring.open(directory, &sealed));
+        if let Some(opened) = opened.filter(|_| !is_lost)
+            && let Ok(known) = serde_json::from_slice::<AccountCredentials>(&opened.secret)
+        {
+            if opened.is_old {
+                self.store_account(key, directory, &opened.secret).await?;
+            }
+            return Ok(self.client(retry_after)?.from_credentials(known).await?);
+        }
+        let contact = self.config.contact.iter().map(|mail| format!("mailto:{mail}"));
+        let contact: Vec<String> = contact.collect();
+        let new = NewAccount {
+            contact: &contact.iter().map(String::as_str).collect::<Vec<_>>(),
+            terms_of_service_agreed: self.config.accept_terms,
+            only_return_existing: false,
+        };
+        let external = self.external_account()?;
+        let client = self.client(retry_after)?;
+        let (account, new) = client.create(&new, directory.to_owned(), external.as_ref()).await?;
+        let new = Zeroizing::new(serde_json::to_vec(&new).map_err(failed)?);
+        self.store_account(key, directory, &new).await?;
+        Ok(account)
+    }
+
+    /// Encrypts the stored account with the cluster's present cookie, if it is still encrypted with
+    /// an old one.
+    pub(super) async fn reseal_account(&self) -> Result<(), AcmeOrderError> {
+        let directory = self.config.directory.as_deref().unwrap_or_default();
+        let key = account_key(directory);
+        let stored = self.durable.get(Table::Settings, &key).map_err(failed)?;
+        match stored.and_then(|sealed| self.keyring.open(directory, &sealed)) {
+            Some(opened) if opened.is_old => {
+                self.store_account(key, directory, &opened.secret).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Stores `secret`, the credentials of the cluster's account at the authority, encrypted with
+    /// the cluster's cookie. `key` is the key of the row, and `directory` the address of the
+    /// authority's directory.
+    async fn store_account(
+        &self,
+        key: Vec<u8>,
+        directory: &str,
+        secret: &[u8],
+    ) -> Result<(), AcmeOrderError> {
+        let sealed =
+            self.keyring.seal(directory, secret).ok_or_else(|| failed("there is no cookie"))?;
+        let change = DurableChange::put(Table::Settings, key, sealed);
+        self.durable.change([change]).await.map(drop).map_err(failed)
+    }
+
+    fn client(&self, retry_after: &SharedRetryAfter) -> Result<AccountBuilder, AcmeOrderError> {
+        let path = &self.config.roots;
+        let roots = load_roots(path)
+            .map_err(|error| failed(format!("{} (acme.roots): {error}", path.display())));
+        let client = AcmeHttpClient::new(roots?, Arc::clone(retry_after)).map_err(failed)?;
+        Ok(Account::builder_with_http(Box::new(client)))
+    }
+
+    fn external_account(&self) -> Result<Option<ExternalAccountKey>, AcmeOrderError> {
+        let (id, file) = (&self.config.external_account, &self.config.external_account_key_file);
+        let Some((id, file)) = id.as_ref().zip(file.as_ref()) else { return Ok(None) };
+        let key = read_external_key(file).map_err(failed)?;
+        Ok(Some(ExternalAccountKey::new(id.clone(), &key)))
+    }
+
+    /// Tells all nodes how to answer the challenges, and waits until they have confirmed it, but
+    /// not longer than `ANSWER_TIME_MAX`.
+    async fn share_challenges(&self, challenges: Vec<AcmeChallenge>) {
+        let body = postcard::to_stdvec(&challenges).expect("postcard can encode texts");
+        self.certificates.challenges().add(challenges, Instant::now());
+        let (cluster, body) = (self.durable.cluster(), Bytes::from(body));
+        let members = cluster.members();
+        let requests = members.others().map(|member| {
+            let (cluster, body, node) = (Arc::clone(cluster), body.clone(), member.node.clone());
+            async move {
+                let answer = cluster.request(node.id, TOPIC, body, ANSWER_TIME_MAX).await;
+                answer.err().map(|error| (node.name, error))
+            }
+        });
+        let silent = requests.collect::<JoinSet<_>>().join_all().await;
+        for (node, error) in silent.into_iter().flatten() {
+            warn!(%node, %error, "a node does not know how to answer the certificate authority: if its request arrives there, the order fails");
+        }
+    }
+
+    /// While the authority checks the names, tells each node that joins the cluster how to answer
+    /// the challenges. Never returns.
+    async fn share_challenges_with_new_nodes(&self, challenges: Vec<AcmeChallenge>) -> Infallible {
+        let mut members = self.durable.cluster().watch_members();
+        loop {
+            if members.changed().await.is_err() {
+                // the cluster has ended, and the process ends too
+                pending::<()>().await;
+            }
+            self.share_challenges(challenges.clone()).await;
+        }
+    }
+
+    /// Checks that the issued certificate matches its private key and has all `names`, and encrypts
+    /// the key. `key` and `chain` are in PEM.
+    fn check_and_seal(
+        &self,
+        domain: &str,
+        names: &BTreeSet<String>,
+        (key, chain): (&str, String),
+    ) -> Result<IssuedCertificate, AcmeOrderError> {
+        let text = Zeroizing::new([key, &chain].concat());
+        parse_combined(Path::new("the answer of the authority"), text.as_bytes())
+            .map_err(failed)?;
+        let sealed = self.keyring.seal(domain, key.as_bytes());
+        let key = sealed.ok_or_else(|| failed("there is no cookie"))?;
+        let directory = self.config.directory.clone().unwrap_or_default();
+        let issued = IssuedCertificate { directory, chain, key };
+        match LeafCertificate::parse(&issued).is_some_and(|leaf| names.is_subset(&leaf.names)) {
+            true => Ok(issued),
+            false => Err(failed("the authority has issued a certificate for other names")),
+        }
+    }
+}
+
+/// Reads the key of an existing account with the authority.
+///
+/// # Errors
+/// What is wrong, with the name of the file.
+pub(super) fn read_external_key(file: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
+    let named = |error: &dyn std::fmt::Display| {
+        format!("{} (acme.external_account_key_file): {error}", file.display())
+    };
+    let text = Zeroizing::new(read_text(file).map_err(|error| named(&error))?);
+    let key = URL_SAFE_NO_PAD.decode(text.trim()).or_else(|_| URL_SAFE.decode(text.trim()));
+    key.map(Zeroizing::new).map_err(|_| named(&"expected the key as base64url"))
+}
+
+/// Waits until the authority has checked all names, but not longer than `OTHERS_TIME_MAX`. Returns
+/// the names that have failed the check, each with the reason.
+async fn refused_names(order: &mut Order) -> Vec<(String, String)> {
+    let begin = Instant::now();
+    loop {
+        let (mut refused, mut is_checking) = (Vec::new(), false);
+        let mut authorizations = order.authorizations();
+        while let Some(Ok(mut authorization)) = authorizations.next().await {
+            if authorization.refresh().await.is_err() {
+                continue;
+            }
+            is_checking |= authorization.status == AuthorizationStatus::Pending;
+            if authorization.status == AuthorizationStatus::Invalid {
+                let error =
+                    authorization.challenges.iter().find_map(|challenge| challenge.error.as_ref());
+                let reason = error.map_or_else(|| "it cannot be checked".to_owned(), reason);
+                refused.push((authorization.identifier().to_string(), reason));
+            }
+        }
+        if !is_checking || begin.elapsed() > OTHERS_TIME_MAX {
+            refused.sort();
+            return refused;
+        }
+        sleep(NAMES_PAUSE).await;
+    }
+}
+
+/// The id by which the authority recognises a certificate that is renewed (RFC 9773 §4.1). `None`
+/// if the certificate lacks the data for it.
+pub(super) fn certificate_id(issued: &IssuedCertificate) -> Option<CertificateIdentifier<'static>> {
+    let certificate = issued.certificate()?;
+    CertificateIdentifier::try_from(&certificate).ok().map(CertificateIdentifier::into_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problem(text: &str) -> AcmeOrderError {
+        Error::Api(serde_json::from_str(text).expect("a problem")).into()
+    }
+
+    #[test]
+    fn order_error_says_what_is_wrong_and_what_to_do() {
+        let refused = problem(
+            r#"{"type": "urn:ietf:params:acme:error:rejectedIdentifier", "detail": "some",
+                "subproblems": [{"identifier": {"type": "dns", "value": "a.example"},
+                "type": "urn:ietf:params:acme:error:rejectedIdentifier", "detail": "no\u001b[1m"}]}"#,
+        );
+        assert_eq!(refused, AcmeOrderError::Names(vec![("a.example".into(), "no [1m".into())]));
+        let message = refused.message(ChallengeKind::Tls);
+        assert!(message.starts_with("a.example: no [1m; DNS must lead"), "{message}");
+        assert!(message.contains("port 443"), "{message}");
+        let account = problem(
+            r#"{"type": "urn:ietf:params:acme:error:externalAccountRequired", "detail": "bind"}"#,
+        );
+        let message = account.message(ChallengeKind::Http);
+        assert_eq!(message, "the authority refuses: bind; set [acme] external_account");
+    }
+}

@@ -1,0 +1,179 @@
+//! Durable rows about ordered certificates. They are in the settings table, because nodes of older
+//! versions keep unknown rows there. The keys of all rows begin with `OWNER`, so all rows have the
+//! same home node. That node orders the certificates.
+//!
+//! The cluster's cookie is a secret that all its nodes know.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::node::NodeId;
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
+
+/// First part of the keys of all rows about certificates. The home node of this key orders the
+/// certificates.
+pub(super) const OWNER: &str = "ACME";
+
+/// Text in the key of a row with a certificate, between [`OWNER`] and the domain of the
+/// certificate.
+const CERTIFICATE: &str = "certificate ";
+/// Text in the key of a row with an [`OrderAttempt`], between [`OWNER`] and the domain of the
+/// certificate.
+const ATTEMPT: &str = "attempt ";
+/// Text in the key of the row with the cluster's account, between [`OWNER`] and the address of the
+/// authority's directory.
+#[cfg(feature = "acme")]
+const ACCOUNT: &str = "account ";
+
+/// A certificate that was issued. New fields are only ever added at the end.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct IssuedCertificate {
+    /// The address of the authority's directory.
+    pub(super) directory: String,
+    /// The certificate chain in PEM, beginning with the certificate of this server.
+    pub(super) chain: String,
+    /// The private key in PEM, encrypted with the cluster's cookie.
+    pub(super) key: Vec<u8>,
+}
+
+/// The last attempt to order a certificate. New fields are only ever added at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OrderAttempt {
+    /// The node that makes the order. If this node is no longer in the cluster while the attempt is
+    /// unfinished, a crash has interrupted the order.
+    pub(super) node: NodeId,
+    /// Whether the attempt has not finished yet.
+    pub(super) is_running: bool,
+    /// The address of the authority's directory.
+    pub(super) directory: String,
+    /// The names that the certificate was to have.
+    pub(super) names: Vec<String>,
+    /// Failed attempts since the last success. A running attempt counts as failed until it
+    /// succeeds.
+    pub(super) failures: u32,
+    /// When the certificate may be ordered again, in seconds since 1970; 0: at once.
+    pub(super) retry_at: u64,
+    /// Why the latest finished attempt failed; empty if none has failed since the last success.
+    pub(super) error: String,
+    /// Whether an operator has requested a new certificate, whatever the age of the present one.
+    pub(super) is_renewal_requested: bool,
+}
+
+impl fmt::Debug for IssuedCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IssuedCertificate")
+            .field("directory", &self.directory)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Encoding and keys of the rows about certificates.
+pub(super) trait AcmeRow: Serialize + for<'a> Deserialize<'a> {
+    /// Text in the row's key between [`OWNER`] and the domain.
+    const KEY_PREFIX: &'static str;
+
+    /// Decodes a row. Additional fields that a newer version has written are ignored.
+    fn decode(stored: &[u8]) -> Option<Self> {
+        postcard::take_from_bytes(stored).ok().map(|(row, _)| row)
+    }
+
+    /// Encodes the row.
+    fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+    }
+
+    /// The key of the row about `domain`.
+    fn key(domain: &str) -> Vec<u8> {
+        key_of(OWNER, [Self::KEY_PREFIX, domain].concat().as_bytes())
+    }
+}
+
+impl AcmeRow for IssuedCertificate {
+    const KEY_PREFIX: &'static str = CERTIFICATE;
+}
+
+impl AcmeRow for OrderAttempt {
+    const KEY_PREFIX: &'static str = ATTEMPT;
+}
+
+/// The key of the row with the cluster's account at an authority. `directory` is the address of the
+/// authority's ACME directory.
+#[cfg(feature = "acme")]
+pub(super) fn account_key(directory: &str) -> Vec<u8> {
+    key_of(OWNER, [ACCOUNT, directory].concat().as_bytes())
+}
+
+/// All rows about certificates, by domain.
+#[derive(Debug, Default)]
+pub(super) struct AcmeRows {
+    pub(super) issued: BTreeMap<String, IssuedCertificate>,
+    pub(super) attempts: BTreeMap<String, OrderAttempt>,
+}
+
+impl AcmeRows {
+    /// Reads this node's copy of the rows.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(super) fn load(durable: &DurableTables) -> Result<Self, StoreError> {
+        fn insert_row<T: AcmeRow>(into: &mut BTreeMap<String, T>, key: &str, row: &Bytes) {
+            if let Some((domain, row)) = key.strip_prefix(T::KEY_PREFIX).zip(T::decode(row)) {
+                into.insert(domain.to_owned(), row);
+            }
+        }
+        let mut rows = Self::default();
+        for (key, row) in durable.rows_of_owner(Table::Settings, OWNER)? {
+            let key = String::from_utf8_lossy(&key);
+            insert_row(&mut rows.issued, &key, &row);
+            insert_row(&mut rows.attempts, &key, &row);
+        }
+        Ok(rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::acme_challenges::AcmeChallenge;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn certificate_row_format() {
+        let mut wire_format = WireFormatTest::load("acme", "rows");
+        wire_format.check_encoding("key of a certificate", &IssuedCertificate::key("im.example"));
+        wire_format.check_encoding("key of an attempt", &OrderAttempt::key("im.example"));
+        let directory = "https://ca.example/directory".to_owned();
+        let issued = IssuedCertificate {
+            directory: directory.clone(),
+            chain: "PEM".into(),
+            key: vec![1, 2],
+        };
+        wire_format.check_codec(
+            "a certificate",
+            &issued,
+            IssuedCertificate::encode,
+            IssuedCertificate::decode,
+        );
+        let attempt = OrderAttempt {
+            node: NodeId::new(7, 9),
+            is_running: true,
+            directory,
+            names: vec!["im.example".into(), "conference.im.example".into()],
+            failures: 2,
+            retry_at: 1_790_000_000,
+            error: "no answer".into(),
+            is_renewal_requested: false,
+        };
+        wire_format.check_codec("an attempt", &attempt, OrderAttempt::encode, OrderAttempt::decode);
+        let (name, token) = ("im.example".to_owned(), "token".to_owned());
+        let challenges = vec![AcmeChallenge { name, token, answer: "token.thumbprint".into() }];
+        let written = |all: &Vec<AcmeChallenge>| postcard::to_stdvec(all).expect("texts");
+        let read = |bytes: &[u8]| postcard::take_from_bytes(bytes).ok().map(|(all, _)| all);
+        wire_format.check_codec("challenges", &challenges, written, read);
+        wire_format.finish();
+    }
+}

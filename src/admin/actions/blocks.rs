@@ -1,0 +1,117 @@
+//! Blocks of other servers, of accounts on them, and of client addresses, for a time or for good.
+
+use std::time::Duration;
+
+use crate::admin::actions::ActionError;
+use crate::features::abuse::block_table::BlockRow;
+use crate::features::abuse::blocks::{BlockError, BlockTarget};
+use crate::router::extension::Modules;
+use crate::session_manager::all_nodes;
+use crate::session_manager::session::SessionRef;
+use crate::store::change::ChangeError;
+
+/// Maximum size in bytes of the reason for a block; a longer one is refused. Equal to the maximum
+/// for the reason of a ban.
+const REASON_BYTES_MAX: usize = 1_023;
+
+/// The longest duration of a block that ends by itself: ten years. A block can also have no end.
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
+
+/// Parses what is to be blocked or unblocked: the domain of a server, an account on another server,
+/// an IP address or a network.
+///
+/// # Errors
+///
+/// [`ActionError::Argument`].
+pub fn parse_target(text: &str) -> Result<BlockTarget, ActionError> {
+    text.trim()
+        .parse()
+        .map_err(|error| ActionError::argument("target", format!("{text:?}: {error}")))
+}
+
+/// Blocks a target on all nodes, for `duration`, or until it is unblocked if `duration` is `None`.
+/// Connections with a blocked server, and sessions from a blocked address, end within a second.
+///
+/// # Errors
+///
+/// [`ActionError`]; also if this would block this service itself or one of its administrators.
+pub async fn block(
+    modules: &Modules,
+    target: &BlockTarget,
+    reason: String,
+    duration: Option<Duration>,
+) -> Result<(), ActionError> {
+    if reason.len() > REASON_BYTES_MAX {
+        let message = format!("the reason may have at most {REASON_BYTES_MAX} bytes");
+        return Err(ActionError::argument("reason", message));
+    }
+    if duration.is_some_and(|duration| duration.as_secs() == 0 || duration > BLOCK_TIME_MAX) {
+        return Err(ActionError::argument("for", "a block lasts from 1 second to 10 years"));
+    }
+    if let Some(why) = reason_not_blockable(modules, target).await {
+        return Err(ActionError::argument("target", why));
+    }
+    let blocked = modules.abuse.blocks.block(target, reason, duration).await;
+    blocked.map(drop).map_err(|error| match error {
+        BlockError::Full => ActionError::Refused(error.to_string()),
+        BlockError::Change(_) => ActionError::Unable(error.to_string()),
+    })
+}
+
+/// Unblocks a target. Returns `false` if it was not blocked.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn unblock(modules: &Modules, target: &BlockTarget) -> Result<bool, ActionError> {
+    match modules.abuse.blocks.unblock(target).await {
+        Ok(_) => Ok(true),
+        Err(ChangeError::Missing) => Ok(false),
+        Err(error) => Err(ActionError::Unable(error.to_string())),
+    }
+}
+
+/// All blocks that operators have set and that have not expired, each with its target and its
+/// stored row.
+pub fn all(modules: &Modules) -> Vec<(BlockTarget, BlockRow)> {
+    modules.abuse.blocks.all()
+}
+
+/// Why a target cannot be blocked, or `None` if it can be. This service and its administrators must
+/// stay reachable.
+async fn reason_not_blockable(modules: &Modules, target: &BlockTarget) -> Option<String> {
+    let own = &modules.abuse.local;
+    match target {
+        BlockTarget::Server(domain) if modules.abuse.is_local_domain(domain.as_str()) => {
+            Some(format!("{domain} is served by this cluster itself"))
+        }
+        BlockTarget::Account(account) if own.domains.contains(account.domain()) => {
+            Some(format!("{account} is an account of this service: `jabiru ban` bans it"))
+        }
+        BlockTarget::Account(account) if modules.abuse.is_local_domain(account.domain()) => {
+            Some(format!("{account} belongs to this service"))
+        }
+        BlockTarget::Server(_) | BlockTarget::Account(_) => None,
+        BlockTarget::Network(network) if network.is_huge() => {
+            let largest = "/8 for IPv4, /16 for IPv6";
+            Some(format!(
+                "{network} is too large: the largest network that can be blocked is {largest}"
+            ))
+        }
+        BlockTarget::Network(network) => {
+            if let Some(proxy) = own.proxies.iter().find(|proxy| proxy.overlaps(network)) {
+                return Some(format!(
+                    "{network} contains load balancers ({proxy}), which connect for all clients"
+                ));
+            }
+            let sessions = own.admins.iter().flat_map(|admin| modules.sessions.of(admin.as_str()));
+            let session_refs =
+                sessions.map(|session| SessionRef { owner: session.owner, number: session.number });
+            let session_refs: Vec<SessionRef> = session_refs.collect();
+            let addresses = all_nodes::client_addresses(&modules.cluster, session_refs).await;
+            let mut addresses = addresses.values().map(|address| address.ip());
+            let admin = addresses.find(|address| network.contains(*address))?;
+            Some(format!("an administrator is connected from {admin}"))
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Actions on shared groups: groups of accounts that the server puts into each other's rosters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::admin::actions::ActionError;
+use crate::router::extension::Modules;
+use crate::session_manager::groups::definition::{
+    GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
+};
+use crate::session_manager::groups::{GroupSource, SharedGroups, merge_sources};
+use crate::store::change::{ChangeConfirmation, ChangeError};
+
+/// A shared group without its members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct GroupInfo {
+    /// The name of the group.
+    pub group: String,
+    /// The name that rosters show for the group.
+    pub label: String,
+    /// The groups whose members appear in the rosters of this group's members.
+    pub sees: BTreeSet<String>,
+    /// Number of members. A domain counts as one member, however many accounts it has.
+    pub count: usize,
+    /// Where the group is defined: `configuration`, `command`, `directory`; may be several.
+    #[serde(default)]
+    pub sources: Vec<String>,
+}
+
+/// A shared group with its members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct GroupMembers {
+    /// The name of the group.
+    pub group: String,
+    /// The name that rosters show for the group.
+    pub label: String,
+    /// The groups whose members appear in the rosters of this group's members.
+    pub sees: BTreeSet<String>,
+    /// The members of the group.
+    pub members: Vec<GroupMemberInfo>,
+}
+
+/// A member of a shared group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct GroupMemberInfo {
+    /// An account, or a domain with all its accounts.
+    pub member: String,
+    /// The member's name in rosters; may be empty.
+    pub name: String,
+    /// Where the member was added: `command`, `configuration` or `directory`. Commands can remove
+    /// only members that were added by `command`.
+    pub by: String,
+}
+
+/// New properties of a shared group. `None` leaves a property unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupSettings {
+    /// The name that rosters show for the group; empty: the group's own name.
+    pub label: Option<String>,
+    /// The groups whose members appear in the rosters of this group's members; empty: only this
+    /// group.
+    pub sees: Option<BTreeSet<String>>,
+}
+
+/// Lists all shared groups: those of the configuration, of commands and of a directory.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub fn list(modules: &Modules) -> Result<Vec<GroupInfo>, ActionError> {
+    let by_source = shared_groups(modules).by_source()?;
+    let mut sources: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (source, groups) in &by_source {
+        for name in groups.keys() {
+            sources.entry(name.clone()).or_default().push(source.word().to_owned());
+        }
+    }
+    let info = |(name, group): (String, GroupDefinition)| GroupInfo {
+        label: label_or_name(&name, &group),
+        sees: sees(&name, &group),
+        count: group.accounts.len() + group.domains.len(),
+        sources: sources.remove(&name).unwrap_or_default(),
+        group: name,
+    };
+    Ok(merge_sources(by_source).into_iter().map(info).collect())
+}
+
+/// Returns a shared group with its members.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub fn show(modules: &Modules, name: &str) -> Result<GroupMembers, ActionError> {
+    let by_source = shared_groups(modules).by_source()?.into_iter();
+    let by_source: Vec<(GroupSource, GroupDefinition)> =
+        by_source.filter_map(|(source, mut groups)| Some((source, groups.remove(name)?))).collect();
+    if by_source.is_empty() {
+        return Err(no_such_group(name));
+    }
+    let mut group = GroupDefinition::default();
+    by_source.iter().for_each(|(_, definition)| group.merge(definition.clone()));
+    let info = |member: GroupMember| {
+        let sources = by_source.iter().filter(|(_, definition)| definition.contains(&member));
+        let sources = sources.map(|(source, _)| *source);
+        let by = sources.min_by_key(|source| *source != GroupSource::Command);
+        let (member, name) = match member {
+            GroupMember::Account(jid, name) => (jid.to_string(), name),
+            GroupMember::Domain(domain) => (domain.to_string(), String::new()),
+        };
+        GroupMemberInfo { member, name, by: by.map_or("", GroupSource::word).to_owned() }
+    };
+    Ok(GroupMembers {
+        label: label_or_name(name, &group),
+        sees: sees(name, &group),
+        members: group.members().map(info).collect(),
+        group: name.to_owned(),
+    })
+}
+
+/// Creates a shared group. Each of `members` is an account (`user@domain` or `Name <user@domain>`)
+/// or a domain with all its accounts.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn add(
+    modules: &Modules,
+    name: &str,
+    settings: GroupSettings,
+    members: &[String],
+) -> Result<ChangeConfirmation, ActionError> {
+    check_group_name("group", name)?;
+    let all = shared_groups(modules).all()?;
+    if all.contains_key(name) {
+        return Err(ActionError::Refused(format!("there is a group {name:?} already")));
+    }
+    if all.len() >= GROUPS_MAX {
+        return Err(ActionError::Refused(format!("there are {GROUPS_MAX} groups already")));
+    }
+    let members = parse_members(modules, members)?;
+    change_commanded(modules, |groups| {
+        let group = groups.entry(name.to_owned()).or_default();
+        settings.apply(group)?;
+        members.into_iter().for_each(|member| group.add(member));
+        check_size(name, group)
+    })
+    .await
+}
+
+/// Changes the name that rosters show for a group, or the groups whose members appear in the
+/// rosters of its members.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn set(
+    modules: &Modules,
+    name: &str,
+    settings: GroupSettings,
+) -> Result<ChangeConfirmation, ActionError> {
+    // the configuration has priority over commands
+    if shared_groups(modules).configured().contains_key(name) {
+        let text = format!("the group {name:?} is defined in the configuration: change it there");
+        return Err(ActionError::Refused(text));
+    }
+    if !shared_groups(modules).all()?.contains_key(name) {
+        return Err(no_such_group(name));
+    }
+    change_commanded(modules, |groups| settings.apply(groups.entry(name.to_owned()).or_default()))
+        .await
+}
+
+/// Removes a group that commands have created. Contacts that its members have added themselves stay
+/// in their rosters.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn remove(modules: &Modules, name: &str) -> Result<ChangeConfirmation, ActionError> {
+    let mut others = shared_groups(modules).all()?;
+    if shared_groups(modules).configured().contains_key(name) {
+        let text = format!("the group {name:?} is defined in the configuration: remove it there");
+        return Err(ActionError::Refused(text));
+    }
+    if !shared_groups(modules).read_command_groups()?.contains_key(name) {
+        return Err(match others.remove(name) {
+            None => no_such_group(name),
+            Some(_) => ActionError::Refused(format!("the group {name:?} is one of the directory")),
+        });
+    }
+    change_commanded(modules, |groups| {
+        groups.remove(name);
+        Ok(())
+    })
+    .await
+}
+
+/// Adds members to a group, or changes the names that rosters show for them. Each of `members` is
+/// an account (`user@domain` or `Name <user@domain>`) or a domain with all its accounts. The group
+/// may also be one that the configuration or a directory defines.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn add_members(
+    modules: &Modules,
+    name: &str,
+    members: &[String],
+) -> Result<ChangeConfirmation, ActionError> {
+    if !shared_groups(modules).all()?.contains_key(name) {
+        return Err(no_such_group(name));
+    }
+    let members = parse_members(modules, members)?;
+    change_commanded(modules, |groups| {
+        let group = groups.entry(name.to_owned()).or_default();
+        members.into_iter().for_each(|member| group.add(member));
+        check_size(name, group)
+    })
+    .await
+}
+
+/// Removes members from a group.
+///
+/// # Errors
+///
+/// [`ActionError`]. If one of the members cannot be removed, none is.
+pub async fn remove_members(
+    modules: &Modules,
+    name: &str,
+    members: &[String],
+) -> Result<ChangeConfirmation, ActionError> {
+    let mut all = shared_groups(modules).all()?.remove(name).ok_or_else(|| no_such_group(name))?;
+    change_commanded(modules, |groups| {
+        let group = groups.entry(name.to_owned()).or_default();
+        for text in members {
+            let member = text.parse().map_err(|error| ActionError::argument("member", error))?;
+            if group.remove(&member) {
+                continue;
+            }
+            return Err(match all.remove(&member) {
+                true => ActionError::Refused(format!(
+                    "the configuration or a directory has put {member} into the group {name:?}"
+                )),
+                false => ActionError::Missing(format!("{member} is not in the group {name:?}")),
+            });
+        }
+        // the configuration defines the group, so an empty row is not needed
+        if *group == GroupDefinition::default()
+            && shared_groups(modules).configured().contains_key(name)
+        {
+            groups.remove(name);
+        }
+        Ok(())
+    })
+    .await
+}
+
+impl GroupSettings {
+    fn apply(self, group: &mut GroupDefinition) -> Result<(), ActionError> {
+        if let Some(label) = self.label {
+            if !label.is_empty() {
+                check_group_name("label", &label)?;
+            }
+            group.label = label;
+        }
+        if let Some(sees) = self.sees {
+            sees.iter().try_for_each(|name| check_group_name("sees", name))?;
+            group.sees = Some(sees).filter(|sees| !sees.is_empty());
+        }
+        Ok(())
+    }
+}
+
+fn shared_groups(modules: &Modules) -> &SharedGroups {
+    modules.contacts.groups()
+}
+
+/// Calls `change` to edit the group definitions that operators have created by commands, and stores
+/// the result. Such a definition may also add members to a group that the configuration or a
+/// directory defines.
+async fn change_commanded(
+    modules: &Modules,
+    change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,
+) -> Result<ChangeConfirmation, ActionError> {
+    let before = shared_groups(modules).read_command_groups()?;
+    let mut after = before.clone();
+    change(&mut after)?;
+    let failed = |error: ChangeError| ActionError::Unable(error.to_string());
+    shared_groups(modules).save_command_groups(&before, &after).await.map_err(failed)
+}
+
+fn parse_members(modules: &Modules, members: &[String]) -> Result<Vec<GroupMember>, ActionError> {
+    let wrong = |message: String| ActionError::argument("member", message);
+    let parse = |text: &String| {
+        let member: GroupMember =
+            text.parse().map_err(|error| wrong(format!("{text:?}: {error}")))?;
+        match &member {
+            GroupMember::Account(jid, _) if modules.serves(jid.domain()) => {
+                // an account of an external service exists here only after its first login
+                let is_outside = modules.accounts.auth_service(jid).is_some();
+                match is_outside || modules.accounts.exists(jid)? {
+                    true => Ok(member),
+                    false => Err(wrong(format!("{jid}: there is no such account"))),
+                }
+            }
+            GroupMember::Domain(domain) if modules.serves(domain.as_str()) => Ok(member),
+            _ => Err(wrong(format!("{member}: its domain is not served here"))),
+        }
+    };
+    members.iter().map(parse).collect()
+}
+
+fn check_size(name: &str, group: &GroupDefinition) -> Result<(), ActionError> {
+    match group.accounts.len() > MEMBERS_MAX {
+        true => Err(ActionError::Refused(format!("{name:?} has more than {MEMBERS_MAX} members"))),
+        false => Ok(()),
+    }
+}
+
+fn check_group_name(argument: &'static str, name: &str) -> Result<(), ActionError> {
+    check_name(name).map_err(|error| ActionError::argument(argument, error))
+}
+
+fn no_such_group(name: &str) -> ActionError {
+    ActionError::Missing(format!("there is no group {name:?}"))
+}
+
+fn label_or_name(name: &str, group: &GroupDefinition) -> String {
+    if group.label.is_empty() { name.to_owned() } else { group.label.clone() }
+}
+
+fn sees(name: &str, group: &GroupDefinition) -> BTreeSet<String> {
+    group.sees.clone().unwrap_or_else(|| BTreeSet::from([name.to_owned()]))
+}

@@ -1,0 +1,137 @@
+//! Actions on invitations, and on registrations that wait for an administrator's approval.
+
+use std::time::Duration;
+
+use crate::admin::actions::{ActionError, accounts};
+use crate::features::invitations::registration::RegisterError;
+use crate::features::invitations::{CreatedInvitation, InviteError, InviteOptions};
+use crate::router::extension::Modules;
+use crate::xmpp::jid::{BareJid, Domain};
+
+/// An invitation to create an account, as an operator or an application describes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OperatorInvitation {
+    /// The domain of the new account. `None`: the domain of the account that becomes its contact,
+    /// or the only domain of the server.
+    pub domain: Option<String>,
+    /// The username of the new account, with or without the domain; `None`: the invited person
+    /// chooses.
+    pub account: Option<String>,
+    /// An account that becomes a contact of the new one.
+    pub contact: Option<String>,
+    /// Whether several accounts can be created with the invitation. Must be `false` if the
+    /// invitation is for a certain username.
+    pub is_reusable: bool,
+    /// How long the invitation is valid; `None`: the configured time.
+    pub lifetime: Option<Duration>,
+    /// Whether an application creates the invitation, through the HTTP API. Such an invitation
+    /// cannot be for the account of an administrator.
+    pub is_by_application: bool,
+}
+
+impl From<InviteError> for ActionError {
+    fn from(error: InviteError) -> Self {
+        let message = error.to_string();
+        match error {
+            InviteError::WhichDomain | InviteError::Domain(_) => Self::argument("domain", message),
+            InviteError::Name(_) => Self::argument("account", message),
+            InviteError::Lifetime => Self::argument("valid_seconds", message),
+            InviteError::Inviter(_) | InviteError::Missing(_) => Self::Missing(message),
+            InviteError::Exists(_)
+            | InviteError::Outside(_)
+            | InviteError::Full
+            | InviteError::Off => Self::Refused(message),
+            InviteError::Unable(_) => Self::Unable(message),
+        }
+    }
+}
+
+/// Creates an invitation.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn create(
+    modules: &Modules,
+    invitation: OperatorInvitation,
+) -> Result<CreatedInvitation, ActionError> {
+    let OperatorInvitation { domain, account, contact, is_reusable, lifetime, is_by_application } =
+        invitation;
+    if is_reusable && account.is_some() {
+        let message = "an invitation for one account cannot be used for several";
+        return Err(ActionError::argument("is_reusable", message));
+    }
+    let (account, account_domain) =
+        match account.as_deref().map(|name| name.split_once('@').ok_or(name)) {
+            Some(Ok((name, domain))) => (Some(name.to_owned()), Some(domain.to_owned())),
+            Some(Err(name)) => (Some(name.to_owned()), None),
+            None => (None, None),
+        };
+    if let (Some(account_domain), Some(domain)) = (&account_domain, &domain)
+        && Domain::parse(account_domain) != Domain::parse(domain)
+    {
+        return Err(ActionError::argument("domain", "the account is of another domain"));
+    }
+    if is_by_application && account.as_deref().is_some_and(|name| is_administrator(modules, name)) {
+        let message = "the account of an administrator cannot be created through the API";
+        return Err(ActionError::Refused(message.into()));
+    }
+    let inviter = contact.as_deref().map(accounts::parse_account).transpose();
+    let inviter = inviter.map_err(|error| ActionError::argument("contact", error))?;
+    let options = InviteOptions {
+        is_by_operator: true,
+        domain: account_domain.or(domain).unwrap_or_default(),
+        adds_contact: inviter.is_some(),
+        inviter,
+        allows_registration: true,
+        username: account,
+        is_reusable,
+        lifetime,
+        ..InviteOptions::default()
+    };
+    Ok(modules.invites.create(options).await?)
+}
+
+/// Whether an administrator has this username, on any domain. Applications may not create
+/// invitations for such a username.
+fn is_administrator(modules: &Modules, name: &str) -> bool {
+    let is_its = |admin: &BareJid| {
+        let domain = Domain::parse(admin.domain()).ok();
+        domain.and_then(|domain| BareJid::of_account(name, &domain).ok()).as_ref() == Some(admin)
+    };
+    modules.invites.policy().administrators.iter().any(is_its)
+}
+
+/// Accepts a registration that waits for approval: the account can be used from now on.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn accept(modules: &Modules, account: &str) -> Result<(), ActionError> {
+    let jid = accounts::parse_account(account)?;
+    decision_result(account, modules.invites.accept(&jid).await)
+}
+
+/// Refuses a registration that waits for approval: the account is not created.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn refuse(modules: &Modules, account: &str) -> Result<(), ActionError> {
+    let jid = accounts::parse_account(account)?;
+    decision_result(account, modules.invites.refuse(&jid).await)
+}
+
+fn decision_result(
+    account: &str,
+    outcome: Result<Option<()>, RegisterError>,
+) -> Result<(), ActionError> {
+    match outcome {
+        Ok(Some(())) => Ok(()),
+        Ok(None) => Err(ActionError::Missing(format!("{account} does not wait for approval"))),
+        Err(RegisterError::Taken) => {
+            Err(ActionError::Refused(format!("{account}: the account exists already")))
+        }
+        Err(error) => Err(ActionError::Unable(format!("{account}: {error}"))),
+    }
+}

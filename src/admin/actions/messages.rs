@@ -1,0 +1,66 @@
+//! Announcements: messages from operators to all users who are online.
+
+use crate::admin::actions::ActionError;
+use crate::router::extension::Modules;
+use crate::session_manager::all_nodes::{self, AllNodesResult, Announcement};
+use crate::xmpp::jid::Domain;
+
+/// Maximum size in bytes of a text or a subject; a longer one is refused. Unmeasured default.
+const TEXT_BYTES_MAX: usize = 32 << 10;
+
+/// Sends a message to all available sessions of `domain`, or of all local domains if it is `None`.
+/// `subject` may be empty.
+///
+/// # Errors
+///
+/// [`ActionError::Argument`].
+pub async fn announce(
+    modules: &Modules,
+    domain: Option<&str>,
+    subject: &str,
+    text: &str,
+) -> Result<AllNodesResult, ActionError> {
+    check_text(text)?;
+    if !subject.is_empty() {
+        check_text(subject)?;
+    }
+    let domains: Vec<String> = match domain {
+        None => modules.domains.iter().map(|domain| domain.to_string()).collect(),
+        Some(domain) => match Domain::parse(domain) {
+            Ok(parsed) if modules.serves(parsed.as_str()) => vec![parsed.as_str().to_owned()],
+            _ => {
+                let message = format!("{domain:?} is not served here");
+                return Err(ActionError::argument("domain", message));
+            }
+        },
+    };
+    let mut total = AllNodesResult::default();
+    for domain in domains {
+        let announcement =
+            Announcement { domain, subject: subject.to_owned(), text: text.to_owned() };
+        let result = all_nodes::announce(&modules.cluster, &announcement).await;
+        total.sessions += result.sessions;
+        total.silent_nodes = total.silent_nodes.max(result.silent_nodes);
+    }
+    Ok(total)
+}
+
+/// Checks that a text is not empty, not too long, and allowed in XML.
+///
+/// # Errors
+///
+/// [`ActionError::Argument`].
+pub fn check_text(text: &str) -> Result<(), ActionError> {
+    let is_allowed = |c: char| {
+        c >= ' ' && !matches!(c, '\u{fffe}' | '\u{ffff}') || matches!(c, '\n' | '\t' | '\r')
+    };
+    let message = match text {
+        "" => "there is no text".to_owned(),
+        text if text.len() > TEXT_BYTES_MAX => {
+            format!("a text may have at most {TEXT_BYTES_MAX} bytes")
+        }
+        text if !text.chars().all(is_allowed) => "the text has control characters".to_owned(),
+        _ => return Ok(()),
+    };
+    Err(ActionError::argument("text", message))
+}

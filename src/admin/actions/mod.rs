@@ -1,0 +1,59 @@
+//! Actions of operators and administrators. The command line, the HTTP API and ad-hoc commands
+//! share one implementation of each action, and only word its result differently.
+
+pub mod accounts;
+pub mod blocks;
+pub mod groups;
+pub mod invitations;
+pub mod messages;
+pub mod purge;
+pub mod rooms;
+pub mod sessions;
+
+use crate::session_manager::account_commands::AccountCommandError;
+use crate::store::engine::StoreError;
+use crate::xmpp::jid::BareJid;
+
+/// Why an action failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ActionError {
+    /// An argument is invalid.
+    #[error("{message}")]
+    Argument {
+        /// The name of the argument.
+        name: &'static str,
+        /// What is wrong with the argument.
+        message: String,
+    },
+    /// The account's home node, which makes all changes of the account, refuses the action or does
+    /// not answer.
+    #[error("{account}: {reason}")]
+    Account {
+        /// The account on which the action failed.
+        account: BareJid,
+        /// Why the home node refuses, or that it does not answer.
+        reason: AccountCommandError,
+    },
+    /// The group, invitation or other object of the action does not exist.
+    #[error("{0}")]
+    Missing(String),
+    /// The current state does not allow the action, for example because the name is taken.
+    #[error("{0}")]
+    Refused(String),
+    /// The action could not be carried out now, for example because the store or another service
+    /// has failed.
+    #[error("{0}")]
+    Unable(String),
+}
+
+impl ActionError {
+    fn argument(name: &'static str, message: impl ToString) -> Self {
+        Self::Argument { name, message: message.to_string() }
+    }
+}
+
+impl From<StoreError> for ActionError {
+    fn from(error: StoreError) -> Self {
+        Self::Unable(error.to_string())
+    }
+}

@@ -1,0 +1,204 @@
+//! Actions of operators on chat rooms: create, close, change affiliations. They are sent to the
+//! room's home node, which carries them out in the room's queue (`features::muc::service::admin`).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::node_request::NodeRequestError;
+use crate::router::extension::Modules;
+use crate::xmpp::jid::BareJid;
+
+/// Topic number of the requests between nodes that contain a [`RoomAdminCommand`].
+pub const TOPIC: u8 = 44;
+
+/// Maximum length in bytes of the reason for closing a room. The same limit applies when the owner
+/// closes the room.
+pub const REASON_BYTES_MAX: usize = 4_096;
+
+/// How long a room's home node may take to carry out an action. Unmeasured default, below the time
+/// limit of the `jabiru` command line.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of times that an action is sent. It is sent again if the home node cannot be
+/// reached, or if the room has got another home node because nodes joined or left.
+const TRIES_MAX: u32 = 4;
+/// Pause before an action is sent again.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The permanent relation of an account to a chat room (XEP-0045 §5.2), ordered from the fewest
+/// rights to the most.
+// stored rooms contain the positions of these variants, so their order must not change
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum RoomAffiliation {
+    /// May not enter.
+    Outcast,
+    /// No affiliation.
+    None,
+    /// May enter a room that is only for its members.
+    Member,
+    /// Decides who may enter and who moderates.
+    Admin,
+    /// May do everything.
+    Owner,
+}
+
+/// An operator's request to a room's home node: to create, close or change the room. Sent as JSON,
+/// so that later versions can add fields.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RoomAdminCommand {
+    /// The room.
+    pub room: String,
+    /// What to do. In JSON, the field is called `wish`, because older versions know it by this
+    /// name.
+    #[serde(rename = "wish")]
+    pub action: RoomAdminAction,
+}
+
+/// What an operator does with a room.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RoomAdminAction {
+    /// Create the room.
+    Make {
+        /// The account that owns the room; `None`: the room has no owner.
+        owner: Option<String>,
+    },
+    /// Close the room.
+    Close {
+        /// Shown to the occupants; may be empty.
+        reason: String,
+    },
+    /// Change the affiliation of an account.
+    Affiliate {
+        /// The account, on this server or another one.
+        account: BareJid,
+        /// The new affiliation.
+        affiliation: RoomAffiliation,
+    },
+}
+
+/// The answer to a [`RoomAdminCommand`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RoomAdminOutcome {
+    /// The action was carried out.
+    Done,
+    /// Nothing was changed, because another node is the room's home node. The sender tries again
+    /// there.
+    Elsewhere,
+    /// Nothing was changed; the value says why.
+    Refused(RoomError),
+}
+
+/// Why an action was not carried out.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RoomError {
+    /// The room exists already.
+    #[error("the room exists already")]
+    Exists,
+    /// The room does not exist.
+    #[error("there is no such room")]
+    Missing,
+    /// The address is invalid, or its domain has no chat rooms.
+    #[error("this is not an address of a chat room on this server")]
+    Foreign,
+    /// The room's home node did not answer. It may have carried out the action.
+    #[error("the room's node did not answer; the command may have worked: check the list of rooms")]
+    Silent,
+    /// The state of the room does not allow the change; the text says why.
+    #[error("{0}")]
+    Conflict(String),
+    /// Any other reason, such as a failed disk.
+    #[error("{0}")]
+    Unable(String),
+}
+
+impl RoomAffiliation {
+    /// All affiliations.
+    pub const ALL: [Self; 5] = [Self::Owner, Self::Admin, Self::Member, Self::None, Self::Outcast];
+
+    /// The name of the affiliation in XEP-0045, such as `owner`.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Owner => "owner",
+            Self::Admin => "admin",
+            Self::Member => "member",
+            Self::None => "none",
+            Self::Outcast => "outcast",
+        }
+    }
+
+    /// The affiliation with this name in XEP-0045. Returns `Option::None` if the name is unknown.
+    pub fn read(word: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|affiliation| affiliation.word() == word)
+    }
+}
+
+/// Creates a persistent room without occupants, even if a room with this address was closed before.
+/// If `owner` is `None`, the room has no owner.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn create(
+    modules: &Modules,
+    room: &str,
+    owner: Option<&BareJid>,
+) -> Result<(), RoomError> {
+    send(modules, room, RoomAdminAction::Make { owner: owner.map(ToString::to_string) }).await
+}
+
+/// Closes a room. Its occupants are shown the reason.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn close(modules: &Modules, room: &str, reason: &str) -> Result<(), RoomError> {
+    send(modules, room, RoomAdminAction::Close { reason: reason.to_owned() }).await
+}
+
+/// Changes the affiliation of an account with a room, for example to give a new owner to a room
+/// whose owner is gone.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn set_affiliation(
+    modules: &Modules,
+    room: &str,
+    account: BareJid,
+    affiliation: RoomAffiliation,
+) -> Result<(), RoomError> {
+    send(modules, room, RoomAdminAction::Affiliate { account, affiliation }).await
+}
+
+async fn send(modules: &Modules, room: &str, action: RoomAdminAction) -> Result<(), RoomError> {
+    let room = BareJid::parse(room).map_err(|_| RoomError::Foreign)?;
+    if !modules.muc_domains.contains(room.domain()) || room.local().is_none() {
+        return Err(RoomError::Foreign);
+    }
+    let command = RoomAdminCommand { room: room.to_string(), action };
+    let body = Bytes::from(serde_json::to_vec(&command).expect("texts can be written"));
+    for _ in 0..TRIES_MAX {
+        let home = modules.cluster.members().home_node(room.as_str().as_bytes());
+        let older_nodes = modules.cluster.first_release_nodes();
+        if let Some(node) = older_nodes.iter().find(|node| node.id == home) {
+            let name = &node.name;
+            let reason = format!("its home node {name} runs an older version: upgrade it first");
+            return Err(RoomError::Unable(reason));
+        }
+        let result = modules.cluster.request(home, TOPIC, body.clone(), ANSWER_TIME_MAX).await;
+        match result.map(|answer| serde_json::from_slice(&answer)) {
+            Ok(Ok(RoomAdminOutcome::Done)) => return Ok(()),
+            Ok(Ok(RoomAdminOutcome::Refused(error))) => return Err(error),
+            Ok(Ok(RoomAdminOutcome::Elsewhere)) | Err(NodeRequestError::Unreachable) => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            Ok(Err(_)) | Err(NodeRequestError::TimedOut | NodeRequestError::TooLong) => break,
+        }
+    }
+    Err(RoomError::Silent)
+}

@@ -1,0 +1,51 @@
+//! Actions on the client sessions of all nodes.
+
+use std::collections::HashSet;
+
+use crate::admin::actions::ActionError;
+use crate::router::extension::Modules;
+use crate::session_manager::all_nodes::{self, AllNodesResult};
+use crate::xmpp::jid::Jid;
+
+/// Closes the sessions of a bare JID, or the session of a full JID.
+///
+/// # Errors
+///
+/// [`ActionError::Argument`].
+pub async fn kick(modules: &Modules, address: &str) -> Result<AllNodesResult, ActionError> {
+    let message = || format!("{address:?} is not an address");
+    let jid = Jid::parse(address).map_err(|_| ActionError::argument("address", message()))?;
+    Ok(all_nodes::kick(&modules.cluster, &jid).await)
+}
+
+/// Bare JIDs of a domain's accounts that have an available session.
+pub fn online_accounts(modules: &Modules, domain: &str) -> HashSet<String> {
+    let mut names = HashSet::new();
+    modules.cluster.tables().sessions.for_each(|entry| {
+        let bare = bare_jid(&entry.row.jid);
+        if entry.row.priority.is_some() && is_in_domain(bare, domain) {
+            names.insert(bare.to_owned());
+        }
+    });
+    names
+}
+
+/// Counts the sessions of a domain, available or not; `None`: of all domains.
+pub fn count(modules: &Modules, domain: Option<&str>) -> usize {
+    let mut count = 0;
+    modules.cluster.tables().sessions.for_each(|entry| {
+        count +=
+            usize::from(domain.is_none_or(|domain| is_in_domain(bare_jid(&entry.row.jid), domain)));
+    });
+    count
+}
+
+/// Removes the resource from an address.
+pub fn bare_jid(jid: &str) -> &str {
+    jid.split('/').next().unwrap_or_default()
+}
+
+/// Whether a bare JID belongs to this domain.
+pub fn is_in_domain(bare: &str, domain: &str) -> bool {
+    bare.split_once('@').is_some_and(|(_, own)| own == domain)
+}

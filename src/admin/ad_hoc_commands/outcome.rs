@@ -1,0 +1,49 @@
+//! Outcomes of ad-hoc commands, as users see them.
+
+use crate::admin::ad_hoc_commands::form::FormValues;
+use crate::xml::element::Element;
+
+/// Result of an ad-hoc command.
+#[derive(Debug, Default)]
+pub struct AdHocOutcome {
+    /// Form with the data that the command returns; `None`: it returns only the note.
+    pub form: Option<Element>,
+    /// Text that the client shows to the user; may be empty.
+    pub note: String,
+    /// Whether the command succeeded.
+    pub note_type: NoteType,
+    /// Set if the command has done only a part of its work. If the user wants it to continue, it
+    /// runs again with these values.
+    pub next_values: Option<FormValues>,
+}
+
+/// Whether a command succeeded; determines the type of its note (XEP-0050 §4.3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum NoteType {
+    /// The command succeeded completely.
+    #[default]
+    Info,
+    /// The command succeeded in part.
+    Warn,
+    /// The command failed.
+    Error,
+}
+
+impl AdHocOutcome {
+    /// Outcome of a command that failed. Reported as a note, not as a stanza error: the request
+    /// itself was valid, and some clients do not show errors.
+    pub(super) fn failed(note: impl Into<String>) -> Self {
+        Self { note: note.into(), note_type: NoteType::Error, ..Self::default() }
+    }
+}
+
+impl NoteType {
+    /// Value of the note's `type` attribute.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warn => "warn",
+            Self::Error => "error",
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Commands that wait until the user has filled in their form ("sessions" in XEP-0050 §3.3). Each
+//! is stored only on the node to which the user is connected.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::admin::ad_hoc_commands::form::FormValues;
+use crate::xmpp::jid::Jid;
+
+/// Maximum number of waiting commands on this node; further ones are refused. Unmeasured default:
+/// far more than people have open.
+const WAITING_MAX: usize = 1_000;
+
+/// Number of places among the [`WAITING_MAX`] that are reserved for administrators, so that other
+/// users cannot occupy all of them. Unmeasured default.
+const ADMIN_RESERVED: usize = 100;
+
+/// Maximum number of waiting commands of one account; a further one replaces the account's oldest.
+/// Unmeasured default.
+const PER_ACCOUNT_MAX: usize = 10;
+
+/// Time limit for filling in a form. Unmeasured default.
+const FILL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// A waiting command is forgotten this long after its start. Until then, a form that is submitted
+/// after [`FILL_TIME_MAX`] gets the error `session-expired`.
+const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// The commands on this node that wait for their forms.
+#[derive(Debug, Default)]
+pub struct AdHocSessions {
+    waiting: Mutex<HashMap<String, AdHocSession>>,
+}
+
+#[derive(Debug)]
+struct AdHocSession {
+    user: Jid,
+    node: &'static str,
+    started: Instant,
+    /// Set if the command has done only a part of its work, and the user is asked whether it is to
+    /// continue. The next part runs with these values.
+    next_values: Option<FormValues>,
+}
+
+/// Why a command cannot continue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdHocSessionError {
+    /// No command is waiting that has this id, user and service discovery node.
+    Unknown,
+    /// The user has not submitted the form in time.
+    Expired,
+}
+
+/// Too many commands are waiting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TooManyAdHocSessions;
+
+impl AdHocSessions {
+    /// Adds a command that waits for its form, and returns its random id.
+    ///
+    /// # Errors
+    ///
+    /// [`TooManyAdHocSessions`].
+    pub fn begin(
+        &self,
+        user: &Jid,
+        is_admin: bool,
+        node: &'static str,
+        now: Instant,
+    ) -> Result<String, TooManyAdHocSessions> {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let age = |session: &AdHocSession| now.duration_since(session.started);
+        waiting.retain(|_, session| age(session) < EXPIRED_TIME_MAX);
+        let waiting_max = if is_admin { WAITING_MAX } else { WAITING_MAX - ADMIN_RESERVED };
+        if waiting.len() >= waiting_max {
+            waiting.retain(|_, session| age(session) < FILL_TIME_MAX);
+        }
+        if waiting.len() >= waiting_max {
+            return Err(TooManyAdHocSessions);
+        }
+        let is_own = |session: &&AdHocSession| session.user.bare_str() == user.bare_str();
+        if waiting.values().filter(is_own).count() >= PER_ACCOUNT_MAX {
+            let own = waiting.iter().filter(|(_, session)| is_own(session));
+            let oldest = own.min_by_key(|(_, session)| session.started).map(|(id, _)| id.clone());
+            if let Some(oldest) = oldest {
+                waiting.remove(&oldest);
+            }
+        }
+        let id = format!("{:032x}", rand::random::<u128>());
+        let session = AdHocSession { user: user.clone(), node, started: now, next_values: None };
+        waiting.insert(id.clone(), session);
+        Ok(id)
+    }
+
+    /// Checks that the command with this id still waits for a form from this user.
+    ///
+    /// # Errors
+    ///
+    /// [`AdHocSessionError`].
+    pub fn check(
+        &self,
+        id: &str,
+        user: &Jid,
+        node: &str,
+        now: Instant,
+    ) -> Result<(), AdHocSessionError> {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let session =
+            waiting.get(id).filter(|session| session.user == *user && session.node == node);
+        match session {
+            None => Err(AdHocSessionError::Unknown),
+            Some(session) if now.duration_since(session.started) >= FILL_TIME_MAX => {
+                waiting.remove(id);
+                Err(AdHocSessionError::Expired)
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Stores the values with which a command that has done a part of its work will continue. The
+    /// time limit for the user begins again.
+    pub fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(session) = waiting.get_mut(id) {
+            session.started = now;
+            session.next_values = Some(values);
+        }
+    }
+
+    /// The values with which a command that has done a part of its work will continue. `None`: the
+    /// command has not begun its work, and waits for its form.
+    pub fn next_values(&self, id: &str) -> Option<FormValues> {
+        let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.get(id)?.next_values.clone()
+    }
+
+    /// Removes a command that is completed or cancelled.
+    pub fn remove(&self, id: &str) {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn jid(text: &str) -> Jid {
+        Jid::parse(text).expect("an address")
+    }
+
+    #[test]
+    fn session_is_bound_to_its_id_user_and_command() {
+        let sessions = AdHocSessions::default();
+        let (romeo, juliet, now) = (jid("romeo@im/a"), jid("juliet@im/a"), Instant::now());
+        let id = sessions.begin(&romeo, false, "x", now).expect("room");
+        assert_eq!(sessions.check(&id, &romeo, "x", now), Ok(()));
+        assert_eq!(sessions.check(&id, &juliet, "x", now), Err(AdHocSessionError::Unknown));
+        assert_eq!(sessions.check(&id, &romeo, "y", now), Err(AdHocSessionError::Unknown));
+        assert_eq!(sessions.check("1", &romeo, "x", now), Err(AdHocSessionError::Unknown));
+        let late = now + FILL_TIME_MAX;
+        assert_eq!(sessions.check(&id, &romeo, "x", late), Err(AdHocSessionError::Expired));
+        assert_eq!(sessions.check(&id, &romeo, "x", late), Err(AdHocSessionError::Unknown));
+    }
+
+    #[test]
+    fn session_keeps_the_values_with_which_its_command_continues() {
+        let sessions = AdHocSessions::default();
+        let (romeo, now) = (jid("romeo@im/a"), Instant::now());
+        let id = sessions.begin(&romeo, true, "x", now).expect("room");
+        assert_eq!(sessions.next_values(&id), None);
+        let values = FormValues::from([("from", vec!["juliet@im".to_owned()])]);
+        sessions.set_next_values(&id, values.clone(), now + FILL_TIME_MAX / 2);
+        assert_eq!(sessions.next_values(&id), Some(values));
+        assert_eq!(sessions.check(&id, &romeo, "x", now + FILL_TIME_MAX), Ok(()), "more time");
+        sessions.remove(&id);
+        assert_eq!(sessions.next_values(&id), None);
+    }
+
+    #[test]
+    fn new_session_of_an_account_replaces_its_oldest() {
+        let sessions = AdHocSessions::default();
+        let (romeo, now) = (jid("romeo@im/a"), Instant::now());
+        let first = sessions.begin(&romeo, false, "x", now).expect("room");
+        let later = now + std::time::Duration::from_millis(1);
+        let second = sessions.begin(&romeo, false, "x", later).expect("room");
+        for _ in 1..PER_ACCOUNT_MAX {
+            sessions.begin(&romeo, false, "x", later + later.duration_since(now)).expect("room");
+        }
+        assert_eq!(sessions.check(&first, &romeo, "x", later), Err(AdHocSessionError::Unknown));
+        assert_eq!(sessions.check(&second, &romeo, "x", later), Ok(()));
+    }
+
+    #[test]
+    fn number_of_sessions_is_limited() {
+        let sessions = AdHocSessions::default();
+        let (romeo, now) = (jid("romeo@im/a"), Instant::now());
+        let mut last = String::new();
+        for number in 0..WAITING_MAX - ADMIN_RESERVED {
+            let user = jid(&format!("u{number}@im/a"));
+            last = sessions.begin(&user, false, "x", now).expect("room");
+        }
+        assert_eq!(sessions.begin(&romeo, false, "x", now), Err(TooManyAdHocSessions));
+        sessions.remove(&last);
+        assert!(sessions.begin(&romeo, false, "x", now).is_ok());
+        for number in 0..ADMIN_RESERVED {
+            let admin = jid(&format!("admin{number}@im/a"));
+            assert!(sessions.begin(&admin, true, "x", now).is_ok(), "users cannot take it");
+        }
+        assert_eq!(sessions.begin(&romeo, true, "x", now), Err(TooManyAdHocSessions));
+        let later = now + FILL_TIME_MAX;
+        assert!(sessions.begin(&romeo, false, "x", later).is_ok(), "old ones make room");
+    }
+}

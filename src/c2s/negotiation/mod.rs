@@ -1,0 +1,421 @@
+//! Negotiation of a client's stream, from the first byte to a bound session, as a state machine
+//! (RFC 6120 §4.3). It requests external work as [`ClientStreamAction`] and waits for the result as
+//! [`ClientStreamEvent`].
+
+pub mod authentication;
+pub mod header;
+pub mod messages;
+pub mod registration;
+pub mod sasl2;
+mod sasl_exchange;
+pub mod states;
+pub mod upgrade;
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rand::RngCore;
+use zeroize::Zeroizing;
+
+use crate::c2s::negotiation::registration::{
+    InvitationRequirement, NewAccountRequest, RegistrationRules,
+};
+use crate::sasl::credentials::{Credentials, Iterations};
+use crate::sasl::failure::{SaslFailure, SaslRefusal};
+use crate::sasl::hash::HashFunction;
+use crate::sasl::mechanism::{self, Mechanism};
+use crate::sasl::plain::{PasswordLogin, PlainPasswordCheck};
+use crate::sasl::scram::ChannelBindings;
+use crate::sasl::token::{FastTokenLogin, TokenMechanism};
+use crate::xml::head::{Header, Raw};
+use crate::xmpp::error::{StanzaError, StreamError};
+use crate::xmpp::jid::{BareJid, Domain, FullJid};
+
+/// Settings for the negotiation of clients' streams, the same for all clients.
+#[derive(Clone)]
+pub struct ClientStreamSettings {
+    /// The domains served here. The first one is the `from` of stream errors that are sent before a
+    /// client's header was accepted.
+    pub domains: Vec<Domain>,
+    /// Whether TLS is required before authentication.
+    pub require_tls: bool,
+    /// The mechanisms that may be offered, in any order.
+    pub mechanisms: Vec<Mechanism>,
+    /// Whether accounts get keys for SCRAM-SHA-512: because `mechanisms` contains it, or because
+    /// operators want to offer it later (configuration key `prepare_scram_sha_512`).
+    pub has_sha512_keys: bool,
+    /// Domains that have accounts with keys for SCRAM-SHA-1 only.
+    pub sha1_only_domains: Arc<[Domain]>,
+    /// Domains whose accounts another service manages.
+    pub external_domains: Arc<[ExternalAccountDomain]>,
+    /// Number of failed authentication attempts after which a stream is closed. RFC 6120 §6.4.5
+    /// recommends 2 to 5 retries.
+    pub attempts_max: u32,
+    /// Iteration count of the password hash that a client is told if its account does not exist.
+    /// New passwords have the same count, so the client cannot tell that the account does not
+    /// exist.
+    pub iterations: Iterations,
+    /// A secret that is the same on all nodes. From it, the server derives the decoy credentials of
+    /// accounts that do not exist, and the resource that a client's device gets at each login
+    /// (XEP-0386).
+    pub decoy_secret: [u8; 32],
+    /// Rules for accounts that clients register; `None`: registration is not allowed.
+    pub registration: Option<RegistrationRules>,
+    /// Whether registration needs or accepts invitations.
+    pub invitations: InvitationRequirement,
+    /// Whether clients can get login tokens (XEP-0484).
+    pub has_tokens: bool,
+    /// Stream features after authentication, except resource binding, as XML.
+    pub features: Bytes,
+}
+
+/// A domain whose accounts another service manages. Only PLAIN and OAUTHBEARER are offered, because
+/// that service needs the password or token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExternalAccountDomain {
+    /// The domain.
+    pub domain: Domain,
+    /// Whether clients can register accounts.
+    pub can_register: bool,
+    /// Whether clients log in with signed tokens (OAUTHBEARER).
+    pub accepts_tokens: bool,
+}
+
+/// Input of [`ClientStreamMachine`].
+#[derive(Debug)]
+pub enum ClientStreamEvent<'a> {
+    /// The peer opened a stream.
+    Opened(Header),
+    /// The peer sent a first-level element.
+    Element(&'a Raw),
+    /// TLS is established, as requested by [`ClientStreamAction::StartTls`].
+    Secured(ChannelBindings),
+    /// Result of [`ClientStreamAction::LookUpAccount`].
+    AccountLookedUp(SaslAccountLookup),
+    /// Result of [`ClientStreamAction::VerifyPassword`]: whether the password is right.
+    PasswordVerified(bool),
+    /// Result of [`ClientStreamAction::VerifyExternally`].
+    ExternallyVerified(Result<(), SaslRefusal>),
+    /// Result of [`ClientStreamAction::VerifyFastToken`].
+    FastTokenVerified(Result<VerifiedFastToken, SaslFailure>),
+    /// Result of [`ClientStreamAction::CreateFastToken`]: the `<token/>` element, or empty if no
+    /// token was created.
+    FastTokenCreated(Bytes),
+    /// Result of [`ClientStreamAction::CheckInvitation`]: the username that the invitation is for,
+    /// or empty if it is for any username.
+    InvitationChecked(Result<String, StanzaError>),
+    /// Result of [`ClientStreamAction::Register`].
+    Registered(Result<(), StanzaError>),
+    /// Result of [`ClientStreamAction::Bind`].
+    Bound(Result<FullJid, StanzaError>),
+    /// Result of [`ClientStreamAction::Resume`]; `None`: the session cannot be resumed.
+    Resumed(Option<ResumedClientStream>),
+    /// Result of [`ClientStreamAction::EnableFeatures`]: the `<enabled/>` element of stream
+    /// management, or empty if the client did not request it.
+    FeaturesEnabled(Bytes),
+}
+
+/// Result of looking up an account.
+#[derive(Debug)]
+pub enum SaslAccountLookup {
+    /// The account exists.
+    Known(Credentials),
+    /// Another service checks the account's password.
+    External,
+    /// There is no such account.
+    Unknown,
+    /// The accounts cannot be read at the moment.
+    Unavailable,
+}
+
+/// Action that the caller has to carry out. Several actions are carried out in the order in which
+/// the state machine returns them.
+#[derive(Debug)]
+pub enum ClientStreamAction {
+    /// Write these bytes.
+    Send(Bytes),
+    /// Discard all bytes received before TLS, start TLS for this domain, then pass in
+    /// [`ClientStreamEvent::Secured`].
+    StartTls(Domain),
+    /// The client has authenticated: expect a new stream header, and apply the limits for
+    /// authenticated clients.
+    Restart,
+    /// The client has authenticated with SASL2: apply the limits for authenticated clients. The
+    /// stream continues without a new header.
+    Authenticated,
+    /// Look up this account, then pass in [`ClientStreamEvent::AccountLookedUp`].
+    LookUpAccount(BareJid),
+    /// Run this check on a thread that may block, then pass in
+    /// [`ClientStreamEvent::PasswordVerified`].
+    VerifyPassword(PlainPasswordCheck),
+    /// Have another service check this password or token, then pass in
+    /// [`ClientStreamEvent::ExternallyVerified`].
+    VerifyExternally(PasswordLogin),
+    /// Check this login by token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenVerified`].
+    VerifyFastToken(Box<FastTokenLogin>),
+    /// Store the keys for SCRAM-SHA-512 from these credentials for this account.
+    StoreSha512Keys(BareJid, Credentials),
+    /// Create a login token (XEP-0484) for this mechanism, for the account's device with this id,
+    /// then pass in [`ClientStreamEvent::FastTokenCreated`].
+    CreateFastToken(BareJid, String, TokenMechanism),
+    /// Allow more time for the negotiation: the client has received the registration form, and a
+    /// person has to fill it in.
+    AllowFormTime,
+    /// Check whether the invitation with this token is valid for this domain, then pass in
+    /// [`ClientStreamEvent::InvitationChecked`].
+    CheckInvitation(Domain, Zeroizing<String>),
+    /// Create this account, then pass in [`ClientStreamEvent::Registered`].
+    Register(NewAccountRequest),
+    /// Bind this resource of this account (`None`: a generated one), then pass in
+    /// [`ClientStreamEvent::Bound`].
+    Bind(BareJid, Option<String>),
+    /// Resume a session of this account on this stream, then pass in
+    /// [`ClientStreamEvent::Resumed`].
+    Resume(BareJid, ClientResumeRequest),
+    /// Enable these features for the bound session, then pass in
+    /// [`ClientStreamEvent::FeaturesEnabled`].
+    EnableFeatures(InlineFeatures),
+    /// Write these bytes before all stanzas that have arrived for the session since it was bound or
+    /// resumed.
+    SendFirst(Vec<Bytes>),
+    /// The session is established; only stanzas follow.
+    Established(EstablishedClientStream),
+    /// Log this failed authentication attempt, and count it.
+    LoginFailed(FailedLogin),
+    /// Write these bytes, then close the stream. The error is the reason, for the log.
+    Close(Bytes, StreamError),
+}
+
+/// What the log says about a failed authentication attempt. The client is told only `failure`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedLogin {
+    /// The account as the client named it, with the domain of its stream. `None`: the client named
+    /// none. The text is not validated.
+    pub account: Option<String>,
+    /// Whether the account was looked up and does not exist.
+    pub is_unknown: bool,
+    /// The failure that the client was told.
+    pub failure: SaslFailure,
+}
+
+impl FailedLogin {
+    /// The reason for the log and for metrics. For an account that does not exist, it is
+    /// `no-such-account`, while the client is told only `not-authorized`.
+    pub fn reason(&self) -> &'static str {
+        match self.failure {
+            SaslFailure::NotAuthorized if self.is_unknown => "no-such-account",
+            failure => failure.log_reason(),
+        }
+    }
+}
+
+/// A stream that a client wants to resume (XEP-0198 §5).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientResumeRequest {
+    /// The id of the stream.
+    pub id: String,
+    /// Number of stanzas that the client has received on the stream to be resumed, as in the
+    /// attribute `h` of `<resume/>`.
+    pub h: u32,
+}
+
+/// What the server sends to a client that has logged in with a valid token (XEP-0484).
+#[derive(Debug)]
+pub struct VerifiedFastToken {
+    /// Proves to the client that the server knows the token.
+    pub server_proof: Vec<u8>,
+    /// The `<token/>` element with a new token for later logins, or empty if the client gets none.
+    pub new_token: Bytes,
+}
+
+/// An earlier session that the client has resumed on this stream (XEP-0198 §5).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResumedClientStream {
+    /// The session's address.
+    pub jid: FullJid,
+    /// The complete `<resumed/>` element for the client.
+    pub resumed_element: Bytes,
+}
+
+/// Features that a client enables together with its new session (XEP-0386 §3.2).
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct InlineFeatures {
+    /// Message carbons (XEP-0280).
+    pub has_carbons: bool,
+    /// The client is inactive (XEP-0352).
+    pub is_inactive: bool,
+    /// Stream management (XEP-0198). `None`: not requested; `Some(true)`: requested with
+    /// resumption; `Some(false)`: requested without.
+    pub stream_management: Option<bool>,
+    /// The default language of the client's stanzas. It comes from the stream header, not from the
+    /// client's request.
+    pub lang: Option<String>,
+}
+
+/// A stream with an established session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EstablishedClientStream {
+    /// The session's address.
+    pub jid: FullJid,
+    /// The default language of the client's stanzas.
+    pub lang: Option<String>,
+}
+
+/// Whether the stream is encrypted.
+#[derive(Debug, Clone)]
+pub enum ClientChannel {
+    /// Not encrypted; TLS may still be started.
+    Plain,
+    /// Encrypted, with these channel bindings.
+    Tls(ChannelBindings),
+}
+
+/// State machine that negotiates the stream of one client.
+#[derive(Debug)]
+pub struct ClientStreamMachine {
+    settings: Arc<ClientStreamSettings>,
+    state: states::State,
+}
+
+impl ClientChannel {
+    fn security(&self) -> mechanism::ChannelSecurity {
+        match self {
+            Self::Plain => mechanism::ChannelSecurity::Plain,
+            Self::Tls(bindings) if bindings.names().next().is_none() => {
+                mechanism::ChannelSecurity::Tls
+            }
+            Self::Tls(_) => mechanism::ChannelSecurity::Bindable,
+        }
+    }
+
+    /// The accounts of a domain that the client's certificate names.
+    fn certified_accounts(&self, domain: &Domain) -> impl Iterator<Item = &BareJid> {
+        let accounts: &[BareJid] = match self {
+            Self::Plain => &[],
+            Self::Tls(bindings) => &bindings.certified_accounts,
+        };
+        accounts.iter().filter(move |account| account.domain() == domain.as_str())
+    }
+}
+
+impl ClientStreamSettings {
+    /// The default settings: TLS is required, the default mechanisms are offered, and the fifth
+    /// failed attempt to authenticate ends the stream.
+    pub fn new(domains: Vec<Domain>, decoy_secret: [u8; 32]) -> Self {
+        Self {
+            domains,
+            require_tls: true,
+            mechanisms: Mechanism::DEFAULT.to_vec(),
+            has_sha512_keys: false,
+            sha1_only_domains: Arc::default(),
+            external_domains: Arc::default(),
+            attempts_max: 5,
+            iterations: Iterations::default(),
+            decoy_secret,
+            registration: None,
+            invitations: InvitationRequirement::Off,
+            has_tokens: true,
+            features: Bytes::new(),
+        }
+    }
+
+    /// Finds the served domain with this name.
+    pub fn find_domain(&self, text: &str) -> Option<&Domain> {
+        let requested = Domain::parse(text).ok()?;
+        self.domains.iter().find(|domain| **domain == requested)
+    }
+
+    /// The `from` of stream errors that are sent before a client's header was accepted.
+    pub fn error_sender(&self) -> &str {
+        self.domains.first().map_or("", Domain::as_str)
+    }
+
+    /// The settings of a domain, if another service manages its accounts.
+    pub(super) fn external_domain(&self, domain: &Domain) -> Option<&ExternalAccountDomain> {
+        self.external_domains.iter().find(|external| external.domain == *domain)
+    }
+
+    /// Whether clients of a domain must start TLS before they authenticate.
+    pub(super) fn needs_tls(&self, domain: &Domain) -> bool {
+        self.require_tls || self.external_domain(domain).is_some()
+    }
+
+    /// The mechanisms offered to clients of a domain on this channel, the best first. If some
+    /// accounts of the domain have keys for SCRAM-SHA-1 only, SCRAM is offered with no other hash
+    /// function, because clients choose a mechanism before the server knows their account. If
+    /// SCRAM-SHA-1 is disabled, the other hash functions are offered nevertheless.
+    pub(super) fn offered_mechanisms(
+        &self,
+        channel: &ClientChannel,
+        domain: &Domain,
+    ) -> impl Iterator<Item = Mechanism> {
+        let is_certified = channel.certified_accounts(domain).next().is_some();
+        let channel = channel.security();
+        let mechanisms = Mechanism::ALL.into_iter();
+        let external_domain = self.external_domain(domain);
+        let is_external = external_domain.is_some();
+        let certificate = (is_certified && !is_external).then_some(Mechanism::External);
+        let bearer = external_domain.is_some_and(|external_domain| external_domain.accepts_tokens);
+        let bearer =
+            bearer.then_some(Mechanism::Bearer).filter(|mechanism| mechanism.fits(channel));
+        let mechanisms = mechanisms.filter(move |mechanism| {
+            let is_possible = !is_external || *mechanism == Mechanism::Plain;
+            is_possible && self.mechanisms.contains(mechanism) && mechanism.fits(channel)
+        });
+        let is_reduced = self.sha1_only_domains.contains(domain)
+            && mechanisms.clone().any(|mechanism| mechanism.hash() == Some(HashFunction::Sha1));
+        let mechanisms = mechanisms.filter(move |mechanism| {
+            !is_reduced || matches!(mechanism.hash(), None | Some(HashFunction::Sha1))
+        });
+        certificate.into_iter().chain(bearer).chain(mechanisms)
+    }
+}
+
+impl ClientStreamMachine {
+    /// Starts the negotiation of a new stream.
+    pub fn new(settings: Arc<ClientStreamSettings>, channel: ClientChannel) -> Self {
+        let state = states::State::ExpectHeader(states::ExpectClientHeader::first(channel));
+        Self { settings, state }
+    }
+
+    /// Processes one event and appends the resulting actions to `out`. The caller carries them out
+    /// before the next event. `random` makes stream ids and nonces, and must be unpredictable.
+    pub fn handle(
+        &mut self,
+        event: ClientStreamEvent<'_>,
+        random: &mut dyn RngCore,
+        out: &mut Vec<ClientStreamAction>,
+    ) {
+        let state = std::mem::replace(&mut self.state, states::State::Over);
+        let mut cx = states::ClientStreamContext { settings: &self.settings, random, actions: out };
+        self.state = match state.handle(event, &mut cx) {
+            Ok(next) => next,
+            Err(end) => {
+                let (last_bytes, error) = end.into_closing_bytes(&mut cx);
+                cx.actions.push(ClientStreamAction::Close(last_bytes, error));
+                states::State::Over
+            }
+        };
+    }
+
+    /// Ends the stream for an external reason, such as invalid XML or a timeout. Returns the bytes
+    /// to write: the error, after a stream header if none was sent (RFC 6120 §4.9.1.2).
+    pub fn fail(&mut self, error: StreamError, random: &mut dyn RngCore) -> Bytes {
+        let state = std::mem::replace(&mut self.state, states::State::Over);
+        let mut out = Vec::new();
+        let mut cx =
+            states::ClientStreamContext { settings: &self.settings, random, actions: &mut out };
+        states::ClientStreamEnd { has_header: state.has_header(), error }
+            .into_closing_bytes(&mut cx)
+            .0
+    }
+}
+
+impl fmt::Debug for ClientStreamSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientStreamSettings")
+            .field("domains", &self.domains)
+            .finish_non_exhaustive()
+    }
+}

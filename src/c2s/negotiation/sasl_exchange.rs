@@ -1,0 +1,306 @@
+//! One authentication attempt, from the choice of a mechanism to its result.
+
+use crate::c2s::negotiation::authentication::{ExpectAuth, decode_message};
+use crate::c2s::negotiation::messages;
+use crate::c2s::negotiation::sasl2::Sasl2Request;
+use crate::c2s::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
+use crate::c2s::negotiation::{ClientStreamAction, SaslAccountLookup, VerifiedFastToken};
+use crate::sasl::credentials::Credentials;
+use crate::sasl::failure::{SaslFailure, SaslRefusal};
+use crate::sasl::hash::HashFunction;
+use crate::sasl::mechanism::Mechanism;
+use crate::sasl::plain::PlainMessage;
+use crate::sasl::scram::{ClientFirst, ExpectClientFinal};
+use crate::xml::head::Raw;
+use crate::xmpp::error::StreamCondition;
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::namespaces::{CLIENT, SASL, SASL2};
+
+/// State during an authentication attempt.
+#[derive(Debug)]
+pub struct Authenticating {
+    pub(super) stream: ExpectAuth,
+    pub(super) profile: SaslProfile,
+    pub(super) exchange: SaslExchange,
+}
+
+/// The protocol that carries the SASL exchange. SASL2 also carries other requests of the client.
+#[derive(Debug)]
+pub(super) enum SaslProfile {
+    /// RFC 6120 §6.
+    Sasl1,
+    /// XEP-0388.
+    Sasl2(Box<Sasl2Request>),
+}
+
+/// Progress of the SASL exchange: what the server waits for.
+#[derive(Debug)]
+pub(super) enum SaslExchange {
+    /// Expects the first message of the mechanism.
+    ExpectFirst(Mechanism),
+    /// SCRAM waits for the account data.
+    FindForScram(ClientFirst, ClaimedIdentity),
+    /// SCRAM waits for the client's proof.
+    ExpectProof(ExpectClientFinal, ClaimedIdentity),
+    /// PLAIN waits for the account data.
+    FindForPlain(PlainMessage, ClaimedIdentity),
+    /// PLAIN waits for the password check.
+    Verify(ClaimedIdentity),
+    /// OAUTHBEARER waits for the check of the token.
+    VerifyToken(ClaimedIdentity),
+    /// EXTERNAL waits for the account data: the account must exist.
+    FindForCertificate(ClaimedIdentity),
+    /// The client was told that its OAUTHBEARER token is refused. The client has to send another
+    /// response before the server may send `<failure/>` (RFC 7628 §3.2.3). The failed attempt was
+    /// counted before that, because the response may never arrive.
+    ExpectEnd(SaslFailure),
+    /// A login token (XEP-0484) is being checked.
+    VerifyFastToken(ClaimedIdentity),
+}
+
+/// The account to which a client wants to log in.
+#[derive(Debug)]
+pub(super) struct ClaimedIdentity {
+    /// The account's address; `None`: no account can have this name.
+    pub(super) account: Option<BareJid>,
+    pub(super) name: String,
+    pub(super) is_disabled: bool,
+    /// The account's credentials, if they lack keys for SCRAM-SHA-512 that the client could add
+    /// (XEP-0480). Set only for SCRAM mechanisms: with PLAIN, the server derives the keys from the
+    /// password itself.
+    pub(super) upgradable: Option<Box<Credentials>>,
+}
+
+impl ClaimedIdentity {
+    pub(super) fn new(account: Option<BareJid>, name: &str) -> Self {
+        Self { account, name: name.to_owned(), is_disabled: false, upgradable: None }
+    }
+
+    /// The name from which [`Credentials::decoy`] derives the keys if the account does not exist.
+    /// It is the same for all spellings of an account's name.
+    fn decoy_name(&self) -> &str {
+        self.account.as_ref().map_or(self.name.as_str(), BareJid::as_str)
+    }
+}
+
+impl SaslProfile {
+    pub(super) fn ns(&self) -> &'static str {
+        match self {
+            Self::Sasl1 => SASL,
+            Self::Sasl2(_) => SASL2,
+        }
+    }
+}
+
+impl Authenticating {
+    pub(super) fn handle_element(
+        self,
+        raw: &Raw,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        let ns = self.profile.ns();
+        match (raw.name(), &self.profile) {
+            // XEP-0388 §2.4: no other element is allowed
+            _ if raw.ns(CLIENT) != ns => Err(end_stream(StreamCondition::NotAuthorized)),
+            ("response", _) => self.handle_response(raw, cx),
+            ("abort", _) => match self.exchange {
+                SaslExchange::ExpectEnd(_) => {
+                    self.stream.send_failure(ns, SaslFailure::Aborted, cx)
+                }
+                _ => self.stream.fail_attempt(ns, SaslFailure::Aborted, cx),
+            },
+            // a new attempt replaces this one (RFC 6120 §6.4.2)
+            ("auth", SaslProfile::Sasl1) => {
+                self.stream.check_attempts(cx)?;
+                self.stream.handle_auth(raw, cx)
+            }
+            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+        }
+    }
+
+    fn handle_response(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> ClientStreamStep {
+        let Self { stream, profile, exchange } = self;
+        let message = match (decode_message(raw), &exchange) {
+            (Ok(message), _) => message.unwrap_or_default(),
+            // the confirmation has no meaningful content
+            (Err(_), SaslExchange::ExpectEnd(_)) => Vec::new(),
+            (Err(failure), _) => return stream.fail_attempt(profile.ns(), failure, cx),
+        };
+        match exchange {
+            SaslExchange::ExpectFirst(mechanism) => {
+                stream.handle_first_message(profile, mechanism, message, cx)
+            }
+            SaslExchange::ExpectProof(state, claim) => match state.finish(&message) {
+                Ok(server_final) => {
+                    stream.complete_login(profile, claim, Some(server_final.into_bytes()), cx)
+                }
+                Err(failure) => stream.fail_attempt(profile.ns(), failure, cx),
+            },
+            SaslExchange::ExpectEnd(failure) => stream.send_failure(profile.ns(), failure, cx),
+            // cannot happen: the caller reads nothing while it carries out an action
+            SaslExchange::FindForScram(..)
+            | SaslExchange::FindForPlain(..)
+            | SaslExchange::FindForCertificate(_)
+            | SaslExchange::Verify(_)
+            | SaslExchange::VerifyToken(_)
+            | SaslExchange::VerifyFastToken(_) => {
+                stream.fail_attempt(profile.ns(), SaslFailure::MalformedRequest, cx)
+            }
+        }
+    }
+
+    /// Handles the result of [`ClientStreamAction::LookUpAccount`].
+    pub(super) fn handle_account(
+        self,
+        account: SaslAccountLookup,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        let Self { mut stream, mut profile, exchange } = self;
+        let ns = profile.ns();
+        stream.attempted_account.is_unknown = matches!(account, SaslAccountLookup::Unknown);
+        let is_external = matches!(account, SaslAccountLookup::External);
+        if let SaslExchange::FindForCertificate(mut claim) = exchange {
+            // with a token, the client could log in after its certificate has expired
+            if let SaslProfile::Sasl2(request) = &mut profile {
+                request.requested_token = None;
+            }
+            return match account {
+                SaslAccountLookup::Known(credentials) => {
+                    claim.is_disabled = credentials.is_disabled;
+                    stream.complete_login(profile, claim, None, cx)
+                }
+                SaslAccountLookup::Unknown => {
+                    stream.fail_attempt(ns, SaslFailure::NotAuthorized, cx)
+                }
+                SaslAccountLookup::External | SaslAccountLookup::Unavailable => {
+                    stream.fail_attempt(ns, SaslFailure::TemporaryAuthFailure, cx)
+                }
+            };
+        }
+        let credentials = |claim: &ClaimedIdentity, cx: &ClientStreamContext<'_>| match account {
+            SaslAccountLookup::Known(credentials) => Ok(credentials),
+            SaslAccountLookup::Unknown => Ok(Credentials::decoy(
+                claim.decoy_name(),
+                &cx.settings.decoy_secret,
+                cx.settings.iterations,
+            )),
+            SaslAccountLookup::External | SaslAccountLookup::Unavailable => {
+                Err(SaslFailure::TemporaryAuthFailure)
+            }
+        };
+        match exchange {
+            SaslExchange::FindForPlain(plain, claim) if is_external => {
+                let Some(account) = claim.account.clone() else {
+                    return stream.fail_attempt(ns, SaslFailure::TemporaryAuthFailure, cx);
+                };
+                let exchange = match plain.is_bearer {
+                    true => SaslExchange::VerifyToken(claim),
+                    false => SaslExchange::Verify(claim),
+                };
+                cx.actions.push(ClientStreamAction::VerifyExternally(plain.into_login(account)));
+                Ok(State::Authenticating(Self { stream, profile, exchange }))
+            }
+            SaslExchange::FindForScram(first, mut claim) => {
+                let result = credentials(&claim, cx).and_then(|credentials| {
+                    claim.is_disabled = credentials.is_disabled;
+                    if cx.settings.has_sha512_keys
+                        && credentials.keys(HashFunction::Sha512).is_none()
+                    {
+                        claim.upgradable = Some(Box::new(credentials.clone()));
+                    }
+                    let credentials = match first.hash() {
+                        HashFunction::Sha512 => credentials
+                            .with_decoy_sha512(claim.decoy_name(), &cx.settings.decoy_secret),
+                        HashFunction::Sha1 | HashFunction::Sha256 => credentials,
+                    };
+                    first.challenge(&credentials, &messages::random_id(cx.random))
+                });
+                match result {
+                    Err(failure) => stream.fail_attempt(ns, failure, cx),
+                    Ok((state, challenge)) => {
+                        cx.send(messages::challenge(ns, challenge.as_bytes()));
+                        let exchange = SaslExchange::ExpectProof(state, claim);
+                        Ok(State::Authenticating(Self { stream, profile, exchange }))
+                    }
+                }
+            }
+            SaslExchange::FindForPlain(plain, mut claim) => match credentials(&claim, cx) {
+                Err(failure) => stream.fail_attempt(ns, failure, cx),
+                Ok(credentials) => {
+                    claim.is_disabled = credentials.is_disabled;
+                    let upgradable = claim.account.clone().filter(|_| cx.settings.has_sha512_keys);
+                    let check = plain.into_check(credentials, upgradable);
+                    cx.actions.push(ClientStreamAction::VerifyPassword(check));
+                    let exchange = SaslExchange::Verify(claim);
+                    Ok(State::Authenticating(Self { stream, profile, exchange }))
+                }
+            },
+            _ => stream.fail_attempt(ns, SaslFailure::TemporaryAuthFailure, cx),
+        }
+    }
+
+    /// Handles the result of [`ClientStreamAction::VerifyFastToken`].
+    pub(super) fn handle_fast_token_result(
+        self,
+        result: Result<VerifiedFastToken, SaslFailure>,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        let Self { stream, profile, exchange } = self;
+        match (exchange, profile, result) {
+            (SaslExchange::VerifyFastToken(claim), SaslProfile::Sasl2(mut request), Ok(token)) => {
+                request.new_token = token.new_token;
+                stream.complete_login(
+                    SaslProfile::Sasl2(request),
+                    claim,
+                    Some(token.server_proof),
+                    cx,
+                )
+            }
+            (_, profile, Err(failure)) => stream.fail_attempt(profile.ns(), failure, cx),
+            (_, profile, Ok(_)) => {
+                stream.fail_attempt(profile.ns(), SaslFailure::TemporaryAuthFailure, cx)
+            }
+        }
+    }
+
+    /// Handles the result of [`ClientStreamAction::VerifyExternally`].
+    pub(super) fn handle_external_result(
+        self,
+        result: Result<(), SaslRefusal>,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        let Self { mut stream, profile, exchange } = self;
+        match (result, exchange) {
+            (Ok(()), SaslExchange::Verify(claim) | SaslExchange::VerifyToken(claim)) => {
+                stream.complete_login(profile, claim, None, cx)
+            }
+            (
+                Err(SaslRefusal { failure: failure @ SaslFailure::NotAuthorized, is_unknown }),
+                SaslExchange::VerifyToken(_),
+            ) => {
+                stream.attempted_account.is_unknown = is_unknown;
+                stream.record_failure(failure, cx);
+                cx.send(messages::challenge(profile.ns(), br#"{"status":"invalid_token"}"#));
+                let exchange = SaslExchange::ExpectEnd(failure);
+                Ok(State::Authenticating(Self { stream, profile, exchange }))
+            }
+            (Err(refusal), _) => stream.refuse_login(profile.ns(), refusal, cx),
+            (Ok(()), _) => stream.fail_attempt(profile.ns(), SaslFailure::TemporaryAuthFailure, cx),
+        }
+    }
+
+    /// Handles the result of [`ClientStreamAction::VerifyPassword`].
+    pub(super) fn handle_password_result(
+        self,
+        is_right: bool,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        let Self { stream, profile, exchange } = self;
+        match exchange {
+            SaslExchange::Verify(claim) if is_right => {
+                stream.complete_login(profile, claim, None, cx)
+            }
+            _ => stream.fail_attempt(profile.ns(), SaslFailure::NotAuthorized, cx),
+        }
+    }
+}

@@ -1,0 +1,411 @@
+//! The states of a client's stream, each with only the data that is valid in it.
+
+use bytes::Bytes;
+use rand::RngCore;
+
+use crate::c2s::negotiation::authentication::{AttemptedAccount, ExpectAuth};
+use crate::c2s::negotiation::header::{self, ClientHeader};
+use crate::c2s::negotiation::messages;
+use crate::c2s::negotiation::registration::PresentedInvitation;
+use crate::c2s::negotiation::sasl_exchange::Authenticating;
+use crate::c2s::negotiation::sasl2::Sasl2Completion;
+use crate::c2s::negotiation::upgrade::ScramUpgrade;
+use crate::c2s::negotiation::{
+    ClientChannel, ClientResumeRequest, ClientStreamAction, ClientStreamEvent,
+    ClientStreamSettings, EstablishedClientStream, ResumedClientStream,
+};
+use crate::net::ack;
+use crate::xml::element::Element;
+use crate::xml::head::{Header, Raw};
+use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
+use crate::xmpp::jid::{BareJid, Domain, FullJid};
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::namespaces::{BIND, CLIENT, COMPRESS, SASL, STREAM_MANAGEMENT, TLS};
+use crate::xmpp::stanza::{ReadError, Stanza};
+
+/// Number of failed attempts to bind a resource after which the stream is closed (RFC 6120 §7.7.3
+/// recommends 5 to 10).
+const BIND_ATTEMPTS_MAX: u32 = 10;
+
+/// What a state transition needs: the settings, random numbers, and the list to which it appends
+/// the actions for the caller.
+pub struct ClientStreamContext<'a> {
+    pub(super) settings: &'a ClientStreamSettings,
+    pub(super) random: &'a mut dyn RngCore,
+    pub(super) actions: &'a mut Vec<ClientStreamAction>,
+}
+
+/// Error with which the server ends the stream.
+#[derive(Debug)]
+pub struct ClientStreamEnd {
+    pub(super) has_header: bool,
+    pub(super) error: StreamError,
+}
+
+/// State of the negotiation of a client's stream.
+#[derive(Debug)]
+pub enum State {
+    /// Expects a stream header.
+    ExpectHeader(ExpectClientHeader),
+    /// Expects TLS or authentication.
+    ExpectAuth(ExpectAuth),
+    /// TLS is being started for this domain.
+    StartingTls(Domain),
+    /// The invitation in a client's registration request (the stanza) is being checked.
+    CheckingInvitation(ExpectAuth, Stanza, PresentedInvitation),
+    /// An account is being created, as this stanza requests.
+    Registering(ExpectAuth, Stanza),
+    /// The client is authenticating.
+    Authenticating(Authenticating),
+    /// The client has authenticated with SASL2 and carries out an upgrade task.
+    Upgrading(Box<ScramUpgrade>),
+    /// Expects a request to bind a resource.
+    ExpectBind(ExpectBind),
+    /// A resource is being bound, as this stanza requests.
+    Binding(ExpectBind, Stanza),
+    /// A session is being resumed.
+    Resuming(ExpectBind),
+    /// The client has authenticated with SASL2, and the other requests in its `<authenticate/>` are
+    /// being carried out.
+    CompletingSasl2(Box<Sasl2Completion>),
+    /// No more input is processed.
+    Over,
+}
+
+/// State before a stream header.
+#[derive(Debug)]
+pub struct ExpectClientHeader {
+    channel: ClientChannel,
+    /// Identity from an earlier header or from authentication; the new header must match it.
+    known: KnownIdentity,
+}
+
+/// What the server knows about the client from an earlier stream header or login on the same
+/// connection.
+#[derive(Debug)]
+enum KnownIdentity {
+    Nothing,
+    Domain(Domain),
+    Account(BareJid),
+}
+
+/// State after authentication: the client has to bind a resource or resume a session.
+#[derive(Debug)]
+pub struct ExpectBind {
+    account: BareJid,
+    lang: Option<String>,
+    attempts: u32,
+}
+
+/// The next state, or the end of the stream.
+pub type ClientStreamStep = Result<State, ClientStreamEnd>;
+
+impl ClientStreamContext<'_> {
+    pub(super) fn send(&mut self, bytes: Bytes) {
+        self.actions.push(ClientStreamAction::Send(bytes));
+    }
+
+    /// Sends `answer`, the answer to a stanza of the client. `None`: the stanza gets no answer.
+    pub(super) fn send_answer(&mut self, answer: Option<Stanza>) {
+        self.actions.extend(answer.map(|answer| ClientStreamAction::Send(answer.write())));
+    }
+
+    /// Ends the negotiation with an established session. `first`: elements to write before all
+    /// stanzas of the session, such as the answer to the client's bind request.
+    pub(super) fn establish(
+        &mut self,
+        first: Vec<Bytes>,
+        jid: FullJid,
+        lang: Option<String>,
+    ) -> State {
+        self.actions.push(ClientStreamAction::SendFirst(first));
+        let established = EstablishedClientStream { jid, lang };
+        self.actions.push(ClientStreamAction::Established(established));
+        State::Over
+    }
+}
+
+/// The end of a stream with this error, after the server's header was sent.
+pub fn end_stream(error: impl Into<StreamError>) -> ClientStreamEnd {
+    ClientStreamEnd { has_header: true, error: error.into() }
+}
+
+impl ClientStreamEnd {
+    /// The last bytes to write, and the error that they report. The bytes begin with a header if
+    /// none was sent.
+    pub(super) fn into_closing_bytes(
+        self,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> (Bytes, StreamError) {
+        let mut last_bytes = Vec::new();
+        if !self.has_header {
+            last_bytes.extend_from_slice(&messages::header(
+                cx.settings.error_sender(),
+                None,
+                cx.random,
+            ));
+        }
+        last_bytes.extend_from_slice(&self.error.last_words());
+        (last_bytes.into(), self.error)
+    }
+}
+
+impl State {
+    /// Processes one event.
+    ///
+    /// # Errors
+    /// [`ClientStreamEnd`] if the stream has to end.
+    pub(super) fn handle(
+        self,
+        event: ClientStreamEvent<'_>,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        match (self, event) {
+            (Self::ExpectHeader(state), ClientStreamEvent::Opened(header)) => {
+                state.handle_header(&header, cx)
+            }
+            (Self::ExpectAuth(state), ClientStreamEvent::Element(raw)) => {
+                state.handle_element(raw, cx)
+            }
+            (
+                Self::CheckingInvitation(state, request, invitation),
+                ClientStreamEvent::InvitationChecked(result),
+            ) => Ok(state.handle_invitation_result(&request, invitation, result, cx)),
+            (Self::Registering(state, request), ClientStreamEvent::Registered(result)) => {
+                Ok(state.handle_registration_result(&request, result, cx))
+            }
+            (Self::StartingTls(domain), ClientStreamEvent::Secured(bindings)) => {
+                Ok(Self::ExpectHeader(ExpectClientHeader {
+                    channel: ClientChannel::Tls(bindings),
+                    known: KnownIdentity::Domain(domain),
+                }))
+            }
+            (Self::Authenticating(state), ClientStreamEvent::Element(raw)) => {
+                state.handle_element(raw, cx)
+            }
+            (Self::Authenticating(state), ClientStreamEvent::AccountLookedUp(account)) => {
+                state.handle_account(account, cx)
+            }
+            (Self::Authenticating(state), ClientStreamEvent::PasswordVerified(is_right)) => {
+                state.handle_password_result(is_right, cx)
+            }
+            (Self::Authenticating(state), ClientStreamEvent::ExternallyVerified(result)) => {
+                state.handle_external_result(result, cx)
+            }
+            (Self::Authenticating(state), ClientStreamEvent::FastTokenVerified(result)) => {
+                state.handle_fast_token_result(result, cx)
+            }
+            (Self::Upgrading(state), ClientStreamEvent::Element(raw)) => {
+                state.handle_element(raw, cx)
+            }
+            (Self::CompletingSasl2(state), ClientStreamEvent::FastTokenCreated(element)) => {
+                Ok(state.handle_new_token(&element, cx))
+            }
+            (Self::ExpectBind(state), ClientStreamEvent::Element(raw)) => {
+                state.handle_element(raw, cx)
+            }
+            (Self::Binding(state, request), ClientStreamEvent::Bound(result)) => {
+                state.handle_bind_result(&request, result, cx)
+            }
+            (Self::Resuming(state), ClientStreamEvent::Resumed(result)) => {
+                Ok(state.handle_resume_result(result, cx))
+            }
+            (Self::CompletingSasl2(state), ClientStreamEvent::Resumed(result)) => {
+                Ok(state.handle_resume_result(result, cx))
+            }
+            (Self::CompletingSasl2(state), ClientStreamEvent::Bound(result)) => {
+                state.handle_bind_result(result, cx)
+            }
+            (Self::CompletingSasl2(state), ClientStreamEvent::FeaturesEnabled(element)) => {
+                Ok(state.handle_enabled_features(&element, cx))
+            }
+            (Self::Over, _) => Ok(Self::Over),
+            // cannot happen: the caller passes in a result only for an action that was requested
+            (state, _) => {
+                let error = StreamCondition::InternalServerError.into();
+                Err(ClientStreamEnd { has_header: state.has_header(), error })
+            }
+        }
+    }
+
+    /// Whether the server's header of this stream was sent.
+    pub(super) fn has_header(&self) -> bool {
+        !matches!(self, Self::ExpectHeader(_) | Self::StartingTls(_))
+    }
+}
+
+impl ExpectClientHeader {
+    /// The state of a new connection.
+    pub(super) fn first(channel: ClientChannel) -> Self {
+        Self { channel, known: KnownIdentity::Nothing }
+    }
+
+    /// The state after authentication, when the client restarts the stream.
+    pub(super) fn authenticated(channel: ClientChannel, account: BareJid) -> Self {
+        Self { channel, known: KnownIdentity::Account(account) }
+    }
+
+    fn handle_header(self, header: &Header, cx: &mut ClientStreamContext<'_>) -> ClientStreamStep {
+        let known_domain = match &self.known {
+            KnownIdentity::Nothing => None,
+            KnownIdentity::Domain(domain) => Some(domain.as_str()),
+            KnownIdentity::Account(account) => Some(account.domain()),
+        };
+        let client_header = header::check(header, known_domain, cx.settings)
+            .map_err(|error| ClientStreamEnd { has_header: false, error })?;
+        let to = client_header.from.as_ref().map(BareJid::as_str);
+        let server_header = messages::header(client_header.domain.as_str(), to, cx.random);
+        cx.send(server_header);
+        match self.known {
+            KnownIdentity::Nothing => Ok(offer_features(self.channel, client_header, cx)),
+            KnownIdentity::Domain(domain) if domain == client_header.domain => {
+                Ok(offer_features(self.channel, client_header, cx))
+            }
+            KnownIdentity::Account(account)
+                if account.domain() == client_header.domain.as_str() =>
+            {
+                if client_header.from.is_some_and(|from| from != account) {
+                    return Err(end_stream(StreamCondition::InvalidFrom));
+                }
+                let others = String::from_utf8_lossy(&cx.settings.features).into_owned();
+                cx.send(messages::features_after_auth(&others));
+                Ok(State::ExpectBind(ExpectBind::new(account, client_header.lang)))
+            }
+            // a client that authenticated for one domain, or started TLS for it, cannot switch to
+            // another
+            KnownIdentity::Domain(_) | KnownIdentity::Account(_) => {
+                Err(end_stream(StreamCondition::HostUnknown))
+            }
+        }
+    }
+}
+
+fn offer_features(
+    channel: ClientChannel,
+    client_header: ClientHeader,
+    cx: &mut ClientStreamContext<'_>,
+) -> State {
+    cx.send(messages::features_before_auth(&channel, &client_header.domain, cx.settings));
+    State::ExpectAuth(ExpectAuth {
+        channel,
+        domain: client_header.domain,
+        from: client_header.from,
+        lang: client_header.lang,
+        attempts: 0,
+        registrations: 0,
+        invitation: None,
+        attempted_account: AttemptedAccount::default(),
+    })
+}
+
+impl ExpectBind {
+    /// The state after authentication. `lang`: the default language of stanzas, from the client's
+    /// last stream header.
+    pub(super) fn new(account: BareJid, lang: Option<String>) -> Self {
+        Self { account, lang, attempts: 0 }
+    }
+
+    fn handle_element(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> ClientStreamStep {
+        if raw.ns(CLIENT) == STREAM_MANAGEMENT {
+            return Ok(self.handle_stream_management(raw, cx));
+        }
+        let request = match Stanza::read(raw, CLIENT) {
+            Ok(stanza) => stanza,
+            Err(ReadError::Bad(error)) => {
+                cx.actions.extend(
+                    error.answer(&self.account.clone().into()).map(ClientStreamAction::Send),
+                );
+                return Ok(State::ExpectBind(self));
+            }
+            Err(_) => return Err(end_stream(not_a_stanza(raw))),
+        };
+        let is_bind = request.child.as_ref().is_some_and(|child| &*child.ns == BIND);
+        match request.kind {
+            Kind::Iq(IqType::Set) if is_bind => {
+                let resource = Element::parse(&request.payload, CLIENT).ok();
+                let resource = resource.as_ref().and_then(|bind| bind.find("resource", BIND));
+                let resource = resource.map(Element::own_text).filter(|text| !text.is_empty());
+                cx.actions.push(ClientStreamAction::Bind(self.account.clone(), resource));
+                Ok(State::Binding(self, request))
+            }
+            Kind::Iq(IqType::Get) if is_bind => {
+                self.refuse(&request, StanzaCondition::BadRequest.into(), cx)
+            }
+            // RFC 6120 §4.3.5: no stanza is accepted before a session is established
+            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+        }
+    }
+
+    /// Handles stream management before binding: only resumption is allowed then (XEP-0198 §3).
+    fn handle_stream_management(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> State {
+        match (raw.name(), raw.attribute("previd"), raw.number("h")) {
+            ("resume", Some(id), Some(h)) => {
+                let request = ClientResumeRequest { id: id.into_owned(), h };
+                cx.actions.push(ClientStreamAction::Resume(self.account.clone(), request));
+                State::Resuming(self)
+            }
+            _ => {
+                cx.send(ack::failed("unexpected-request"));
+                State::ExpectBind(self)
+            }
+        }
+    }
+
+    fn handle_resume_result(
+        self,
+        result: Option<ResumedClientStream>,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> State {
+        match result {
+            Some(ResumedClientStream { jid, resumed_element }) => {
+                cx.establish(vec![resumed_element], jid, self.lang)
+            }
+            None => {
+                cx.send(ack::failed("item-not-found"));
+                State::ExpectBind(self)
+            }
+        }
+    }
+
+    fn handle_bind_result(
+        self,
+        request: &Stanza,
+        result: Result<FullJid, StanzaError>,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        match result {
+            Ok(jid) => {
+                let answer = request.result(messages::bind_result(&jid));
+                let first = answer.iter().map(Stanza::write).collect();
+                Ok(cx.establish(first, jid, self.lang))
+            }
+            Err(error) => self.refuse(request, error, cx),
+        }
+    }
+
+    fn refuse(
+        mut self,
+        request: &Stanza,
+        error: StanzaError,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        self.attempts += 1;
+        cx.send_answer(request.error(error));
+        if self.attempts >= BIND_ATTEMPTS_MAX {
+            return Err(end_stream(StreamCondition::PolicyViolation));
+        }
+        Ok(State::ExpectBind(self))
+    }
+}
+
+/// The stream error for a first-level element that is not a stanza.
+pub fn not_a_stanza(raw: &Raw) -> StreamError {
+    let ns = raw.ns(CLIENT);
+    let has_stanza_name = matches!(raw.name(), "message" | "presence" | "iq");
+    match ns.as_ref() {
+        CLIENT if raw.head.is_prefixed => StreamCondition::BadNamespacePrefix.into(),
+        CLIENT | TLS | SASL | COMPRESS => StreamCondition::UnsupportedStanzaType.into(),
+        _ if has_stanza_name => StreamCondition::InvalidNamespace.into(),
+        _ => StreamCondition::UnsupportedStanzaType.into(),
+    }
+}

@@ -1,0 +1,134 @@
+//! The upgrade task for SCRAM-SHA-512 (XEP-0480): a client that has authenticated with SASL2 sends
+//! its salted and hashed password, from which the server makes the keys that the account lacks.
+
+use zeroize::Zeroizing;
+
+use crate::c2s::negotiation::authentication::ExpectAuth;
+use crate::c2s::negotiation::sasl2::{self, Sasl2Completion, Sasl2Request};
+use crate::c2s::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
+use crate::c2s::negotiation::{ClientChannel, ClientStreamAction, ClientStreamSettings};
+use crate::sasl;
+use crate::sasl::credentials::Credentials;
+use crate::sasl::failure::SaslFailure;
+use crate::xml::element::Element;
+use crate::xml::head::Raw;
+use crate::xmpp::error::StreamCondition;
+use crate::xmpp::jid::{BareJid, Domain};
+use crate::xmpp::namespaces::{CLIENT, SASL_UPGRADE, SASL2, SCRAM_UPGRADE};
+
+/// The name of the upgrade task.
+const TASK: &str = "UPGR-SCRAM-SHA-512";
+
+/// State while an authenticated client carries out the task.
+#[derive(Debug)]
+pub struct ScramUpgrade {
+    stream: ExpectAuth,
+    account: BareJid,
+    /// The client's requests in `<authenticate/>`, which are carried out after the upgrade task.
+    request: Sasl2Request,
+    /// The account's credentials, to which the keys for SCRAM-SHA-512 are added.
+    credentials: Credentials,
+    /// Whether the client has started the task and was sent the salt.
+    is_started: bool,
+}
+
+/// Whether clients may carry out the task: if the configuration gives accounts keys for
+/// SCRAM-SHA-512, a SCRAM mechanism is offered, and the stream uses TLS. TLS is required because
+/// what the client sends is as good as the password.
+pub(super) fn is_offered(
+    channel: &ClientChannel,
+    domain: &Domain,
+    settings: &ClientStreamSettings,
+) -> bool {
+    let mut mechanisms = settings.offered_mechanisms(channel, domain);
+    settings.has_sha512_keys
+        && matches!(channel, ClientChannel::Tls(_))
+        && mechanisms.any(|offered| offered.hash().is_some())
+}
+
+/// The element of the stream feature for SASL2 that announces the task; empty if the task is not
+/// offered.
+pub(super) fn upgrade_feature(
+    channel: &ClientChannel,
+    domain: &Domain,
+    settings: &ClientStreamSettings,
+) -> String {
+    match is_offered(channel, domain, settings) {
+        true => format!("<upgrade xmlns='{SASL_UPGRADE}'>{TASK}</upgrade>"),
+        false => String::new(),
+    }
+}
+
+/// Whether an `<authenticate/>` element requests the task.
+pub(super) fn is_requested(authenticate: &Element) -> bool {
+    let mut requested =
+        authenticate.elements().filter(|element| element.is("upgrade", SASL_UPGRADE));
+    requested.any(|upgrade| upgrade.own_text().trim() == TASK)
+}
+
+impl ScramUpgrade {
+    /// Requests the task from a client that has authenticated. `message`: the server's last SASL
+    /// message, for `<continue/>`.
+    pub(super) fn begin(
+        stream: ExpectAuth,
+        account: BareJid,
+        request: Sasl2Request,
+        credentials: Credentials,
+        message: Option<&[u8]>,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> State {
+        let message = sasl2::additional_data(message);
+        let tasks = format!("<tasks><task>{TASK}</task></tasks>");
+        cx.send(format!("<continue xmlns='{SASL2}'>{message}{tasks}</continue>").into());
+        State::Upgrading(Box::new(Self {
+            stream,
+            account,
+            request,
+            credentials,
+            is_started: false,
+        }))
+    }
+
+    pub(super) fn handle_element(
+        mut self: Box<Self>,
+        raw: &Raw,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        let ns = raw.ns(CLIENT);
+        match (raw.name(), ns.as_ref()) {
+            ("next", SASL2)
+                if !self.is_started && raw.attribute("task").as_deref() == Some(TASK) =>
+            {
+                self.is_started = true;
+                cx.send(self.salt_element().into());
+                Ok(State::Upgrading(self))
+            }
+            ("task-data", SASL2) if self.is_started => Ok(self.finish(raw, cx)),
+            ("abort", SASL2) => self.stream.fail_attempt(SASL2, SaslFailure::Aborted, cx),
+            // XEP-0388 §2.4: no other element is allowed
+            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+        }
+    }
+
+    fn salt_element(&self) -> String {
+        let (salt, iterations) = self.credentials.salt().unwrap_or_default();
+        let (salt, iterations) = (sasl::encode(salt), iterations.get());
+        format!(
+            "<task-data xmlns='{SASL2}'><salt xmlns='{SCRAM_UPGRADE}' iterations='{iterations}'>\
+             {salt}</salt></task-data>"
+        )
+    }
+
+    /// Requests that the account's new keys are stored, and continues the login. The login also
+    /// succeeds if the client has sent no valid hash, because it has already proved its identity.
+    fn finish(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> State {
+        let Self { stream, account, request, mut credentials, .. } = self;
+        let element = Element::parse(&raw.bytes, CLIENT).ok();
+        let hash = element.as_ref().and_then(|data| data.find("hash", SCRAM_UPGRADE));
+        let salted = hash.and_then(|hash| sasl::decode_element(&hash.own_text()).ok());
+        if credentials.add_salted_sha512(&Zeroizing::new(salted.unwrap_or_default())) {
+            cx.actions.push(ClientStreamAction::StoreSha512Keys(account.clone(), credentials));
+        }
+        Sasl2Completion::begin(stream, account, request, None, cx)
+    }
+}

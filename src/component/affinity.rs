@@ -1,0 +1,74 @@
+//! Sends an answer to the component instance that has made the request, whatever the balancing
+//! policy is. If a domain has several instances, the id of each request from one of them gets a
+//! suffix: a hash of the instance's name. Every answer repeats the id (RFC 6120 §8.1.3), and the
+//! suffix is removed before the answer is delivered.
+//!
+//! Several processes of a component can serve the same domain: each is an instance.
+
+use crate::cluster::hash::stable_hash;
+use crate::component::balance::InstanceCandidate;
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::stanza::Stanza;
+
+/// Stands between the original id of a request and the hash of the instance's name.
+const DIVIDER: &str = "~i";
+
+/// Length of the hash in a suffix, in hexadecimal digits.
+const DIGITS: usize = 16;
+
+/// Identifies the component instance that has made a request, by the hash of the instance's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RequestingInstance(u64);
+
+impl RequestingInstance {
+    /// The instance whose name has this hash. `None`: it has disconnected.
+    pub(super) fn find_in(self, candidates: &[InstanceCandidate]) -> Option<&InstanceCandidate> {
+        candidates.iter().find(|candidate| stable_hash(candidate.name.as_bytes()) == self.0)
+    }
+}
+
+/// Appends the suffix for `instance`, which has made the request, to the id of the request.
+pub(super) fn with_instance_suffix(id: &str, instance: &str) -> Box<str> {
+    let hash = stable_hash(instance.as_bytes());
+    format!("{id}{DIVIDER}{hash:0DIGITS$x}").into()
+}
+
+/// The original id of the request that a stanza answers, and the instance that has sent the
+/// request. `None`: the stanza is not an answer, or its id has no suffix.
+pub(super) fn split_instance_suffix(stanza: &Stanza) -> Option<(Box<str>, RequestingInstance)> {
+    if !matches!(stanza.kind, Kind::Iq(IqType::Result | IqType::Error)) {
+        return None;
+    }
+    let id = stanza.id.as_deref()?;
+    let (rest, hash) = id.split_at_checked(id.len().checked_sub(DIGITS)?)?;
+    let instance = RequestingInstance(u64::from_str_radix(hash, 16).ok()?);
+    Some((rest.strip_suffix(DIVIDER)?.into(), instance))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(id: &str) -> Stanza {
+        let text = format!("<iq from='a@im' to='gw' id='{id}' type='result'/>");
+        Stanza::parse_bytes(text.into()).expect("a stanza")
+    }
+
+    #[test]
+    fn instance_suffix_is_removed_from_ids() {
+        for id in ["1", "", "ü~i0123456789abcdef", "~i"] {
+            let suffixed = with_instance_suffix(id, "paris");
+            let (original, instance) = split_instance_suffix(&answer(&suffixed)).expect("a suffix");
+            assert_eq!((&*original, instance), (id, RequestingInstance(stable_hash(b"paris"))));
+        }
+    }
+
+    #[test]
+    fn ids_without_instance_suffix_are_ignored() {
+        for id in
+            ["1", "0123456789abcdef", "x~i0123456789abcde", "x~i0123456789abcdeg", "üüüüüüüüü"]
+        {
+            assert_eq!(split_instance_suffix(&answer(id)), None, "{id}");
+        }
+    }
+}

@@ -1,0 +1,432 @@
+//! Delivery of stanzas to components: to an instance of this node, to another node, and to another
+//! instance if the first has disconnected.
+//!
+//! Several processes of a component can serve the same domain: each is an instance.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use bytes::Bytes;
+use dashmap::mapref::entry::Entry;
+use tracing::{debug, warn};
+
+use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange};
+use crate::component::affinity;
+use crate::component::flows::ComponentFlowId;
+use crate::component::instance::{ComponentInstance, InstanceToken, InstanceWriteError};
+use crate::component::instance_requests::{AnswerContext, UnhandledStanza};
+use crate::net::outbox::OutboxItem;
+use crate::router::Router;
+use crate::router::account_queues::AccountQueueFull;
+use crate::router::dispatch::RouteContext;
+use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::external_stanzas::InboundOrder;
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::session::SessionRef;
+use crate::util::supervision::spawn;
+use crate::xmpp::error::StanzaCondition;
+use crate::xmpp::jid::Jid;
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::stanza::Stanza;
+
+/// How often a stanza may be sent on to another node because the instance that was chosen for it
+/// had disconnected. After that, the stanza is returned to its sender. Unmeasured default.
+const HOPS_MAX: u8 = 8;
+
+/// Maximum number of stanzas that wait for an instance of one domain. One more is returned with
+/// `resource-constraint`. Unmeasured default.
+const WAITING_MAX: usize = 10_000;
+
+/// Stanzas that wait for an instance, and the time at which the wait of each one ends.
+pub(crate) type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
+
+/// If this node owes other nodes more acknowledgements than this, it acknowledges a request to a
+/// component as soon as the component has answered. Otherwise, it waits until the answer is
+/// delivered. The limit prevents a deadlock: one acknowledgement can list only 1,024 envelopes that
+/// are still being handled (`cluster/inbound`). Above that number, two nodes whose components
+/// answer each other could wait for each other's acknowledgements for ever.
+const OWED_ACKS_MAX: usize = 512;
+
+impl Router {
+    /// Delivers a stanza to a component. Returns the stanza if the domain of its recipient belongs
+    /// to no component.
+    pub(crate) fn route_to_component(
+        &self,
+        stanza: Stanza,
+        context: RouteContext,
+    ) -> Option<(Stanza, RouteContext)> {
+        // newer stanzas wait for one that is routed again, not the other way round
+        let is_new = context.dedup_id == 0
+            && context.tried.is_empty()
+            && !context.is_repeated
+            && !context.has_waited;
+        self.send_to_component(stanza, context, is_new)
+    }
+
+    /// Sends a stanza to an instance of a component. `keeps_order`: the stanza first waits for
+    /// earlier ones, if it would overtake them. Returns the stanza if the domain of its recipient
+    /// belongs to no component.
+    fn send_to_component(
+        &self,
+        mut stanza: Stanza,
+        mut context: RouteContext,
+        keeps_order: bool,
+    ) -> Option<(Stanza, RouteContext)> {
+        let Some(to) = stanza.to.clone() else { return Some((stanza, context)) };
+        let Some(balance) = self.components.balance(to.domain()) else {
+            if !self.components.is_configured(to.domain()) {
+                return Some((stanza, context));
+            }
+            self.queue_for_component(stanza, &to, context, keeps_order);
+            return None;
+        };
+        if !self.may_reach_component(&stanza, &to) {
+            self.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
+            return None;
+        }
+        let me = self.me();
+        let addresses = (stanza.from.as_ref(), Some(&to));
+        let answered = affinity::split_instance_suffix(&stanza);
+        let requester =
+            answered.as_ref().and_then(|(_, requester)| requester.find_in(balance.candidates()));
+        let chosen =
+            requester.or_else(|| balance.choose(addresses, &context.tried, me, rand::random()));
+        let Some(instance_ref) = chosen.map(|chosen| chosen.instance_ref) else {
+            self.queue_for_component(stanza, &to, context, keeps_order);
+            return None;
+        };
+        if keeps_order
+            && let Some(flow) = ComponentFlowId::of(&stanza, &balance)
+            && !self.begin_in_order(flow, Some(instance_ref), &mut context.token)
+        {
+            self.send_after_earlier_stanzas(flow, stanza, context);
+            return None;
+        }
+        if let Some((id, _)) = answered {
+            stanza.id = Some(id);
+        }
+        if instance_ref.owner == me {
+            self.write_to_instance(instance_ref, stanza.write(), context);
+        } else if context.hops >= HOPS_MAX {
+            debug!(%to, "no component instance has accepted a stanza");
+            self.return_to_sender(&stanza, context, StanzaCondition::ServiceUnavailable.into());
+        } else {
+            // the deduplication id lets the other node recognise a stanza that the instance has got
+            // before
+            let dedup_id = if context.dedup_id == 0 { rand::random() } else { context.dedup_id };
+            let header = EnvelopeHeader {
+                command: EnvelopeCommand::ComponentInstance(instance_ref.number),
+                hops: context.hops + 1,
+                dedup_id,
+            };
+            self.send_envelope(instance_ref.owner, &header, &stanza.write(), context.token);
+        }
+        None
+    }
+
+    /// Registers a stanza in its flow: the stanzas from one address to a component, which must stay
+    /// in order. Returns `false` if the stanza must wait for earlier ones.
+    fn begin_in_order(
+        &self,
+        flow: ComponentFlowId,
+        instance: Option<SessionRef>,
+        token: &mut DeliveryToken,
+    ) -> bool {
+        let is_queue_busy = || self.account_queues.is_busy(&flow.queue_name());
+        self.components.flows.begin(flow, instance, token, is_queue_busy)
+    }
+
+    /// Sends a stanza when the earlier stanzas of its flow (from the same address to the same
+    /// component) are handled. If too many stanzas wait already, sends this one at once.
+    fn send_after_earlier_stanzas(
+        &self,
+        flow: ComponentFlowId,
+        stanza: Stanza,
+        context: RouteContext,
+    ) {
+        let Some(router) = self.this.upgrade() else { return };
+        let token = context.token.with_queue_duty(self.recovery(), &stanza);
+        let context = RouteContext { token, ..context };
+        let queued = self.account_queues.push_with(
+            &flow.queue_name(),
+            (stanza, context),
+            |(stanza, mut context)| async move {
+                let instance = || router.instance_for(&stanza);
+                let token = std::mem::take(&mut context.token);
+                context.token = router.components.flows.wait_to_begin(flow, instance, token).await;
+                router.send_out_of_queue(stanza, context);
+            },
+        );
+        if let Err(AccountQueueFull((stanza, context))) = queued {
+            self.send_out_of_queue(stanza, context);
+        }
+    }
+
+    fn send_out_of_queue(&self, stanza: Stanza, context: RouteContext) {
+        if let Some((stanza, context)) = self.send_to_component(stanza, context, false) {
+            // the component has gone, and is not configured on this node
+            self.route_with(stanza, context);
+        }
+    }
+
+    /// The instance that gets a stanza if it is sent now; `None`: none is connected.
+    fn instance_for(&self, stanza: &Stanza) -> Option<SessionRef> {
+        let to = stanza.to.as_ref()?;
+        let balance = self.components.balance(to.domain())?;
+        let addresses = (stanza.from.as_ref(), Some(to));
+        let chosen = balance.choose(addresses, &[], self.me(), rand::random());
+        chosen.map(|chosen| chosen.instance_ref)
+    }
+
+    fn may_reach_component(&self, stanza: &Stanza, to: &Jid) -> bool {
+        let Some(rules) = self.components.rules(to.domain()) else { return true };
+        let from = stanza.from.as_ref().map(Jid::domain).unwrap_or_default();
+        rules.reachable_from.is_empty()
+            || rules.reachable_from.iter().any(|domain| domain.as_str() == from)
+    }
+
+    /// Writes a stanza to an instance of this node. If the instance has disconnected, the stanza is
+    /// routed again, to another instance. Before that, the stanzas that the disconnected instance
+    /// had not handled are routed again.
+    pub(crate) fn write_to_instance(
+        &self,
+        instance_ref: SessionRef,
+        stanza: Bytes,
+        mut context: RouteContext,
+    ) {
+        let token = std::mem::take(&mut context.token);
+        let unhandled = match self.components.local_instance(instance_ref.number) {
+            None => UnhandledStanza { bytes: stanza, token, dedup_id: context.dedup_id },
+            Some(instance) => match instance.write(stanza, token, context.dedup_id) {
+                Ok(()) => return,
+                Err(InstanceWriteError::Disconnected(unhandled)) => unhandled,
+                Err(InstanceWriteError::Overflow(unhandled)) => {
+                    return self.close_overflowed_instance(&instance, unhandled);
+                }
+            },
+        };
+        let late_stanzas = &self.components.late_stanzas;
+        if let Some(unhandled) = late_stanzas.hold(instance_ref.number, unhandled) {
+            let UnhandledStanza { bytes, token, .. } = unhandled;
+            context.tried.push(instance_ref);
+            self.reroute(bytes, RouteContext { token, ..context });
+        }
+    }
+
+    /// Writes a stanza that concerns only this instance, such as presence from a session that was
+    /// lost. If the instance has disconnected, the stanza is dropped.
+    pub(crate) fn write_only_to_instance(&self, instance: &ComponentInstance, stanza: Bytes) {
+        match instance.write(stanza, DeliveryToken::default(), 0) {
+            // the stanza concerns only this instance, so it is dropped if the instance has
+            // disconnected
+            Ok(()) | Err(InstanceWriteError::Disconnected(_)) => {}
+            Err(InstanceWriteError::Overflow(unhandled)) => {
+                self.close_overflowed_instance(instance, unhandled)
+            }
+        }
+    }
+
+    fn close_overflowed_instance(
+        &self,
+        instance: &ComponentInstance,
+        unhandled: Vec<UnhandledStanza>,
+    ) {
+        debug!(instance = %instance.name, "closing a component instance: it has stopped reading");
+        self.components.release(instance);
+        self.reroute_unhandled(unhandled);
+        self.route_late_stanzas(instance);
+    }
+
+    /// Routes the stanzas again that an instance has not handled. The caller must have removed the
+    /// instance from the table of components.
+    pub fn reroute_unhandled(&self, unhandled: Vec<UnhandledStanza>) {
+        for UnhandledStanza { bytes, token, dedup_id } in unhandled {
+            match bytes.is_empty() {
+                true => token.delivered(),
+                false => {
+                    let context = RouteContext { token, dedup_id, ..RouteContext::default() };
+                    self.reroute(bytes, RouteContext { is_repeated: true, ..context });
+                }
+            }
+        }
+    }
+
+    /// Handles a stanza from an instance of this node. Its `from` has been verified.
+    pub fn route_from_component(
+        &self,
+        instance: &ComponentInstance,
+        mut stanza: Stanza,
+        order: InboundOrder,
+    ) {
+        if matches!(stanza.kind, Kind::Iq(IqType::Result | IqType::Error)) {
+            // The node that has sent the request keeps it until the answer has arrived. If that
+            // node sends the request again, because it cannot tell whether the request was
+            // answered, the second answer gets the same deduplication id as the first.
+            let AnswerContext { mut token, dedup_id } = instance.match_answer(&stanza);
+            if self.modules.cluster.unacknowledged() > OWED_ACKS_MAX {
+                std::mem::take(&mut token).forwarded();
+            }
+            return self.route_with(
+                stanza,
+                RouteContext { token, dedup_id, is_first: true, ..RouteContext::default() },
+            );
+        }
+        if stanza.kind.is_request() {
+            let from = stanza.from.as_ref().map(Jid::domain).unwrap_or_default();
+            let balance = self.components.balance(from);
+            // if the domain has a single instance, this instance gets every answer anyway
+            if balance.is_some_and(|balance| balance.candidates().len() > 1) {
+                stanza.id = stanza.id.map(|id| affinity::with_instance_suffix(&id, &instance.name));
+            }
+        }
+        self.route_external(stanza, order);
+    }
+
+    /// Routes the stanzas again that an instance had not handled when its stream ended. The caller
+    /// must have removed the instance from the table of components. `unwritten`: the queued stanzas
+    /// that were not written to the stream.
+    pub fn handle_instance_end(
+        &self,
+        instance: &ComponentInstance,
+        unwritten: Vec<OutboxItem<InstanceToken>>,
+    ) {
+        self.reroute_unhandled(instance.take_unhandled(unwritten));
+        self.route_late_stanzas(instance);
+    }
+
+    /// Routes the stanzas that have arrived for an instance since it has disconnected. To be called
+    /// after the stanzas that the instance had not handled were routed again, so that the order is
+    /// kept.
+    pub fn route_late_stanzas(&self, instance: &ComponentInstance) {
+        loop {
+            let late = self.components.late_stanzas.take(instance);
+            if late.is_empty() {
+                return;
+            }
+            self.reroute_unhandled(late);
+        }
+    }
+
+    /// Handles changed rows of the component table: closes each instance of this node whose name a
+    /// newer instance has taken, and routes the stanzas that have waited for a new instance.
+    pub fn handle_component_rows(&self, changes: &[RowChange]) {
+        self.reroute_unhandled(self.components.check_changes(changes));
+        self.handle_observer_rows(changes);
+        for change in changes {
+            if let Some(EphemeralRow::Component(row)) = &change.new {
+                self.flush_component_queue(&row.domain);
+            }
+        }
+    }
+
+    /// Handles a change of the visible nodes: closes each instance of this node whose name a newer
+    /// instance has, and routes the stanzas that have waited for an instance on a node that is
+    /// visible again.
+    pub fn handle_component_membership(&self) {
+        self.reroute_unhandled(self.components.close_all_conflicting());
+        let domains: Vec<Box<str>> =
+            self.component_queues.iter().map(|entry| entry.key().clone()).collect();
+        for domain in &domains {
+            if self.components.balance(domain).is_some() {
+                self.flush_component_queue(domain);
+            }
+        }
+    }
+
+    /// Called when this node stops: routes all stanzas again that wait for an instance. If there is
+    /// still none, they are returned to their senders.
+    pub fn flush_component_queues(&self) {
+        let domains: Vec<Box<str>> =
+            self.component_queues.iter().map(|entry| entry.key().clone()).collect();
+        domains.iter().for_each(|domain| self.flush_component_queue(domain));
+    }
+
+    /// Keeps a stanza until an instance of its domain connects. The stanza is returned to its
+    /// sender instead if the configuration gives it no time to wait (`BalancePolicy::hold`), if it
+    /// is an answer, or if it has waited before. `keeps_order`: earlier stanzas that the last
+    /// instance has not handled are queued first.
+    fn queue_for_component(
+        &self,
+        stanza: Stanza,
+        to: &Jid,
+        mut context: RouteContext,
+        keeps_order: bool,
+    ) {
+        let policy = self.components.policy(to.domain());
+        let hold = policy.hold.get();
+        if hold.is_zero() || context.has_waited || stanza.kind.is_answer() {
+            return self.return_to_sender(
+                &stanza,
+                context,
+                StanzaCondition::ServiceUnavailable.into(),
+            );
+        }
+        let until = Instant::now() + hold;
+        context.token = context.token.with_queue_duty(self.recovery(), &stanza);
+        if keeps_order && let Some(from) = &stanza.from {
+            let flow = ComponentFlowId::new(&policy, from, to);
+            if !self.begin_in_order(flow, None, &mut context.token) {
+                return self.send_after_earlier_stanzas(flow, stanza, context);
+            }
+        }
+        // after the wait every instance may be chosen: those that were tried are gone, or have
+        // reconnected
+        let context = RouteContext { tried: Default::default(), has_waited: true, ..context };
+        match self.component_queues.entry(to.domain().into()) {
+            Entry::Occupied(queue) if queue.get().len() >= WAITING_MAX => {
+                drop(queue);
+                self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());
+            }
+            Entry::Occupied(mut queue) => queue.get_mut().push_back((until, stanza, context)),
+            Entry::Vacant(entry) => {
+                entry.insert(VecDeque::from([(until, stanza, context)]));
+                self.expire_component_queue(to.domain());
+            }
+        }
+        // an instance may have connected before the stanza was in the queue
+        if self.components.balance(to.domain()).is_some() {
+            self.flush_component_queue(to.domain());
+        }
+    }
+
+    /// Starts a task that routes each queued stanza of a domain once more at the end of its wait.
+    /// If there is still no instance, the stanza is then returned to its sender.
+    fn expire_component_queue(&self, domain: &str) {
+        let (Some(router), domain) = (self.this.upgrade(), Box::<str>::from(domain)) else {
+            return warn!("stanzas for a component are not returned: the router is shutting down");
+        };
+        spawn(async move {
+            loop {
+                let until = router
+                    .component_queues
+                    .get(&domain)
+                    .and_then(|queue| queue.front().map(|(until, _, _)| *until));
+                let Some(until) = until else { break };
+                tokio::time::sleep_until(until.into()).await;
+                let expired = router.take_expired(&domain);
+                expired
+                    .into_iter()
+                    .for_each(|(_, stanza, context)| router.route_with(stanza, context));
+                if router.component_queues.remove_if(&domain, |_, queue| queue.is_empty()).is_some()
+                {
+                    break;
+                }
+            }
+        });
+    }
+
+    fn take_expired(&self, domain: &str) -> Vec<(Instant, Stanza, RouteContext)> {
+        let Some(mut queue) = self.component_queues.get_mut(domain) else { return Vec::new() };
+        let now = Instant::now();
+        let count = queue.iter().take_while(|(until, _, _)| *until <= now).count();
+        queue.drain(..count).collect()
+    }
+
+    /// Routes all stanzas again that wait for an instance of a domain.
+    fn flush_component_queue(&self, domain: &str) {
+        let Some((_, queue)) = self.component_queues.remove(domain) else { return };
+        for (_, stanza, context) in queue {
+            self.route_with(stanza, context);
+        }
+    }
+}

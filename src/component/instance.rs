@@ -1,0 +1,512 @@
+//! A component instance that is connected to this node: its queue, the requests that it has not
+//! answered, and the deduplication ids of the stanzas that it has got. Also the stanzas that arrive
+//! for an instance after it has disconnected.
+//!
+//! `balance` decides which instance gets a stanza.
+//!
+//! Several processes of a component can serve the same domain: each is an instance. The holder of a
+//! stanza's delivery token is responsible for the stanza, until a client, another node or a store
+//! has taken it over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use tokio::sync::Notify;
+
+use crate::cluster::ephemeral_rows::ComponentRow;
+use crate::component::instance_presence::InstancePresence;
+use crate::component::instance_requests::{
+    self, AnswerContext, ComponentRequests, UnhandledStanza,
+};
+use crate::net::ack_tracker::OutboxToken;
+use crate::net::outbox::{Outbox, OutboxError, OutboxItem};
+use crate::session_manager::dedup::{DedupId, DedupWindow};
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::util::supervision::lock;
+use crate::xmpp::content::{Depth, translated};
+use crate::xmpp::error::{StreamCondition, StreamError};
+use crate::xmpp::jid::{Domain, FullJid, Jid};
+use crate::xmpp::namespaces::{CLIENT, COMPONENT};
+use crate::xmpp::stanza::Stanza;
+
+/// Identifies a component's stream for one domain on its node. Never reused until the node
+/// restarts, and never the number of a session.
+pub type InstanceNumber = u64;
+
+/// Maximum number of stanzas that are kept for an instance after it has disconnected (see
+/// [`LateComponentStanzas`]). Further ones are routed at once. Unmeasured default: more than are on their
+/// way to an instance when it disconnects.
+const LATE_STANZAS_MAX: usize = 10_000;
+
+/// Stanzas that have arrived for instances of this node after these had disconnected. They are kept
+/// until the earlier stanzas, which the instance had not handled, are routed again. So they do not
+/// overtake the earlier ones. An instance has an entry from its disconnection until then.
+#[derive(Debug, Default)]
+pub(super) struct LateComponentStanzas(DashMap<InstanceNumber, Vec<UnhandledStanza>>);
+
+/// Data that the outbox keeps with a stanza until the stanza is written to the component.
+#[derive(Debug)]
+pub struct InstanceToken {
+    /// The stanza in the namespace `jabber:client`, before its translation for the component.
+    original: Bytes,
+    token: DeliveryToken,
+    dedup_id: DedupId,
+    /// The stanza's key in [`ComponentRequests`], if it is a request.
+    request_key: Option<u64>,
+}
+
+impl InstanceToken {
+    /// The token for a stanza that this node itself sends to the component. If the stanza gets
+    /// lost, it is not sent again.
+    pub fn for_own_stanza() -> Self {
+        Self {
+            original: Bytes::new(),
+            token: DeliveryToken::default(),
+            dedup_id: 0,
+            request_key: None,
+        }
+    }
+}
+
+impl OutboxToken for InstanceToken {
+    fn delivered(self) {
+        self.token.delivered();
+    }
+}
+
+impl Default for InstanceToken {
+    fn default() -> Self {
+        Self::for_own_stanza()
+    }
+}
+
+/// Why a component instance has not accepted a stanza.
+#[derive(Debug)]
+pub enum InstanceWriteError {
+    /// The instance has disconnected or is closing. Contains the stanza, which must be routed
+    /// again.
+    Disconnected(UnhandledStanza),
+    /// The instance does not read, so its stream was closed with `resource-constraint`. Contains
+    /// all stanzas that the instance has not handled, the new one last.
+    Overflow(Vec<UnhandledStanza>),
+}
+
+/// Properties of an instance, from the configuration and from the component itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InstanceProperties {
+    /// Weight of the instance. With weight 2 it gets about twice as many stanzas as an instance
+    /// with weight 1.
+    pub weight: u8,
+    /// An operator is draining the instance: it gets only stanzas that no other instance can take.
+    pub is_draining: bool,
+    /// The component's name that is shown to users; empty until the component has sent it.
+    pub title: Box<str>,
+    /// The component's features (XEP-0030).
+    pub features: Vec<Box<str>>,
+    /// Features that the component adds to the server and its accounts (XEP-0355 §7.2), by the
+    /// disco node at which the component lists them. [`ComponentRow::nested`] describes the format.
+    pub nested: BTreeMap<Box<str>, Vec<String>>,
+}
+
+/// A component instance that is connected to this node.
+#[derive(Debug)]
+pub struct ComponentInstance {
+    /// Name of the instance, unique in its domain.
+    pub name: Box<str>,
+    /// The domains that the instance serves, and for each domain the number that identifies the
+    /// instance on this node.
+    pub domains: Vec<(Domain, InstanceNumber)>,
+    /// The address that the instance connects from.
+    pub address: SocketAddr,
+    /// When the instance connected, in microseconds since 1970.
+    pub since: u64,
+    outbox: Arc<Outbox<InstanceToken>>,
+    properties: Mutex<InstanceProperties>,
+    /// Deduplication ids of the stanzas that the instance has got. No other lock is taken while
+    /// this one is held.
+    dedup_window: Mutex<DedupWindow>,
+    /// Requests that the instance has not answered. No other lock is taken while this one is held.
+    requests: Mutex<ComponentRequests>,
+    abort_signal: Notify,
+    has_overflowed: AtomicBool,
+    /// Sessions that have sent presence to the instance. No other lock is taken while this one is
+    /// held.
+    presence_senders: Mutex<InstancePresence>,
+    /// Number of stanzas that the instance has sent since it connected.
+    pub sent: AtomicU64,
+    /// Number of stanzas that were queued for the instance since it connected.
+    pub received: AtomicU64,
+}
+
+impl LateComponentStanzas {
+    /// Adds an instance that is disconnecting, so that [`Self::hold`] keeps the stanzas that still
+    /// arrive for it.
+    pub(super) fn expect(&self, number: InstanceNumber) {
+        self.0.entry(number).or_default();
+    }
+
+    /// Keeps a stanza for an instance that has disconnected. Returns the stanza if it must be
+    /// routed at once.
+    pub(super) fn hold(
+        &self,
+        number: InstanceNumber,
+        stanza: UnhandledStanza,
+    ) -> Option<UnhandledStanza> {
+        match self.0.get_mut(&number) {
+            Some(mut late) if late.len() < LATE_STANZAS_MAX => {
+                late.push(stanza);
+                None
+            }
+            _ => Some(stanza),
+        }
+    }
+
+    /// Removes and returns the stanzas that were kept for a disconnected instance. Called when the
+    /// stanzas that the instance had not handled are routed, and repeated until none are returned.
+    /// Then [`Self::hold`] keeps no more stanzas for the instance.
+    pub(super) fn take(&self, instance: &ComponentInstance) -> Vec<UnhandledStanza> {
+        let mut taken = Vec::new();
+        for (_, number) in &instance.domains {
+            self.0.remove_if_mut(number, |_, late| {
+                let is_over = late.is_empty();
+                taken.append(late);
+                is_over
+            });
+        }
+        taken
+    }
+}
+
+impl ComponentInstance {
+    /// Creates an instance for a component that is connecting.
+    pub fn new(
+        name: Box<str>,
+        domains: Vec<(Domain, InstanceNumber)>,
+        (address, since): (SocketAddr, u64),
+        outbox: Arc<Outbox<InstanceToken>>,
+        weight: u8,
+    ) -> Self {
+        Self {
+            name,
+            domains,
+            address,
+            since,
+            outbox,
+            properties: Mutex::new(InstanceProperties { weight, ..InstanceProperties::default() }),
+            dedup_window: Mutex::default(),
+            requests: Mutex::default(),
+            abort_signal: Notify::new(),
+            has_overflowed: AtomicBool::new(false),
+            presence_senders: Mutex::default(),
+            sent: AtomicU64::new(0),
+            received: AtomicU64::new(0),
+        }
+    }
+
+    /// Whether the instance serves a domain.
+    pub fn serves(&self, domain: &str) -> bool {
+        self.domains.iter().any(|(own, _)| own.as_str() == domain)
+    }
+
+    /// The rows that announce this instance to all nodes, one for each domain.
+    pub fn rows(&self) -> impl Iterator<Item = (InstanceNumber, ComponentRow)> {
+        let properties = self.properties();
+        let nested = properties.nested.values().flatten().cloned().collect::<Vec<_>>().join("\n");
+        self.domains.iter().map(move |(domain, number)| {
+            let row = ComponentRow {
+                domain: domain.as_str().into(),
+                instance: self.name.clone(),
+                weight: properties.weight,
+                is_draining: properties.is_draining,
+                since: self.since,
+                title: properties.title.clone(),
+                nested: nested.as_str().into(),
+                later_fields: Box::default(),
+            };
+            (*number, row)
+        })
+    }
+
+    /// The current properties of the instance.
+    pub fn properties(&self) -> InstanceProperties {
+        lock(&self.properties).clone()
+    }
+
+    /// Changes the instance's properties. Returns whether any property has a new value.
+    pub fn update_properties(&self, change: impl FnOnce(&mut InstanceProperties)) -> bool {
+        let mut properties = lock(&self.properties);
+        let before = properties.clone();
+        change(&mut properties);
+        *properties != before
+    }
+
+    /// Number of bytes that are queued for the instance.
+    pub fn queued_bytes(&self) -> usize {
+        self.outbox.len()
+    }
+
+    /// Queues a stanza for the instance, unless the instance has already got a stanza with this
+    /// deduplication id.
+    ///
+    /// # Errors
+    /// [`InstanceWriteError`], with the stanzas that must be routed again.
+    pub fn write(
+        &self,
+        original: Bytes,
+        token: DeliveryToken,
+        dedup_id: DedupId,
+    ) -> Result<(), InstanceWriteError> {
+        if !lock(&self.dedup_window).insert(dedup_id) {
+            token.delivered();
+            return Ok(());
+        }
+        lock(&self.presence_senders).note(&original);
+        let request_key = instance_requests::request_key(&original);
+        let token = match request_key {
+            Some(key) => {
+                // requests may fill the outbox, and as much may be written and not answered yet
+                let bytes_max = self.outbox.bytes_max().saturating_mul(2);
+                lock(&self.requests).insert(
+                    key,
+                    &original,
+                    AnswerContext { token, dedup_id },
+                    bytes_max,
+                );
+                DeliveryToken::default()
+            }
+            None => token,
+        };
+        let component_stanza = translated(&original, CLIENT, COMPONENT, Depth::Content);
+        match self
+            .outbox
+            .push(component_stanza, InstanceToken { original, token, dedup_id, request_key })
+        {
+            Ok(()) => {
+                self.received.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            }
+            Err(OutboxError::Closed(item)) => {
+                Err(InstanceWriteError::Disconnected(self.unhandled(item.token)))
+            }
+            Err(OutboxError::Full(item)) => {
+                let text = "too much waits to be read";
+                let error = StreamError::new(StreamCondition::ResourceConstraint, text);
+                self.has_overflowed.store(true, Ordering::Relaxed);
+                let mut items = self.outbox.abort(error.last_words());
+                items.push(item);
+                self.abort_signal.notify_one();
+                Err(InstanceWriteError::Overflow(self.take_unhandled(items)))
+            }
+        }
+    }
+
+    /// Sends the instance a stanza from this server itself, such as a request for its features. The
+    /// stanza is dropped if the instance does not read.
+    pub fn send_request(&self, stanza: &Stanza) {
+        // an instance that does not read is about to be closed
+        let _ = self.outbox.push(stanza.write(), InstanceToken::for_own_stanza());
+    }
+
+    /// Forgets a lost session, and returns the addresses of this instance to which the session had
+    /// sent presence.
+    pub fn forget_presence_sender(&self, session: &FullJid) -> BTreeSet<Jid> {
+        lock(&self.presence_senders).take(session)
+    }
+
+    /// Finds the request that a stanza answers. Returns the request's delivery token and
+    /// deduplication id, which the answer takes over. Both are empty if no such request is found.
+    /// If no other node keeps the request until the answer has arrived, the token is ended and not
+    /// returned.
+    pub(super) fn match_answer(&self, answer: &Stanza) -> AnswerContext {
+        let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
+            return AnswerContext::default();
+        };
+        let request = lock(&self.requests).remove(instance_requests::key(to, id));
+        let mut answer_context = request.unwrap_or_default();
+        if answer_context.token.dedup_id() == 0 {
+            // later stanzas need not wait until the client has acknowledged the answer
+            std::mem::take(&mut answer_context.token).forwarded();
+        }
+        answer_context
+    }
+
+    /// Forgets old requests. `instances` is the number of component instances on this node, among
+    /// which the limit `instance_requests::LONG_HELD_TOKENS_MAX` is divided equally.
+    pub fn expire_requests(&self, now: Instant, instances: usize) {
+        lock(&self.requests)
+            .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));
+    }
+
+    /// Returns the stanzas that a closed instance has not handled, in order: the requests that it
+    /// has not answered, and `items`, which were queued but not written to its stream.
+    pub fn take_unhandled(&self, items: Vec<OutboxItem<InstanceToken>>) -> Vec<UnhandledStanza> {
+        let unwritten: Vec<UnhandledStanza> =
+            items.into_iter().map(|item| self.unhandled(item.token)).collect();
+        let mut unhandled = lock(&self.requests).take_all();
+        unhandled.extend(unwritten);
+        let is_own = |unhandled: &mut UnhandledStanza| unhandled.bytes.is_empty();
+        unhandled.extract_if(.., is_own).for_each(|unhandled| unhandled.token.delivered());
+        unhandled
+    }
+
+    /// Writes the queued stanzas, then the stream error, and closes the stream.
+    pub fn finish(&self, error: &StreamError) {
+        self.outbox.finish(error.last_words());
+    }
+
+    /// Closes the stream without writing the queued stanzas. Returns all stanzas that the instance
+    /// has not handled.
+    pub fn abort(&self, error: &StreamError) -> Vec<UnhandledStanza> {
+        let items = self.outbox.abort(error.last_words());
+        self.abort_signal.notify_one();
+        self.take_unhandled(items)
+    }
+
+    /// Whether the stream was closed because the instance does not read. Then the task that has
+    /// closed it routes all stanzas of the instance again.
+    pub fn has_overflowed(&self) -> bool {
+        self.has_overflowed.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the stream must be closed at once, because of [`Self::abort`] or a full outbox.
+    /// Cancel safe.
+    pub async fn wait_for_abort(&self) {
+        self.abort_signal.notified().await;
+    }
+
+    fn unhandled(&self, instance_token: InstanceToken) -> UnhandledStanza {
+        let InstanceToken { original, token, dedup_id, request_key } = instance_token;
+        match request_key.map(|key| lock(&self.requests).remove(key)) {
+            None => UnhandledStanza { bytes: original, token, dedup_id },
+            Some(Some(AnswerContext { token, dedup_id })) => {
+                UnhandledStanza { bytes: original, token, dedup_id }
+            }
+            // the request was answered, or has already been routed again
+            Some(None) => UnhandledStanza { bytes: Bytes::new(), token, dedup_id },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session_manager::delivery_token::Duty;
+
+    fn instance(bytes_max: usize) -> ComponentInstance {
+        let domain = Domain::parse("gw").expect("a domain");
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let outbox = Arc::new(Outbox::new(bytes_max));
+        ComponentInstance::new("a".into(), vec![(domain, 1)], (address, 0), outbox, 1)
+    }
+
+    fn get(id: &str) -> Bytes {
+        format!("<iq from='a@im/r' to='gw' id='{id}' type='get'><q xmlns='u'/></iq>").into()
+    }
+
+    fn answer(id: &str) -> Stanza {
+        let text = format!("<iq from='gw' to='a@im/r' id='{id}' type='result'/>");
+        Stanza::parse_bytes(text.into()).expect("a stanza")
+    }
+
+    fn texts(unhandled: &[UnhandledStanza]) -> Vec<String> {
+        unhandled
+            .iter()
+            .map(|unhandled| String::from_utf8_lossy(&unhandled.bytes).into_owned())
+            .collect()
+    }
+
+    #[test]
+    fn unanswered_and_unwritten_stanzas_are_returned() {
+        let instance = instance(10_000);
+        for id in ["1", "2", "3"] {
+            instance.write(get(id), DeliveryToken::default(), 0).expect("the outbox has space");
+        }
+        let message =
+            Bytes::from("<message from='a@im' to='gw'><body xmlns='jabber:client'/></message>");
+        instance.write(message.clone(), DeliveryToken::default(), 0).expect("the outbox has space");
+        // the first request was written and answered, the second was written and not answered
+        let mut items = instance.outbox.close();
+        assert!(items[3].bytes.ends_with(b"<body/></message>"));
+        items.drain(..2);
+        instance.match_answer(&answer("1")).token.delivered();
+        let unhandled = instance.take_unhandled(items);
+        let message = String::from_utf8_lossy(&message).into_owned();
+        let expected =
+            [get("2"), get("3")].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        assert_eq!(texts(&unhandled), [&expected[..], &[message]].concat());
+        assert!(instance.take_unhandled(Vec::new()).is_empty());
+    }
+
+    #[test]
+    fn answers_take_over_token_and_dedup_id_of_their_request() {
+        let instance = instance(10_000);
+        instance
+            .write(get("1"), DeliveryToken::new(Duty::WithDedupId(9, DeliveryToken::default())), 7)
+            .expect("the outbox has space");
+        let request = instance.match_answer(&answer("1"));
+        assert_eq!((request.dedup_id, request.token.dedup_id()), (7, 9));
+        request.token.delivered();
+        assert!(
+            instance.match_answer(&answer("1")).token.duty().is_none(),
+            "it was answered before"
+        );
+    }
+
+    #[test]
+    fn request_of_this_node_is_handled_when_it_is_answered() {
+        let (instance, token) = (instance(10_000), DeliveryToken::default().child());
+        let watch = token.watch();
+        instance.write(get("1"), token, 0).expect("the outbox has space");
+        assert!(!watch.has_ended());
+        let request = instance.match_answer(&answer("1"));
+        assert!(watch.has_ended(), "although the client does not have the answer yet");
+        request.token.delivered();
+    }
+
+    #[test]
+    fn duplicates_are_not_written_to_an_instance() {
+        let instance = instance(10_000);
+        instance.write(get("1"), DeliveryToken::default(), 7).expect("the outbox has space");
+        instance.write(get("1"), DeliveryToken::default(), 7).expect("duplicates are no error");
+        assert_eq!(instance.outbox.close().len(), 1);
+    }
+
+    #[test]
+    fn late_stanzas_wait_until_the_others_are_routed() {
+        let (instance, late) = (instance(10_000), LateComponentStanzas::default());
+        let stanza =
+            |id| UnhandledStanza { bytes: get(id), token: DeliveryToken::default(), dedup_id: 0 };
+        assert!(late.hold(1, stanza("1")).is_some(), "the instance has not disconnected");
+        late.expect(1);
+        assert!(late.hold(1, stanza("2")).is_none() && late.hold(1, stanza("3")).is_none());
+        let expected = ["2", "3"].map(|id| String::from_utf8_lossy(&get(id)).into_owned());
+        assert_eq!(texts(&late.take(&instance)), expected);
+        assert!(late.hold(1, stanza("4")).is_none(), "the two are still being routed");
+        assert_eq!(late.take(&instance).len(), 1);
+        assert!(late.take(&instance).is_empty() && late.hold(1, stanza("5")).is_some());
+    }
+
+    #[test]
+    fn overflow_returns_all_queued_stanzas() {
+        let instance = instance(100);
+        instance
+            .write(get("1"), DeliveryToken::default(), 0)
+            .expect("an empty outbox takes anything");
+        let Err(InstanceWriteError::Overflow(unhandled)) =
+            instance.write(get("2"), DeliveryToken::default(), 0)
+        else {
+            panic!()
+        };
+        assert!(unhandled.len() == 2 && instance.has_overflowed());
+        assert!(matches!(
+            instance.write(get("3"), DeliveryToken::default(), 0),
+            Err(InstanceWriteError::Disconnected(_))
+        ));
+        assert!(instance.take_unhandled(Vec::new()).is_empty());
+    }
+}

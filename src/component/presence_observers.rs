@@ -1,0 +1,164 @@
+//! Sends presence to the components that the configuration allows to see it (XEP-0356 §7). If a
+//! component has several instances, one of them is responsible for each session: it gets all
+//! broadcast presence of the session. An instance that becomes responsible for an available session
+//! gets the session's current presence.
+//!
+//! Several processes of a component can serve the same domain: each is an instance.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
+use crate::cluster::node::NodeId;
+use crate::component::balance::{Balance, InstanceCandidate};
+use crate::component::registry::PresencePermission;
+use crate::router::Router;
+use crate::router::dispatch::RouteContext;
+use crate::session_manager::session::{BoundSession, SessionRef};
+use crate::util::supervision::spawn;
+use crate::xmpp::jid::{Domain, Jid};
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::stanza::Stanza;
+
+/// Number of sessions whose presence a new instance gets between two pauses. Unmeasured default:
+/// with the pauses, 5,000 a second from each node, far below what fills an outbox.
+const PRESENCE_BATCH_MAX: usize = 500;
+
+/// Pause after each batch of [`PRESENCE_BATCH_MAX`] sessions.
+const PRESENCE_BATCH_PAUSE: Duration = Duration::from_millis(100);
+
+/// Selects the sessions whose presence an instance gets.
+type SessionFilter = Box<dyn Fn(&Jid) -> bool + Send>;
+
+impl Router {
+    /// Sends broadcast presence from a session of this node to the components that receive the
+    /// presence of accounts.
+    pub(crate) fn send_presence_to_observers(&self, presence: &Stanza) {
+        for (domain, _) in self.components.presence_observers() {
+            self.send_presence_to_component(domain, presence);
+        }
+    }
+
+    /// Sends broadcast presence that `account` has got from a contact on another server to the
+    /// components that also receive the presence of contacts ([`PresencePermission::Roster`]).
+    /// Presence from accounts of this server is sent by their own nodes.
+    pub(crate) fn send_contact_presence_to_observers(&self, account: &Jid, presence: &Stanza) {
+        let Some(from) = presence.from.as_ref().filter(|from| !self.modules.serves(from.domain()))
+        else {
+            return;
+        };
+        let observers = self.components.presence_observers().iter();
+        let mut observers = observers
+            .filter(|(_, permission)| *permission == PresencePermission::Roster)
+            .peekable();
+        let is_broadcast = matches!(
+            presence.kind,
+            Kind::Presence(PresenceType::Available | PresenceType::Unavailable)
+        );
+        if !is_broadcast || observers.peek().is_none() {
+            return;
+        }
+        let contact = self.modules.contacts.contact(&account.bare(), &from.bare());
+        if contact.is_ok_and(|contact| contact.is_subscribed_to()) {
+            observers.for_each(|(domain, _)| self.send_presence_to_component(domain, presence));
+        }
+    }
+
+    /// Sends presence to a component. If no instance of it is connected, the presence is dropped
+    /// without an error.
+    fn send_presence_to_component(&self, domain: &Domain, presence: &Stanza) {
+        if self.components.balance(domain.as_str()).is_some() {
+            let to = Some(domain.clone().into());
+            self.route_with(Stanza { to, ..presence.clone() }, RouteContext::default());
+        }
+    }
+
+    /// Handles component instances that have connected or disconnected, or that an operator drains.
+    /// If a session of this node has got another responsible instance by this, that instance gets
+    /// the session's presence.
+    pub(super) fn handle_observer_rows(&self, changes: &[RowChange]) {
+        for (domain, _) in self.components.presence_observers() {
+            for change in changes {
+                let instance_ref = SessionRef { owner: change.owner, number: change.number };
+                let candidate = |row| {
+                    component_row(row, domain).map(|row| InstanceCandidate::new(instance_ref, row))
+                };
+                let (old, new) = (candidate(&change.old), candidate(&change.new));
+                if old != new {
+                    let is_other = |other: &InstanceCandidate| other.instance_ref != instance_ref;
+                    self.send_moved_presence(domain, is_other, old);
+                }
+            }
+        }
+    }
+
+    /// Sends the component instances on another node the presence of this node's sessions for which
+    /// they are responsible. Called when one of the two nodes sees the other for the first time or
+    /// again. Before that, instances on other nodes were responsible for the sessions, or the
+    /// instances on that node were told that the sessions are unavailable.
+    pub(crate) fn resend_presence_to_observers_on(&self, node: NodeId) {
+        for (domain, _) in self.components.presence_observers() {
+            let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
+            self.send_moved_presence(domain, is_elsewhere, None);
+        }
+    }
+
+    /// Sends the presence of those sessions of this node that have got another responsible
+    /// instance, or their first one, by a change of the instances. Before the change, the instances
+    /// were `former` and those of the present ones for which `is_unchanged` returns true.
+    fn send_moved_presence(
+        &self,
+        domain: &Domain,
+        is_unchanged: impl Fn(&InstanceCandidate) -> bool,
+        former: Option<InstanceCandidate>,
+    ) {
+        let Some(balance) = self.components.balance(domain.as_str()) else { return };
+        let present = balance.candidates().iter();
+        let unchanged = present.filter(|candidate| is_unchanged(candidate)).cloned();
+        let candidates: Vec<InstanceCandidate> = unchanged.chain(former).collect();
+        if candidates == balance.candidates() {
+            return;
+        }
+        let former = Balance::new(balance.policy().clone(), candidates);
+        let (to, me) = (Jid::from(domain.clone()), self.me());
+        let has_moved = move |from: &Jid| {
+            balance.differs_from(&former, (Some(from), Some(&to)), me, rand::random())
+        };
+        self.send_session_presence(domain, Box::new(has_moved));
+    }
+
+    /// Sends the presence of all sessions of this node to all components that receive presence.
+    /// Called after a node was lost: instances may have been lost with it, and it is unknown for
+    /// which sessions they were responsible.
+    pub(crate) fn send_all_presence_to_observers(&self) {
+        for (domain, _) in self.components.presence_observers() {
+            self.send_session_presence(domain, Box::new(|_| true));
+        }
+    }
+
+    fn send_session_presence(&self, domain: &Domain, is_selected: SessionFilter) {
+        let (Some(router), domain) = (self.this.upgrade(), domain.clone()) else { return };
+        spawn(async move {
+            let sessions = router.modules.sessions.all_local();
+            let selected = sessions.iter().filter(|session| is_selected(session.jid.as_jid()));
+            let selected: Vec<&Arc<BoundSession>> = selected.collect();
+            for batch in selected.chunks(PRESENCE_BATCH_MAX) {
+                for session in batch {
+                    // the lock is held, so that the session's next presence follows this one
+                    let sent_presence = session.sent_presence();
+                    if let Some(last) = &sent_presence.last {
+                        router.send_presence_to_component(&domain, last);
+                    }
+                }
+                tokio::time::sleep(PRESENCE_BATCH_PAUSE).await;
+            }
+        });
+    }
+}
+
+fn component_row<'a>(row: &'a Option<EphemeralRow>, domain: &Domain) -> Option<&'a ComponentRow> {
+    match row {
+        Some(EphemeralRow::Component(row)) if *row.domain == *domain.as_str() => Some(row),
+        _ => None,
+    }
+}

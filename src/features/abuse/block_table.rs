@@ -1,0 +1,197 @@
+//! Blocks that operators have set by a command or through the API: of servers, of accounts on other
+//! servers, and of clients' networks. Durable rows hold them, so that they apply on all nodes and
+//! survive restarts. Servers blocked in the configuration (`[s2s_manager] block`) are not included.
+//! `features/abuse/blocks` applies the blocks of accounts and networks, and removes blocks that have
+//! expired.
+//!
+//! The rows are in the settings table. Nodes of versions without this feature keep such rows, but
+//! do not apply the blocks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::value_cache::ValueCache;
+use crate::store::{DurableTables, Table, key_of};
+use crate::util::unix_time::now_seconds;
+
+/// First part of the keys of rows about servers; the blocked domain follows.
+const SERVERS: &str = "blocked servers";
+/// First part of the keys of rows about accounts and networks; the blocked address follows.
+const ADDRESSES: &str = "blocked addresses";
+
+/// The block of a domain or address. New fields may only be added at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockRow {
+    /// Reason that the operator has given; may be empty.
+    pub reason: String,
+    /// When the domain or address was blocked, in seconds since 1970.
+    pub since: u64,
+    /// When the block expires, in seconds since 1970; `None`: never. Older versions do not know
+    /// this field, so it is stored behind the other fields, and only if it has a value.
+    #[serde(skip)]
+    pub until: Option<u64>,
+}
+
+/// Reads and changes stored blocks: either those of servers, or those of accounts and networks.
+#[derive(Debug)]
+pub struct BlockTable {
+    durable: Arc<DurableTables>,
+    name: &'static str,
+    cache: ValueCache<Arc<BlockRows>>,
+}
+
+/// Blocks by domain or address, including those that have expired and were not removed yet.
+pub type BlockRows = BTreeMap<String, BlockRow>;
+
+impl BlockTable {
+    /// The blocked servers, by domain.
+    pub fn servers(durable: Arc<DurableTables>) -> Self {
+        Self { durable, name: SERVERS, cache: ValueCache::default() }
+    }
+
+    /// The blocked accounts and networks, by address.
+    pub fn addresses(durable: Arc<DurableTables>) -> Self {
+        Self { durable, name: ADDRESSES, cache: ValueCache::default() }
+    }
+
+    /// Whether a domain or address is blocked.
+    pub fn is_blocked(&self, address: &str) -> bool {
+        self.all().get(address).is_some_and(|block| block.is_in_force(now_seconds()))
+    }
+
+    /// All blocks, including expired ones. If the rows cannot be read, returns those that were read
+    /// last.
+    pub fn all(&self) -> Arc<BlockRows> {
+        let changes = self.durable.write_count_of_owner(Table::Settings, self.name);
+        self.cache.get_or_read(changes, || {
+            let rows = self.durable.rows_of_owner(Table::Settings, self.name)?;
+            let rows = rows.into_iter().filter_map(|(address, row)| {
+                Some((String::from_utf8(address).ok()?, BlockRow::decode(&row)?))
+            });
+            Ok(Arc::new(rows.collect()))
+        })
+    }
+
+    /// Blocks a domain or address for `duration`; `None`: until it is unblocked.
+    ///
+    /// # Errors
+    ///
+    /// [`ChangeError`], if the block cannot be stored.
+    pub async fn block(
+        &self,
+        address: &str,
+        reason: String,
+        duration: Option<Duration>,
+    ) -> Result<ChangeConfirmation, ChangeError> {
+        let since = now_seconds();
+        let until = duration.map(|duration| since.saturating_add(duration.as_secs()));
+        let row = BlockRow { reason, since, until }.encode();
+        self.durable.change([DurableChange::put(Table::Settings, self.key(address), row)]).await
+    }
+
+    /// Unblocks a domain or address.
+    ///
+    /// # Errors
+    ///
+    /// [`ChangeError`]; `Missing` if it was not blocked.
+    pub async fn unblock(&self, address: &str) -> Result<ChangeConfirmation, ChangeError> {
+        if !self.is_blocked(address) {
+            return Err(ChangeError::Missing);
+        }
+        self.durable.change([DurableChange::remove(Table::Settings, self.key(address))]).await
+    }
+
+    /// Removes at most `EXPIRED_BATCH_MAX` blocks that have expired at `now`, in seconds since
+    /// 1970.
+    ///
+    /// # Errors
+    ///
+    /// [`ChangeError`], if the rows cannot be removed, or if another node has changed one of them.
+    pub async fn remove_expired(&self, now: u64) -> Result<(), ChangeError> {
+        let blocks = self.all();
+        let expired = blocks.iter().filter(|(_, block)| !block.is_in_force(now));
+        // the change fails on a conflict, so that a block that an operator renews on another node
+        // stays
+        let remove = |address: &String| {
+            DurableChange::remove(Table::Settings, self.key(address)).fail_on_conflict()
+        };
+        let changes: Vec<DurableChange> =
+            expired.take(EXPIRED_BATCH_MAX).map(|(address, _)| remove(address)).collect();
+        match changes.is_empty() {
+            true => Ok(()),
+            false => self.durable.change(changes).await.map(drop),
+        }
+    }
+
+    /// Whether this node is the home node of the rows (the node where they are changed), as far as
+    /// this node knows. The home node removes expired blocks. If it has failed to, other nodes
+    /// remove them later.
+    pub fn is_home_node(&self) -> bool {
+        let members = self.durable.cluster().members();
+        members.home_node(self.name.as_bytes()) == members.me()
+    }
+
+    fn key(&self, address: &str) -> Vec<u8> {
+        key_of(self.name, address.as_bytes())
+    }
+}
+
+/// Maximum number of expired blocks that one call of [`BlockTable::remove_expired`] removes; the
+/// next call removes further ones.
+const EXPIRED_BATCH_MAX: usize = 256;
+
+impl BlockRow {
+    /// Whether the block still applies at `now`, in seconds since 1970.
+    pub fn is_in_force(&self, now: u64) -> bool {
+        self.until.is_none_or(|until| now < until)
+    }
+
+    fn decode(row: &[u8]) -> Option<Self> {
+        let (block, rest): (Self, _) = postcard::take_from_bytes(row).ok()?;
+        let until = postcard::take_from_bytes(rest).ok().map(|(until, _)| until);
+        Some(Self { until, ..block })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        const SERIALIZABLE: &str = "it has only fields that postcard knows";
+        let mut row = postcard::to_stdvec(self).expect(SERIALIZABLE);
+        if let Some(until) = self.until {
+            row.extend(postcard::to_stdvec(&until).expect(SERIALIZABLE));
+        }
+        row
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn block_row_wire_format() {
+        let mut wire_format = WireFormatTest::load("s2s_manager", "blocked");
+        wire_format.check_encoding("a key", &key_of(SERVERS, b"spam.example"));
+        let block = BlockRow { reason: "spam".into(), since: 1_790_000_000, until: None };
+        wire_format.check_codec("a server", &block, BlockRow::encode, BlockRow::decode);
+        let block = BlockRow { until: Some(1_790_007_200), ..block };
+        wire_format.check_codec(
+            "a server for two hours",
+            &block,
+            BlockRow::encode,
+            BlockRow::decode,
+        );
+        wire_format.check_encoding("a key of an address", &key_of(ADDRESSES, b"192.0.2.0/24"));
+        wire_format.finish();
+    }
+
+    #[test]
+    fn block_expires() {
+        let block = BlockRow { reason: String::new(), since: 10, until: Some(20) };
+        assert!(block.is_in_force(19) && !block.is_in_force(20));
+        assert!(BlockRow { until: None, ..block }.is_in_force(u64::MAX));
+    }
+}

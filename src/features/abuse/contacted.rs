@@ -1,0 +1,156 @@
+//! Stores the addresses outside its roster that an account has written to. Such an address is no
+//! stranger to the account.
+//!
+//! The rows are in the table `last`, with the account as the first part of the key. Older versions
+//! of the server do not know these rows, but keep them in this table, and delete them together with
+//! the account.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use dashmap::DashSet;
+use hashbrown::DefaultHashBuilder;
+use tokio::sync::mpsc;
+use tracing::{debug, warn};
+
+use crate::store::backup::CONTACTED_PREFIX;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
+use crate::util::unix_time::now_seconds;
+use crate::xmpp::jid::{BareJid, Jid};
+
+/// Maximum number of addresses that are stored for one account. A further address replaces the
+/// oldest. Unmeasured default: more strangers than a person talks with at a time.
+const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
+
+/// When an account writes to a stored address whose row is at least this old (30 days), the row
+/// gets the present time. So an address that is still in use is not removed as one of the oldest.
+const RENEWAL_SECONDS: u64 = 30 * 86_400;
+
+/// Maximum number of entries in `ContactedAddresses::cache`, one for each pair of an account and an
+/// address. They take about 5 MB (not measured). A full cache is emptied.
+const CACHED_PAIRS_MAX: usize = 200_000;
+
+/// Maximum number of pairs of an account and an address that wait to be stored. While the queue is
+/// full, a further pair is dropped. It is queued again when the account next writes to the address.
+const QUEUED_PAIRS_MAX: usize = 1_024;
+
+/// An account, and the address that it has written to.
+type ContactedPair = (BareJid, BareJid);
+
+/// Records the addresses that accounts write to.
+#[derive(Debug)]
+pub(super) struct ContactedAddresses {
+    durable: Arc<DurableTables>,
+    hasher: DefaultHashBuilder,
+    cache: DashSet<u64, DefaultHashBuilder>,
+    queue: mpsc::Sender<ContactedPair>,
+}
+
+impl ContactedAddresses {
+    /// Creates the recorder, and a channel that receives each account that has written to an
+    /// address, together with this address. The caller must pass these pairs to
+    /// [`ContactedAddresses::store`].
+    pub(super) fn new(durable: Arc<DurableTables>) -> (Self, mpsc::Receiver<ContactedPair>) {
+        let (queue, pairs) = mpsc::channel(QUEUED_PAIRS_MAX);
+        let (hasher, cache) = (DefaultHashBuilder::default(), DashSet::default());
+        (Self { durable, hasher, cache, queue }, pairs)
+    }
+
+    /// Whether the cache shows that `account` has written to `other`. `false` is not certain,
+    /// because the cache is incomplete. [`Self::has_contacted`] also reads the store, but is too
+    /// slow to be called for each message.
+    pub(super) fn is_cached(&self, account: &Jid, other: &Jid) -> bool {
+        self.cache.contains(&self.cache_key(account, other))
+    }
+
+    /// Notes in the cache that `account` has written to `other`, and queues the pair to be stored.
+    /// Does nothing if the queue is full.
+    pub(super) fn record(&self, account: &Jid, other: &Jid) {
+        if self.queue.try_send((account.bare(), other.bare())).is_ok() {
+            if self.cache.len() >= CACHED_PAIRS_MAX {
+                self.cache.clear();
+            }
+            self.cache.insert(self.cache_key(account, other));
+        }
+    }
+
+    /// Whether `account` has written to `other`, through any node.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(super) fn has_contacted(&self, account: &Jid, other: &Jid) -> Result<bool, StoreError> {
+        let stored = || self.durable.get(Table::Last, &key(&account.bare(), &other.bare()));
+        Ok(self.is_cached(account, other) || stored()?.is_some())
+    }
+
+    fn cache_key(&self, account: &Jid, other: &Jid) -> u64 {
+        self.hasher.hash_one((account.bare_str(), other.bare_str()))
+    }
+
+    /// Stores that an account has written to an address. If the account then has more than
+    /// `ADDRESSES_PER_ACCOUNT_MAX` addresses, the oldest are removed. A failure is only logged.
+    pub(super) async fn store(&self, (account, other): ContactedPair) {
+        match self.try_store(&account, &other).await {
+            Ok(()) => debug!(%account, "the account has written to an address outside its roster"),
+            Err(error) => {
+                warn!(%account, %error, "cannot store that an account has written to an address");
+                // so that the next message to this address is recorded again
+                self.cache.remove(&self.cache_key(&account.into(), &other.into()));
+            }
+        }
+    }
+
+    async fn try_store(&self, account: &BareJid, other: &BareJid) -> Result<(), ChangeError> {
+        let rows = self.durable.rows_of_owner(Table::Last, account.as_str())?.into_iter();
+        let rows = rows.filter(|(rest, _)| rest.starts_with(CONTACTED_PREFIX));
+        let mut rows: Vec<(u64, Vec<u8>)> =
+            rows.map(|(rest, row)| (row_time(&row), rest)).collect();
+        let (own_key, now) = (key(account, other), now_seconds());
+        let key_of = |rest: &[u8]| key_of(account.as_str(), rest);
+        let is_fresh = |(time, rest): &(u64, Vec<u8>)| {
+            now.saturating_sub(*time) < RENEWAL_SECONDS && key_of(rest) == own_key
+        };
+        if rows.iter().any(is_fresh) {
+            return Ok(());
+        }
+        // this row is written again below, so it must not be among the oldest rows, which are
+        // removed
+        rows.retain(|(_, rest)| key_of(rest) != own_key);
+        let time = postcard::to_stdvec(&now).expect("a number can be written");
+        let mut changes = vec![DurableChange::put(Table::Last, own_key, time)];
+        rows.sort_unstable();
+        let surplus = (rows.len() + 1).saturating_sub(ADDRESSES_PER_ACCOUNT_MAX);
+        let old = rows.iter().take(surplus);
+        changes.extend(old.map(|(_, rest)| DurableChange::remove(Table::Last, key_of(rest))));
+        self.durable.change(changes).await.map(drop)
+    }
+}
+
+/// Reads the time in a stored row: when the account wrote to the address, in seconds since 1970. 0
+/// if the row cannot be decoded, so that it counts as the oldest.
+fn row_time(row: &[u8]) -> u64 {
+    postcard::take_from_bytes(row).map_or(0, |(time, _)| time)
+}
+
+fn key(account: &BareJid, other: &BareJid) -> Vec<u8> {
+    key_of(account.as_str(), &[CONTACTED_PREFIX, other.as_str().as_bytes()].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn contacted_address_row_format() {
+        let mut wire_format = WireFormatTest::load("abuse", "answered");
+        let jid = |text| BareJid::parse(text).expect("an address");
+        wire_format
+            .check_encoding("a key", &key(&jid("romeo@example.org"), &jid("nurse@example.net")));
+        let encode = |time: &u64| postcard::to_stdvec(time).expect("a number");
+        wire_format.check_codec("a time", &1_790_000_000, encode, |row| Some(row_time(row)));
+        wire_format.finish();
+    }
+}

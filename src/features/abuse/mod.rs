@@ -1,0 +1,504 @@
+//! Protection against spam and abuse: rules for what strangers send, lists of known spammers,
+//! blocks that operators set, and reports of users.
+//!
+//! An address is a stranger to an account if it is not in the account's roster, and the account has
+//! not written to it. `features/abuse/reporting` applies the rules to stanzas.
+
+pub mod block_table;
+pub mod blocks;
+pub mod config;
+mod contacted;
+pub mod reporting;
+pub mod reports;
+mod spammer_lists;
+pub mod spammers;
+mod strangers;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use tracing::{debug, info, warn};
+
+use crate::features::abuse::blocks::OperatorBlocks;
+use crate::features::abuse::config::{Config, SpammerList};
+use crate::features::abuse::contacted::ContactedAddresses;
+use crate::features::abuse::reports::AbuseReports;
+use crate::features::abuse::spammers::{ProtectedAddresses, Spammers};
+use crate::features::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
+use crate::net::network::Network;
+use crate::session_manager::contact::Contact;
+use crate::session_manager::contacts::ContactStore;
+use crate::session_manager::sessions::SessionRegistry;
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table};
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::metrics;
+use crate::util::supervision::spawn_critical;
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use crate::xmpp::stanza::Stanza;
+
+/// How often a node checks whether the blocks of operators or the lists of spammers have changed.
+/// Unmeasured default.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often old reports are removed.
+const REPORT_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Addresses that belong to this server: its domains, its administrators and its load balancers.
+/// With them, the server recognises local stanzas, and refuses to block itself.
+#[derive(Debug, Default)]
+pub struct LocalEntities {
+    /// Domains whose accounts this server hosts (`[server] domains`).
+    pub domains: BTreeSet<Box<str>>,
+    /// Domains of this server's chat rooms.
+    pub conferences: BTreeSet<Box<str>>,
+    /// Domains of this server's components.
+    pub components: BTreeSet<Box<str>>,
+    /// The accounts of administrators.
+    pub admins: BTreeSet<BareJid>,
+    /// Networks of the load balancers and reverse proxies through which clients connect.
+    pub proxies: Vec<Network>,
+}
+
+/// The tables and stores that [`AbuseFilter`] reads.
+#[derive(Debug)]
+pub struct AbuseTables {
+    /// The replicated tables on disk, with the blocks, the reports and the lists of spammers.
+    pub durable: Arc<DurableTables>,
+    /// Rosters and subscriptions.
+    pub contacts: Arc<ContactStore>,
+    /// The client sessions of this node.
+    pub sessions: Arc<SessionRegistry>,
+}
+
+/// Filters stanzas by the blocks of operators, the lists of spammers and the limits for strangers.
+#[derive(Debug)]
+pub struct AbuseFilter {
+    /// Domains, administrators and load balancers of this server.
+    pub local: LocalEntities,
+    /// Blocks that operators have set.
+    pub blocks: OperatorBlocks,
+    /// Reports of abuse that users have made.
+    pub reports: AbuseReports,
+    spammers: Spammers,
+    strangers: StrangerLimits,
+    contacted: ContactedAddresses,
+    rules: RwLock<Arc<AbuseRules>>,
+    /// Whether any limit for strangers is configured.
+    limits_strangers: AtomicBool,
+    /// Whether the limits for strangers also apply to accounts of this server.
+    limits_local_accounts: AtomicBool,
+    /// Whether the server records to which addresses an account writes. These addresses are no
+    /// strangers to the account.
+    records_contacted: AtomicBool,
+    tables: AbuseTables,
+}
+
+/// The configuration, and two sets of addresses that are computed from it: those that are exempt
+/// from the rules, and those that no list of spammers can block.
+#[derive(Debug)]
+struct AbuseRules {
+    config: Config,
+    exempt: BTreeSet<Box<str>>,
+    protected: ProtectedAddresses,
+}
+
+/// What happens to a stanza that was checked for spam.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AbuseVerdict {
+    /// The stanza is routed.
+    Pass,
+    /// The stanza is returned to its sender, with an error.
+    Refuse(AbuseRefusal),
+    /// The stanza is dropped without an error for its sender, because an answer to a stanza of this
+    /// kind is forbidden or not needed.
+    Drop,
+}
+
+/// Why a stanza is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AbuseRefusal {
+    /// An operator has blocked the sender.
+    Blocked,
+    /// The sender is in a list of spammers.
+    Listed,
+    /// The sender is a stranger who has sent as many messages as a stranger may send in a day, and
+    /// the recipient has not answered.
+    Unanswered,
+    /// Strangers may not send links.
+    Links,
+    /// Strangers may not send files.
+    Files,
+    /// The sender has written to too many accounts that do not know it.
+    Accounts,
+    /// Too many strangers have written to the recipient.
+    Strangers,
+}
+
+impl AbuseRefusal {
+    /// The value of the label `reason` in metrics.
+    pub fn metric_label(self) -> &'static str {
+        match self {
+            Self::Blocked => "blocked",
+            Self::Listed => "listed",
+            Self::Unanswered => "unanswered",
+            Self::Links => "links",
+            Self::Files => "files",
+            Self::Accounts => "accounts",
+            Self::Strangers => "strangers",
+        }
+    }
+
+    /// The error for the sender. Clients show its text.
+    pub fn error(self) -> StanzaError {
+        let (kind, text) = match self {
+            Self::Blocked => {
+                (ErrorType::Cancel, "the administrators of this server have blocked this address")
+            }
+            Self::Listed => {
+                (ErrorType::Cancel, "the sender is in a list of spammers that this server uses")
+            }
+            Self::Unanswered => {
+                (ErrorType::Wait, "the recipient does not know you: wait for an answer")
+            }
+            Self::Links => (
+                ErrorType::Modify,
+                "the recipient does not know you: send no links until it answers",
+            ),
+            Self::Files => (
+                ErrorType::Modify,
+                "the recipient does not know you: send no files until it answers",
+            ),
+            Self::Accounts => (
+                ErrorType::Wait,
+                "you write to too many people who do not know you: try again later",
+            ),
+            Self::Strangers => {
+                (ErrorType::Wait, "too many strangers write to this account: try again later")
+            }
+        };
+        StanzaError::from(StanzaCondition::PolicyViolation).with_type(kind).with_text(text)
+    }
+}
+
+impl AbuseRules {
+    fn new(config: Config, local: &LocalEntities) -> Arc<Self> {
+        let exempt = config.exempt();
+        let domains = [&local.domains, &local.conferences, &local.components].into_iter().flatten();
+        let admins = local.admins.iter().map(|admin| admin.as_str().into());
+        let protected = domains.cloned().chain(admins).chain(exempt.iter().cloned()).collect();
+        Arc::new(Self { config, exempt, protected: ProtectedAddresses::new(protected) })
+    }
+
+    fn exempts(&self, jid: &Jid) -> bool {
+        !self.exempt.is_empty()
+            && (self.exempt.contains(jid.bare_str()) || self.exempt.contains(jid.domain()))
+    }
+}
+
+impl AbuseFilter {
+    /// Creates the filter, and starts its tasks. Must be called within a Tokio runtime.
+    pub fn new(config: Config, local: LocalEntities, tables: AbuseTables) -> Arc<Self> {
+        let (contacted, mut queue) = ContactedAddresses::new(Arc::clone(&tables.durable));
+        let filter = Arc::new(Self {
+            blocks: OperatorBlocks::new(&tables.durable),
+            reports: AbuseReports::new(Arc::clone(&tables.durable)),
+            spammers: Spammers::default(),
+            strangers: StrangerLimits::new(Instant::now()),
+            contacted,
+            rules: RwLock::new(AbuseRules::new(config.clone(), &local)),
+            limits_strangers: AtomicBool::default(),
+            limits_local_accounts: AtomicBool::default(),
+            records_contacted: AtomicBool::default(),
+            local,
+            tables,
+        });
+        filter.set_config(config);
+        let worker = Arc::clone(&filter);
+        spawn_critical("contacted addresses", async move {
+            while let Some((account, other)) = queue.recv().await {
+                if !worker.is_contact(&account, &other).unwrap_or(true) {
+                    worker.contacted.store((account, other)).await;
+                }
+            }
+        });
+        spawn_critical("blocks and lists of spammers", Arc::clone(&filter).run_maintenance());
+        filter
+    }
+
+    /// Applies a changed configuration section `[abuse]`.
+    pub fn set_config(&self, config: Config) {
+        let is_on = config.limits_strangers();
+        self.limits_local_accounts.store(is_on && config.own_accounts, Ordering::Release);
+        self.records_contacted.store(config.needs_contacted_addresses(), Ordering::Release);
+        let rules = AbuseRules::new(config, &self.local);
+        *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
+        self.limits_strangers.store(is_on, Ordering::Release);
+    }
+
+    fn rules(&self) -> Arc<AbuseRules> {
+        Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The real-time lists of spammers that are configured.
+    pub fn spammer_lists(&self) -> Vec<SpammerList> {
+        self.rules().config.spammer_lists.clone()
+    }
+
+    /// Decides what happens to a stanza from another server.
+    pub fn check_incoming(&self, stanza: &Stanza) -> AbuseVerdict {
+        let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return AbuseVerdict::Pass };
+        if self.blocks.has_account(from) {
+            return self.refuse(stanza, to, AbuseRefusal::Blocked);
+        }
+        let limits_strangers = self.limits_strangers.load(Ordering::Acquire);
+        let is_for_room = self.local.conferences.contains(to.domain());
+        let is_checked = match stanza.kind {
+            Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Headline) => true,
+            Kind::Presence(PresenceType::Subscribe) | Kind::Iq(IqType::Get | IqType::Set) => true,
+            Kind::Message(MessageType::Groupchat) | Kind::Presence(PresenceType::Available) => {
+                is_for_room
+            }
+            _ => false,
+        };
+        let is_for_account = to.local().is_some() && self.local.domains.contains(to.domain());
+        if !is_checked
+            || !(is_for_room || is_for_account)
+            || !(limits_strangers || self.spammers.has_entries())
+            || self.is_local_domain(from.domain())
+        {
+            return AbuseVerdict::Pass;
+        }
+        let rules = self.rules();
+        if rules.exempts(from) || rules.exempts(to) {
+            return AbuseVerdict::Pass;
+        }
+        if self.spammers.has(from) && !(is_for_account && self.knows(to, from)) {
+            return self.refuse(stanza, to, AbuseRefusal::Listed);
+        }
+        if !limits_strangers || is_for_room || matches!(stanza.kind, Kind::Iq(_)) {
+            return AbuseVerdict::Pass;
+        }
+        let checked = CheckedStanza { stanza, from, to, is_recipient_local: true };
+        let knows = || self.knows(to, from);
+        match self.strangers.check(&rules.config, checked, knows, Instant::now()) {
+            Ok(()) => AbuseVerdict::Pass,
+            Err(refusal) => self.refuse(stanza, to, refusal),
+        }
+    }
+
+    /// Decides what happens to a stanza from an account of this server. Also records that the
+    /// account has written to the recipient, so that the recipient is no stranger to the account.
+    pub fn check_outgoing(&self, stanza: &Stanza) -> AbuseVerdict {
+        if !self.records_contacted.load(Ordering::Acquire) {
+            return AbuseVerdict::Pass;
+        }
+        let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return AbuseVerdict::Pass };
+        let is_recipient_local = self.local.domains.contains(to.domain());
+        let limits_local_accounts = self.limits_local_accounts.load(Ordering::Acquire);
+        if is_recipient_local && !limits_local_accounts {
+            return AbuseVerdict::Pass;
+        }
+        let (is_message, is_limited) = match stanza.kind {
+            Kind::Message(MessageType::Error) => return AbuseVerdict::Pass,
+            Kind::Message(kind) => (true, kind != MessageType::Groupchat),
+            Kind::Presence(PresenceType::Subscribe) => (false, true),
+            _ => return AbuseVerdict::Pass,
+        };
+        let is_own_service = !is_recipient_local && self.is_local_domain(to.domain());
+        if is_own_service || to.local().is_none() || from.bare_str() == to.bare_str() {
+            return AbuseVerdict::Pass;
+        }
+        if limits_local_accounts && is_limited && !self.local.admins.contains(&from.bare()) {
+            let rules = self.rules();
+            let knows = || match is_recipient_local {
+                true => self.knows(to, from),
+                // an answer is always allowed
+                false => self.strangers.has_written(to, from) || self.is_known_to_remote(from, to),
+            };
+            let checked = CheckedStanza { stanza, from, to, is_recipient_local };
+            let is_exempt = rules.exempts(from) || rules.exempts(to);
+            let check = || self.strangers.check(&rules.config, checked, knows, Instant::now());
+            if !is_exempt && let Err(refusal) = check() {
+                return self.refuse(stanza, to, refusal);
+            }
+        }
+        if is_message && !self.contacted.is_cached(from, to) && is_answer(stanza) {
+            self.contacted.record(from, to);
+        }
+        AbuseVerdict::Pass
+    }
+
+    /// Whether a domain belongs to this server: as a domain of accounts, of chat rooms or of a
+    /// component.
+    pub fn is_local_domain(&self, domain: &str) -> bool {
+        let LocalEntities { domains, conferences, components, .. } = &self.local;
+        [domains, conferences, components].iter().any(|names| names.contains(domain))
+    }
+
+    fn refuse(&self, stanza: &Stanza, to: &Jid, refusal: AbuseRefusal) -> AbuseVerdict {
+        metrics::count(metrics::ABUSE_REFUSED, refusal.metric_label());
+        debug!(from = ?stanza.from, %to, reason = refusal.metric_label(), "stanza refused");
+        let is_for_room = self.local.conferences.contains(to.domain());
+        let is_answered = match stanza.kind {
+            // a room on another server removes occupants that answer with an error
+            Kind::Message(MessageType::Groupchat) | Kind::Presence(PresenceType::Available) => {
+                is_for_room
+            }
+            Kind::Presence(PresenceType::Subscribe) => true,
+            Kind::Presence(_) => false,
+            kind => !kind.is_answer(),
+        };
+        if is_answered { AbuseVerdict::Refuse(refusal) } else { AbuseVerdict::Drop }
+    }
+
+    /// Whether `other` is not a stranger to `account`: `other` is a contact, or `account` has
+    /// written to it. `true` if the store cannot be read, so that the stanza passes.
+    fn knows(&self, account: &Jid, other: &Jid) -> bool {
+        let is_known = || -> Result<bool, StoreError> {
+            Ok(self.has_contact(account, other, is_known_contact)?
+                || self.contacted.has_contacted(account, other)?)
+        };
+        is_known().unwrap_or_else(pass_unreadable)
+    }
+
+    /// Whether `remote`, an account on another server, knows `sender`, an account of this server.
+    /// This server cannot read the roster of `remote`, so it decides by the subscriptions in the
+    /// roster of `sender`.
+    fn is_known_to_remote(&self, sender: &Jid, remote: &Jid) -> bool {
+        self.has_contact(sender, remote, has_contact_agreed).unwrap_or_else(pass_unreadable)
+    }
+
+    /// Whether the address `other` is a contact of `account`, and `is_accepted` returns `true` for
+    /// this contact. The domain of `other` is looked up too: users of a gateway to another network
+    /// often have only the gateway, a domain, in their roster.
+    fn has_contact(
+        &self,
+        account: &Jid,
+        other: &Jid,
+        is_accepted: fn(&Contact) -> bool,
+    ) -> Result<bool, StoreError> {
+        let (account, other_jid) = (account.bare(), other.bare());
+        // users of a gateway have addresses at its domain, which is in the roster
+        let gateway = BareJid::parse(other.domain()).ok().filter(|_| other.local().is_some());
+        let has = |jid: &BareJid| -> Result<bool, StoreError> {
+            Ok(is_accepted(&self.tables.contacts.contact(&account, jid)?))
+        };
+        Ok(has(&other_jid)? || gateway.as_ref().map_or(Ok(false), has)?)
+    }
+
+    fn is_contact(&self, account: &BareJid, other: &BareJid) -> Result<bool, StoreError> {
+        Ok(is_known_contact(&self.tables.contacts.contact(account, other)?))
+    }
+
+    /// Applies changes of blocks and lists of spammers, and removes expired blocks and reports.
+    /// Never returns.
+    async fn run_maintenance(self: Arc<Self>) {
+        let (mut last_cleanup, mut blocks) = (Instant::now(), Arc::default());
+        let (mut rules, mut known_version, mut known_changes) = (None, None, Vec::new());
+        loop {
+            self.blocks.refresh();
+            let current_blocks = self.blocks.rows();
+            if current_blocks != blocks {
+                self.close_blocked_sessions();
+                blocks = current_blocks;
+            }
+            self.blocks.remove_expired().await;
+            let current = self.rules();
+            let config = &current.config;
+            let is_new = rules.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &current));
+            let version = spammers::file_version(&config.spammers_file);
+            if is_new || version != known_version {
+                let (filter, rules) = (Arc::clone(&self), Arc::clone(&current));
+                let read = move || {
+                    filter.spammers.read_file(&rules.config.spammers_file, &rules.protected);
+                };
+                // an error means that `read` has panicked, which is logged
+                let _ = tokio::task::spawn_blocking(read).await;
+                known_version = version;
+            }
+            let write_count = |list| {
+                self.tables
+                    .durable
+                    .write_count_of_owner(Table::Settings, &spammers::rows_owner(list))
+            };
+            let changes: Vec<u64> = config.spammer_lists.iter().map(write_count).collect();
+            if is_new || changes != known_changes {
+                let (filter, rules) = (Arc::clone(&self), Arc::clone(&current));
+                let read = move || {
+                    let (durable, lists) = (&filter.tables.durable, &rules.config.spammer_lists);
+                    filter.spammers.read_feeds(durable, lists, &rules.protected)
+                };
+                match tokio::task::spawn_blocking(read).await {
+                    Ok(Err(error)) => warn!(%error, "cannot read the lists of spammers"),
+                    _ => known_changes = changes,
+                }
+            }
+            rules = Some(current);
+            if last_cleanup.elapsed() >= REPORT_CLEANUP_INTERVAL {
+                last_cleanup = Instant::now();
+                if let Err(error) = self.reports.remove_expired().await {
+                    warn!(%error, "cannot remove old reports of abuse");
+                }
+            }
+            aligned_sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    /// Closes the sessions of this node whose clients have blocked addresses.
+    fn close_blocked_sessions(&self) {
+        let error = StreamError::new(StreamCondition::PolicyViolation, "your address is blocked");
+        for session in self.tables.sessions.all_local() {
+            if self.blocks.has_address(session.address.ip()) {
+                let (account, resource) = (session.jid.bare(), session.jid.resource());
+                info!(jid = %session.jid, "closing a session: its address is blocked");
+                self.tables.sessions.end(&account, Some(resource), &error);
+            }
+        }
+    }
+}
+
+fn pass_unreadable(error: StoreError) -> bool {
+    warn!(%error, "cannot read whether an account knows a sender: the stanza passes");
+    true
+}
+
+/// Whether an account knows its contact: the account has put the contact into its roster, or has
+/// requested or approved a subscription.
+fn is_known_contact(contact: &Contact) -> bool {
+    let state = contact.subscription.state;
+    let is_related = state.has_from() || state.has_to() || state.is_pending_out();
+    contact.item.is_some() || is_related || contact.subscription.is_approved
+}
+
+/// Whether the contact of an account has itself requested or approved a subscription. What the
+/// account has put into its roster, or has requested, does not count.
+fn has_contact_agreed(contact: &Contact) -> bool {
+    let state = contact.subscription.state;
+    state.has_from() || state.has_to() || state.is_pending_in()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session_manager::contact::RosterItem;
+    use crate::session_manager::subscription::SubscriptionState;
+
+    #[test]
+    fn own_roster_item_or_request_does_not_show_that_the_contact_agrees() {
+        let jid = BareJid::parse("nurse@example.net").expect("an address");
+        let mut contact = Contact::stranger(jid);
+        assert!(!is_known_contact(&contact) && !has_contact_agreed(&contact));
+        contact.item = Some(RosterItem::default());
+        contact.subscription.state = SubscriptionState::NonePendingOut;
+        assert!(is_known_contact(&contact) && !has_contact_agreed(&contact));
+        for state in [SubscriptionState::NonePendingIn, SubscriptionState::To] {
+            contact.subscription.state = state;
+            assert!(has_contact_agreed(&contact), "{state:?}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Stores reports of abuse that users attach to a blocking request (XEP-0377), and applies the
+//! rules of the module `abuse` to the stanzas of strangers and spammers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tracing::{info, warn};
+
+use crate::features::abuse::AbuseVerdict;
+use crate::features::abuse::reports::AbuseReport;
+use crate::features::abuse::spammer_lists;
+use crate::router::extension::{
+    Effect, Extension, ExtensionInfo, HookVerdict, Modules, RouterHandle, StanzaHooks,
+};
+use crate::util::metrics;
+use crate::util::supervision::spawn_critical;
+use crate::xml::element::Element;
+use crate::xmpp::jid::{BareJid, Domain, Jid};
+use crate::xmpp::kind::{Kind, MessageType};
+use crate::xmpp::namespaces::{BLOCKING, CLIENT, OLD_REPORTING, REPORTING, STANZA_ID};
+use crate::xmpp::stanza::Stanza;
+
+/// Maximum number of reports in one blocking request; further ones are ignored. Unmeasured default.
+const REPORTS_MAX: usize = 10;
+
+/// Announces XEP-0377, and applies the rules of the module `abuse` to stanzas that local accounts
+/// send, and to those from other servers and components.
+#[derive(Debug)]
+pub struct Reporting;
+
+impl Extension for Reporting {
+    fn about(&self) -> ExtensionInfo {
+        ExtensionInfo {
+            specification: "XEP-0377: Blocking Command Reports",
+            host_features: &[REPORTING],
+            account_features: &[REPORTING],
+            ..ExtensionInfo::default()
+        }
+    }
+
+    fn start(&self, router: &Arc<dyn RouterHandle>) {
+        spawn_critical("lists of spammers", spammer_lists::keep_up_to_date(Arc::clone(router)));
+    }
+
+    /// Handles notifications of changed lists of spammers. Returns `false` for other stanzas.
+    fn handle_host_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) -> bool {
+        spammer_lists::handle_event(router, stanza)
+    }
+
+    fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
+        Some(Arc::new(Self))
+    }
+}
+
+impl StanzaHooks for Reporting {
+    fn filter_external(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
+        modules.abuse.check_incoming(stanza).into()
+    }
+
+    fn filter_sent(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
+        modules.abuse.check_outgoing(stanza).into()
+    }
+}
+
+impl From<AbuseVerdict> for HookVerdict {
+    fn from(verdict: AbuseVerdict) -> Self {
+        match verdict {
+            AbuseVerdict::Pass => Self::Pass,
+            AbuseVerdict::Refuse(refusal) => Self::Reject(refusal.error()),
+            AbuseVerdict::Drop => Self::Ignore,
+        }
+    }
+}
+
+/// Stores the reports that a blocking request contains. Returns the messages that inform the
+/// administrators. The addresses stay blocked even if a report cannot be stored.
+pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element) -> Vec<Effect> {
+    let items = block.elements().filter(|item| item.is("item", BLOCKING));
+    let reports = items.filter_map(|item| {
+        let jid = Jid::parse(item.attribute("jid")?).ok()?;
+        let report = item.find("report", REPORTING).or_else(|| item.find("report", OLD_REPORTING));
+        Some(parse_report(&jid, report?))
+    });
+    let mut notifications = Vec::new();
+    for report in reports.take(REPORTS_MAX) {
+        match modules.abuse.reports.store(account, &report).await {
+            Ok(true) => {
+                metrics::count(metrics::ABUSE_REPORTS, report.reason_word());
+                let (reported, reason) = (&report.reported, report.reason_word());
+                info!(reporter = %account, %reported, reason, "abuse reported");
+                if modules.abuse.reports.should_notify(&report, Instant::now()) {
+                    let admins = modules.abuse.local.admins.iter();
+                    notifications
+                        .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
+                }
+            }
+            Ok(false) => metrics::count(metrics::ABUSE_REPORTS, "too many"),
+            Err(error) => warn!(%account, %error, "cannot store a report of abuse"),
+        }
+    }
+    notifications
+}
+
+fn parse_report(reported: &Jid, report: &Element) -> AbuseReport {
+    // Profanity sends the text of spam as the body of a message
+    let text = report.find("text", &report.ns).or_else(|| report.find("body", CLIENT));
+    let text = text.map(Element::own_text).unwrap_or_default();
+    let ids = report.elements().filter(|element| element.is("stanza-id", STANZA_ID));
+    let ids = ids.filter_map(|element| {
+        Some((element.attribute("by")?.to_owned(), element.attribute("id")?.to_owned()))
+    });
+    // Gajim and older clients send the reason as an element
+    let reason = match report.attribute("reason") {
+        Some(reason) => reason,
+        None if report.find("spam", OLD_REPORTING).is_some() => "urn:xmpp:reporting:spam",
+        None if report.find("abuse", OLD_REPORTING).is_some() => "urn:xmpp:reporting:abuse",
+        None => "",
+    };
+    AbuseReport::new(reported, reason, &text, ids.collect())
+}
+
+/// The message that informs one administrator of a report; `None`: the domain of `reporter` is not
+/// valid.
+fn admin_message(reporter: &BareJid, report: &AbuseReport, admin: &BareJid) -> Option<Effect> {
+    let domain = Domain::parse(reporter.domain()).ok()?;
+    let text = match report.text.as_str() {
+        "" => String::new(),
+        text => format!("\n\n{text}\n"),
+    };
+    let text = format!(
+        "{reporter} has blocked {} and reports it (reason: {}).{text}\nAll reports: jabiru reports",
+        report.reported,
+        report.reason_word()
+    );
+    let body = Element::new("body", CLIENT).text(text).to_bytes(CLIENT);
+    let kind = Kind::Message(MessageType::Normal);
+    let message = Stanza::new(kind, Some(domain.into()), Some(admin.clone().into()), body);
+    let id = format!("report-{:016x}", rand::random::<u64>());
+    Some(Effect::Route(Stanza { id: Some(id.into()), ..message }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_is_parsed_and_sent_to_administrators() {
+        let text = "<report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'>\
+                    <text xml:lang='en'> &lt;b>no </text><third-party/>\
+                    <stanza-id xmlns='urn:xmpp:sid:0' by='a@b' id='1'/>\
+                    <stanza-id xmlns='urn:xmpp:sid:0' id='2'/></report>";
+        let jid = Jid::parse("x@spam.example").expect("an address");
+        let report = parse_report(&jid, &Element::parse(text.as_bytes(), "").expect("an element"));
+        assert_eq!((report.reason_word(), report.text.as_str()), ("spam", "<b>no"));
+        assert_eq!(report.stanzas, [("a@b".to_owned(), "1".to_owned())]);
+        let older = "<report xmlns='urn:xmpp:reporting:0'><spam/><text>no</text></report>";
+        let older = Element::parse(older.as_bytes(), "").expect("an element");
+        let older = parse_report(&jid, &older);
+        assert_eq!((older.reason_word(), older.text.as_str()), ("spam", "no"));
+        let body = "<report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'>\
+                    <third-party jid='x@spam.example'/><body xmlns='jabber:client'>Buy!</body></report>";
+        let body = Element::parse(body.as_bytes(), "").expect("an element");
+        assert_eq!(parse_report(&jid, &body).text, "Buy!");
+        let account = BareJid::parse("a@b").expect("an address");
+        let Some(Effect::Route(message)) = admin_message(&account, &report, &account) else {
+            panic!("it is sent")
+        };
+        let message = String::from_utf8(message.write().to_vec()).expect("text");
+        assert!(message.contains("reports it (reason: spam).\n\n&lt;b&gt;no"), "{message}");
+    }
+}

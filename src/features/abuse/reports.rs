@@ -1,0 +1,338 @@
+//! Reports of abuse that users attach to a block (XEP-0377). They are kept for the administrators.
+//!
+//! The reports are stored in the settings table, because nodes of older versions keep rows there
+//! that they do not know.
+//!
+//! The reports of one reporter have a home node, the one node that makes all changes of their rows.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of, owner_of};
+use crate::util::unix_time::now_seconds;
+use crate::xmpp::jid::{BareJid, Jid};
+
+/// Start of the keys under which reports are stored. The address of the reporter and the id of the
+/// report follow.
+const ROWS_OWNER_PREFIX: &str = "abuse reports of ";
+
+/// Maximum number of reports that are kept from one reporter. A further report replaces the oldest.
+/// Unmeasured default.
+const REPORTS_PER_ACCOUNT_MAX: usize = 50;
+
+/// Maximum number of reports that are stored from one account in an hour. Further ones are dropped.
+/// Unmeasured default: enough for a person who blocks a wave of spam.
+const HOURLY_MAX: usize = 20;
+
+/// How long a report is kept: 90 days.
+const RETENTION_SECONDS: u64 = 90 * 86_400;
+
+/// Maximum length of the reporter's text in bytes; the rest is cut off.
+const TEXT_BYTES_MAX: usize = 1_023;
+
+/// Maximum length of the reason in bytes; the rest is cut off.
+const REASON_BYTES_MAX: usize = 255;
+
+/// Maximum number of messages in a report; further ones are left out.
+const STANZAS_MAX: usize = 20;
+
+/// Maximum length in bytes of a reported message's id. The same limit applies to the address that
+/// has assigned the id. Messages that exceed it are left out of the report.
+const ID_BYTES_MAX: usize = 255;
+
+/// Number of rows that [`AbuseReports::all`] reads from the store at a time.
+const PAGE_ROWS: usize = 256;
+
+/// For this long after a message about a reported address, the administrators get no other message
+/// about the same address. `jabiru reports` lists all reports. Unmeasured default.
+const NOTIFY_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
+
+/// Maximum number of reported addresses about which the administrators get messages within
+/// `NOTIFY_AGAIN_AFTER`. They get none about further addresses. Unmeasured default.
+const NOTIFIED_ADDRESSES_MAX: usize = 30;
+
+/// A report of abuse, in the form in which it is stored. New fields are only ever added at the end,
+/// so that stored reports stay readable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbuseReport {
+    /// When the report was made, in seconds since 1970.
+    pub time: u64,
+    /// The reported address.
+    pub reported: String,
+    /// The reason as a URN of XEP-0377, for example `urn:xmpp:reporting:spam`.
+    pub reason: String,
+    /// What the reporter has written; may be empty.
+    pub text: String,
+    /// The reported messages, each by its stanza id (XEP-0359): first the address that has assigned
+    /// the id, then the id.
+    pub stanzas: Vec<(String, String)>,
+}
+
+/// A stored report, with its id and its reporter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredAbuseReport {
+    /// The id by which an administrator removes the report.
+    pub id: String,
+    /// The account that has made the report.
+    pub reporter: String,
+    /// What was reported, and why.
+    pub report: AbuseReport,
+}
+
+/// A page of reports, and the id of the first report on the next page. `None`: this is the last
+/// page.
+pub type AbuseReportPage = (Vec<StoredAbuseReport>, Option<String>);
+
+/// Stores the abuse reports of all accounts.
+#[derive(Debug)]
+pub struct AbuseReports {
+    durable: Arc<DurableTables>,
+    /// The reported addresses about which the administrators were notified, each with the time of
+    /// the last notification.
+    notified: Mutex<HashMap<String, Instant>>,
+}
+
+impl AbuseReport {
+    /// Creates a report with the current time. Texts that are too long are cut off. Messages with
+    /// too long ids, and those beyond `STANZAS_MAX`, are left out.
+    pub fn new(reported: &Jid, reason: &str, text: &str, stanzas: Vec<(String, String)>) -> Self {
+        let is_short = |(by, id): &(String, String)| by.len().max(id.len()) <= ID_BYTES_MAX;
+        Self {
+            time: now_seconds(),
+            reported: reported.as_str().to_owned(),
+            reason: truncate(reason.trim(), REASON_BYTES_MAX),
+            text: truncate(text.trim(), TEXT_BYTES_MAX),
+            stanzas: stanzas.into_iter().filter(is_short).take(STANZAS_MAX).collect(),
+        }
+    }
+
+    /// The reason in a word: `spam`, `abuse` or `other`.
+    pub fn reason_word(&self) -> &'static str {
+        match self.reason.as_str() {
+            "urn:xmpp:reporting:spam" => "spam",
+            "urn:xmpp:reporting:abuse" => "abuse",
+            _ => "other",
+        }
+    }
+
+    fn decode(row: &[u8]) -> Option<Self> {
+        postcard::take_from_bytes(row).ok().map(|(report, _)| report)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+    }
+}
+
+/// Cuts a text to at most `bytes_max` bytes, between characters.
+fn truncate(text: &str, bytes_max: usize) -> String {
+    let ends = text.char_indices().map(|(at, char)| at + char.len_utf8());
+    let end = ends.take_while(|end| *end <= bytes_max).last().unwrap_or(0);
+    text.get(..end).unwrap_or_default().to_owned()
+}
+
+impl AbuseReports {
+    pub(super) fn new(durable: Arc<DurableTables>) -> Self {
+        Self { durable, notified: Mutex::default() }
+    }
+
+    /// Stores a report. Returns `false`, without storing it, if the reporter has made `HOURLY_MAX`
+    /// reports in the last hour. Must be called in the queue of the reporter's account, at the home
+    /// node of this account, so that calls for one reporter do not overlap.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub async fn store(
+        &self,
+        reporter: &BareJid,
+        report: &AbuseReport,
+    ) -> Result<bool, ChangeError> {
+        let owner = format!("{ROWS_OWNER_PREFIX}{reporter}");
+        let rows = self.durable.rows_of_owner(Table::Settings, &owner)?;
+        let times = rows.iter().filter_map(|(_, row)| Some(AbuseReport::decode(row)?.time));
+        let hour_ago = report.time.saturating_sub(3_600);
+        if times.filter(|time| *time > hour_ago).count() >= HOURLY_MAX {
+            return Ok(false);
+        }
+        // the id begins with the time, so that the rows are in the order of time
+        let id = format!("{:010x}{:08x}", report.time, rand::random::<u32>());
+        let key = |id: &[u8]| key_of(&owner, id);
+        let mut changes =
+            vec![DurableChange::put(Table::Settings, key(id.as_bytes()), report.encode())];
+        let surplus = (rows.len() + 1).saturating_sub(REPORTS_PER_ACCOUNT_MAX);
+        let old = rows.iter().take(surplus);
+        changes.extend(old.map(|(id, _)| DurableChange::remove(Table::Settings, key(id))));
+        self.durable.change(changes).await.map(|_| true)
+    }
+
+    /// All reports, the oldest first.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn all(&self) -> Result<Vec<StoredAbuseReport>, StoreError> {
+        let (mut all, mut from) = (Vec::new(), ROWS_OWNER_PREFIX.as_bytes().to_vec());
+        loop {
+            let (rows, next) = self.durable.scan(Table::Settings, &from, PAGE_ROWS)?;
+            for (key, row) in rows {
+                let Some(rest) = key.strip_prefix(ROWS_OWNER_PREFIX.as_bytes()) else {
+                    return Ok(sorted(all));
+                };
+                let reporter = String::from_utf8_lossy(owner_of(rest)).into_owned();
+                let id = rest.get(reporter.len() + 1..).unwrap_or_default();
+                let id = String::from_utf8_lossy(id).into_owned();
+                all.extend(AbuseReport::decode(&row).map(|report| StoredAbuseReport {
+                    id,
+                    reporter,
+                    report,
+                }));
+            }
+            match next {
+                Some(next) => from = next,
+                None => return Ok(sorted(all)),
+            }
+        }
+    }
+
+    /// A page of at most `limit` reports, the oldest first. It begins with the report that has the
+    /// id `from`, or with the oldest of all if `from` is empty.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn page(&self, from: &str, limit: usize) -> Result<AbuseReportPage, StoreError> {
+        Ok(page_of(self.all()?, from, limit))
+    }
+
+    /// Removes the reports with these ids, one after the other. Stops at the first id that no
+    /// report has, and returns this id.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub async fn remove<'a>(&self, ids: &'a [String]) -> Result<Option<&'a str>, ChangeError> {
+        // read once for all ids, because the store has no index of them
+        let all = self.all()?;
+        for id in ids {
+            let Some(stored) = all.iter().find(|stored| stored.id == *id) else {
+                return Ok(Some(id));
+            };
+            self.remove_row(stored).await?;
+        }
+        Ok(None)
+    }
+
+    async fn remove_row(
+        &self,
+        StoredAbuseReport { id, reporter, .. }: &StoredAbuseReport,
+    ) -> Result<(), ChangeError> {
+        let key = key_of(&format!("{ROWS_OWNER_PREFIX}{reporter}"), id.as_bytes());
+        self.durable.change([DurableChange::remove(Table::Settings, key)]).await.map(drop)
+    }
+
+    /// Removes the expired reports for which this node is the home node.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub(super) async fn remove_expired(&self) -> Result<(), ChangeError> {
+        let members = self.durable.cluster().members();
+        for stored in self.all()? {
+            let home_node =
+                || members.home_node(format!("{ROWS_OWNER_PREFIX}{}", stored.reporter).as_bytes());
+            if stored.report.time.saturating_add(RETENTION_SECONDS) < now_seconds()
+                && home_node() == members.me()
+            {
+                self.remove_row(&stored).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the caller must send the administrators a message about this report. If this returns
+    /// `true`, the message counts as sent.
+    pub fn should_notify(&self, report: &AbuseReport, now: Instant) -> bool {
+        let mut notified = self.notified.lock().unwrap_or_else(PoisonError::into_inner);
+        notified.retain(|_, at| now.saturating_duration_since(*at) < NOTIFY_AGAIN_AFTER);
+        let is_new =
+            notified.len() < NOTIFIED_ADDRESSES_MAX && !notified.contains_key(&report.reported);
+        if is_new {
+            notified.insert(report.reported.clone(), now);
+        }
+        is_new
+    }
+}
+
+fn sorted(mut all: Vec<StoredAbuseReport>) -> Vec<StoredAbuseReport> {
+    all.sort_by(|a, b| a.id.cmp(&b.id));
+    all
+}
+
+/// The page of at most `limit` reports that begins with the id `from`. `all` must be sorted by id.
+fn page_of(mut all: Vec<StoredAbuseReport>, from: &str, limit: usize) -> AbuseReportPage {
+    all.drain(..all.partition_point(|stored| stored.id.as_str() < from));
+    let next = all.get(limit).map(|stored| stored.id.clone());
+    all.truncate(limit);
+    (all, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn report_row_format() {
+        let mut wire_format = WireFormatTest::load("abuse", "reports");
+        wire_format.check_encoding(
+            "a key",
+            &key_of(&format!("{ROWS_OWNER_PREFIX}romeo@example.org"), b"006ab14b0000000007"),
+        );
+        let report = AbuseReport {
+            time: 1_790_000_000,
+            reported: "spammer@example.net".into(),
+            reason: "urn:xmpp:reporting:spam".into(),
+            text: "again".into(),
+            stanzas: vec![("romeo@example.org".into(), "1".into())],
+        };
+        wire_format.check_codec("a report", &report, AbuseReport::encode, AbuseReport::decode);
+        wire_format.finish();
+    }
+
+    #[test]
+    fn reports_are_listed_in_pages() {
+        let jid = Jid::parse("a@b").expect("an address");
+        let stored = |id: &str| StoredAbuseReport {
+            id: id.to_owned(),
+            reporter: "c@d".to_owned(),
+            report: AbuseReport::new(&jid, "", "", Vec::new()),
+        };
+        let all = ["1", "2", "3"].map(stored).to_vec();
+        let ids = |from: &str, limit: usize| {
+            let (page, next) = page_of(all.clone(), from, limit);
+            (page.into_iter().map(|stored| stored.id).collect::<String>(), next)
+        };
+        assert_eq!(ids("", 3), ("123".to_owned(), None));
+        assert_eq!(ids("", 2), ("12".to_owned(), Some("3".to_owned())));
+        assert_eq!(ids("3", 2), ("3".to_owned(), None));
+        // the report at which the page begins was removed
+        assert_eq!(ids("15", 1), ("2".to_owned(), Some("3".to_owned())));
+        assert_eq!(ids("4", 1), (String::new(), None));
+    }
+
+    #[test]
+    fn long_texts_are_truncated_between_characters() {
+        assert_eq!(
+            (truncate("añb", 2), truncate("añb", 3), truncate("añb", 9)),
+            ("a".into(), "añ".into(), "añb".into())
+        );
+        let jid = Jid::parse("a@b").expect("an address");
+        let stanzas = (0..30).map(|id| ("b".to_owned(), "x".repeat(id * 10))).collect();
+        let report = AbuseReport::new(&jid, "?", &"ü".repeat(1_000), stanzas);
+        assert_eq!(
+            (report.text.len(), report.stanzas.len(), report.reason_word()),
+            (1_022, 20, "other")
+        );
+    }
+}

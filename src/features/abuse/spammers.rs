@@ -1,0 +1,379 @@
+//! Lists of known spammers: a file of the operator, and PubSub nodes that other services publish in
+//! real time. `features/abuse/spammer_lists` subscribes to the nodes.
+//!
+//! The items of a PubSub node are stored in durable rows. So one cluster node fetches them for all
+//! cluster nodes, and a restart does not lose them. The rows are in the settings table, because
+//! cluster nodes of older versions keep unknown rows there.
+
+use std::collections::{BTreeSet, HashSet};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::SystemTime;
+
+use data_encoding::HEXLOWER_PERMISSIVE;
+use sha2::{Digest, Sha256};
+use tracing::{info, warn};
+
+use crate::features::abuse::config::SpammerList;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
+use crate::units::utf8;
+use crate::xmpp::jid::{BareJid, Jid};
+
+/// Maximum number of entries in one list; further ones are ignored. Unmeasured default.
+const ENTRIES_MAX: usize = 100_000;
+
+/// Maximum size of the operator's file. A larger file is not read, and the entries from the last
+/// successful reading stay in use.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Maximum number of faulty entries of a list that are logged one by one. If there are more, their
+/// total number is logged too.
+const FAULTS_LOGGED_MAX: usize = 10;
+
+/// Maximum number of rows that are changed in one transaction. A transaction with this many rows is
+/// not too large, even if all items have the maximum length.
+const ROWS_PER_CHANGE_MAX: usize = 200;
+
+/// Length of a SHA-256 hash.
+const HASH_BYTES: usize = 32;
+
+type AddressHash = [u8; HASH_BYTES];
+
+/// An entry of a list of spammers. It names an account or a domain, either in plain text or by a
+/// hash.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum SpammerEntry {
+    Plain(Box<str>),
+    /// SHA-256 of the address. Some lists have only hashes, so as not to publish the addresses.
+    Hashed(AddressHash),
+}
+
+/// Why an entry is not used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SpammerEntryError {
+    /// The text is not an address.
+    #[error("expected an account (user@domain) or a domain")]
+    NoAddress,
+    /// The entry would block this server itself, its administrators or exempt addresses.
+    #[error("this server, its administrators and exempt addresses cannot be blocked")]
+    Protected,
+}
+
+/// A set of known spammers: either those of the operator's file, or those of all real-time lists
+/// together.
+#[derive(Debug, Default)]
+struct SpammerSet {
+    plain: HashSet<Box<str>>,
+    hashed: HashSet<AddressHash>,
+}
+
+/// Addresses that no list can block: the domains of this server, administrators and exempt
+/// addresses.
+#[derive(Debug, Default)]
+pub struct ProtectedAddresses {
+    plain: BTreeSet<Box<str>>,
+    hashed: HashSet<AddressHash>,
+}
+
+/// The known spammers of the operator's file and of all real-time lists.
+#[derive(Debug, Default)]
+pub struct Spammers {
+    file: RwLock<SpammerSet>,
+    feeds: RwLock<SpammerSet>,
+    /// Whether any list has an entry. If not, the senders of stanzas are not looked up, which saves
+    /// time for each stanza from another server.
+    has_any: AtomicBool,
+}
+
+fn hash(address: &str) -> AddressHash {
+    Sha256::digest(address.as_bytes()).into()
+}
+
+impl ProtectedAddresses {
+    /// Protects the accounts and domains in `addresses`.
+    pub fn new(addresses: BTreeSet<Box<str>>) -> Self {
+        Self { hashed: addresses.iter().map(|address| hash(address)).collect(), plain: addresses }
+    }
+
+    /// Whether an address or its domain is protected.
+    pub fn has(&self, jid: &Jid) -> bool {
+        self.plain.contains(jid.domain()) || self.plain.contains(jid.bare_str())
+    }
+}
+
+impl SpammerEntry {
+    /// Reads an entry. A text of 64 hexadecimal digits is the hash of an address.
+    fn parse(text: &str, protected: &ProtectedAddresses) -> Result<Self, SpammerEntryError> {
+        if let Ok(hash) = HEXLOWER_PERMISSIVE.decode(text.as_bytes())
+            && let Ok(hash) = AddressHash::try_from(hash)
+        {
+            return match protected.hashed.contains(&hash) {
+                true => Err(SpammerEntryError::Protected),
+                false => Ok(Self::Hashed(hash)),
+            };
+        }
+        let jid = BareJid::parse(text).map_err(|_| SpammerEntryError::NoAddress)?;
+        match protected.has(&jid.clone().into()) {
+            true => Err(SpammerEntryError::Protected),
+            false => Ok(Self::Plain(jid.as_str().into())),
+        }
+    }
+}
+
+impl SpammerSet {
+    fn put(&mut self, entry: SpammerEntry) {
+        match entry {
+            SpammerEntry::Plain(address) => drop(self.plain.insert(address)),
+            SpammerEntry::Hashed(hash) => drop(self.hashed.insert(hash)),
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.plain.len() + self.hashed.len()
+    }
+
+    fn has(&self, jid: &Jid) -> bool {
+        [jid.bare_str(), jid.domain()].into_iter().any(|address| {
+            self.plain.contains(address)
+                || (!self.hashed.is_empty() && self.hashed.contains(&hash(address)))
+        })
+    }
+
+    /// Parses a text with one entry in each line. `#` begins a comment. Returns the valid entries,
+    /// and for each invalid one the number of its line and what is wrong.
+    fn parse_lines(
+        text: &str,
+        protected: &ProtectedAddresses,
+    ) -> (Self, Vec<(usize, SpammerEntryError)>) {
+        let (mut spammers, mut faults) = (Self::default(), Vec::new());
+        for (index, line) in text.lines().enumerate() {
+            let entry = line.split('#').next().unwrap_or_default().trim();
+            if entry.is_empty() || spammers.len() >= ENTRIES_MAX {
+                continue;
+            }
+            match SpammerEntry::parse(entry, protected) {
+                Ok(entry) => spammers.put(entry),
+                Err(fault) => faults.push((index + 1, fault)),
+            }
+        }
+        (spammers, faults)
+    }
+}
+
+impl Spammers {
+    /// Whether any list has an entry.
+    pub(super) fn has_entries(&self) -> bool {
+        self.has_any.load(Ordering::Acquire)
+    }
+
+    /// Whether an address or its domain is in a list.
+    pub fn has(&self, jid: &Jid) -> bool {
+        self.has_entries()
+            && [&self.file, &self.feeds]
+                .iter()
+                .any(|list| list.read().unwrap_or_else(PoisonError::into_inner).has(jid))
+    }
+
+    fn replace(&self, list: &RwLock<SpammerSet>, spammers: SpammerSet) {
+        *list.write().unwrap_or_else(PoisonError::into_inner) = spammers;
+        let len =
+            |list: &RwLock<SpammerSet>| list.read().unwrap_or_else(PoisonError::into_inner).len();
+        self.has_any.store(len(&self.file) + len(&self.feeds) > 0, Ordering::Release);
+    }
+
+    /// Reads the operator's file again, and replaces the entries that came from it. If the file
+    /// cannot be read, these entries stay. If `path` is empty, they are removed.
+    pub fn read_file(&self, path: &Path, protected: &ProtectedAddresses) {
+        if path.as_os_str().is_empty() {
+            return self.replace(&self.file, SpammerSet::default());
+        }
+        let text = std::fs::metadata(path).and_then(|metadata| match metadata.len() {
+            0..=FILE_BYTES_MAX => std::fs::read(path),
+            _ => Err(std::io::ErrorKind::FileTooLarge.into()),
+        });
+        let path = path.display();
+        let text = match text {
+            Ok(text) => String::from_utf8_lossy(&utf8(text)).into_owned(),
+            Err(error) => {
+                return warn!(%path, %error, "cannot read the list of spammers: the old one stays");
+            }
+        };
+        let (spammers, faults) = SpammerSet::parse_lines(&text, protected);
+        for (line, fault) in faults.iter().take(FAULTS_LOGGED_MAX) {
+            warn!(%path, line, %fault, "a line of the list of spammers is ignored");
+        }
+        if faults.len() > FAULTS_LOGGED_MAX {
+            warn!(%path, lines = faults.len(), "lines of the list of spammers are ignored");
+        }
+        info!(%path, entries = spammers.len(), "list of spammers read");
+        self.replace(&self.file, spammers);
+    }
+
+    /// Replaces the entries of all real-time lists with the stored items of `lists`.
+    ///
+    /// # Errors
+    /// [`StoreError`]; the entries then stay as they were.
+    pub fn read_feeds(
+        &self,
+        durable: &DurableTables,
+        lists: &[SpammerList],
+        protected: &ProtectedAddresses,
+    ) -> Result<(), StoreError> {
+        let mut spammers = SpammerSet::default();
+        for list in lists {
+            let (service, node, mut faults) = (&list.service, &list.node, 0);
+            for item in stored_items(durable, list)? {
+                match SpammerEntry::parse(&item, protected) {
+                    Ok(entry) => spammers.put(entry),
+                    Err(fault) => {
+                        faults += 1;
+                        if faults <= FAULTS_LOGGED_MAX {
+                            warn!(%service, %node, ?item, %fault, "an entry of a list of spammers is ignored");
+                        }
+                    }
+                }
+            }
+            if faults > FAULTS_LOGGED_MAX {
+                warn!(%service, %node, entries = faults, "entries of a list of spammers are ignored");
+            }
+        }
+        self.replace(&self.feeds, spammers);
+        Ok(())
+    }
+}
+
+/// Modification time and size of a file, by which a change of the file is noticed. `None` if they
+/// cannot be read.
+pub(super) fn file_version(path: &Path) -> Option<(SystemTime, u64)> {
+    let metadata = std::fs::metadata(path).ok()?;
+    Some((metadata.modified().ok()?, metadata.len()))
+}
+
+/// The first part of the keys under which the items of a list are stored in the settings table.
+pub fn rows_owner(list: &SpammerList) -> String {
+    format!("spammers of {} {}", list.service, list.node)
+}
+
+/// The ids of the stored items of a list. Each id is the text of an entry.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn stored_items(
+    durable: &DurableTables,
+    list: &SpammerList,
+) -> Result<BTreeSet<String>, StoreError> {
+    let rows = durable.rows_of_owner(Table::Settings, &rows_owner(list))?;
+    Ok(rows.into_iter().filter_map(|(item, _)| String::from_utf8(item).ok()).collect())
+}
+
+/// Changes the stored items of a list of spammers: removes the items `remove`, and adds the items
+/// `put`. Items beyond the first `ENTRIES_MAX` are not added.
+///
+/// # Errors
+/// [`ChangeError`]; some of the items may already have been changed.
+pub async fn change_items(
+    durable: &Arc<DurableTables>,
+    list: &SpammerList,
+    put: impl IntoIterator<Item = String>,
+    remove: impl IntoIterator<Item = String>,
+) -> Result<(), ChangeError> {
+    let owner = rows_owner(list);
+    let key = |item: &str| key_of(&owner, item.as_bytes());
+    let stored = stored_items(durable, list)?;
+    let remove: BTreeSet<String> = remove.into_iter().take(ENTRIES_MAX).collect();
+    let kept_entries = stored.difference(&remove).count();
+    let put = put.into_iter().filter(|item| is_item(item));
+    let put = put.take(ENTRIES_MAX.saturating_sub(kept_entries));
+    let removals = remove.iter().map(|item| DurableChange::remove(Table::Settings, key(item)));
+    let changes: Vec<DurableChange> = removals
+        .chain(put.map(|item| DurableChange::put(Table::Settings, key(&item), "")))
+        .collect();
+    for chunk in changes.chunks(ROWS_PER_CHANGE_MAX) {
+        durable.change(chunk.to_vec()).await?;
+    }
+    Ok(())
+}
+
+/// Updates the stored items of a list after the PubSub service was asked for all of them.
+/// `current`: the items in the service's answer. `before`: the items that were stored when the
+/// request was sent. Changes that the service has announced between request and answer are kept.
+///
+/// # Errors
+/// [`ChangeError`].
+pub async fn replace_items(
+    durable: &Arc<DurableTables>,
+    list: &SpammerList,
+    before: BTreeSet<String>,
+    current: BTreeSet<String>,
+) -> Result<(), ChangeError> {
+    change_items(
+        durable,
+        list,
+        current.difference(&before).cloned(),
+        before.difference(&current).cloned(),
+    )
+    .await
+}
+
+/// Removes all stored items of a list. Writes a row even if no items are stored, so that a node
+/// that is fetching the items at this time notices the change and fetches them again.
+///
+/// # Errors
+/// [`ChangeError`].
+pub async fn clear_items(
+    durable: &Arc<DurableTables>,
+    list: &SpammerList,
+) -> Result<(), ChangeError> {
+    let stored = stored_items(durable, list)?.into_iter();
+    change_items(durable, list, [], stored.chain([String::new()])).await
+}
+
+/// Whether the id of a PubSub item may be stored as an entry. The longest valid entry is an address
+/// without a resource, which has at most 2,047 bytes (RFC 7622 §3.1).
+fn is_item(item: &str) -> bool {
+    !item.is_empty() && item.len() <= 2_047 && !item.contains('\0')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn protected() -> ProtectedAddresses {
+        ProtectedAddresses::new(
+            ["im.example", "chief@im.example", "friend.example"].map(Into::into).into(),
+        )
+    }
+
+    #[test]
+    fn list_entries_match_plain_and_hashed_addresses() {
+        let hashed = HEXLOWER_PERMISSIVE.encode(&hash("b@hidden.example"));
+        let text = format!(
+            "# known\nSpam.example\n\n a@other.example # last week\n{hashed}\n{}\n",
+            hashed.to_uppercase()
+        );
+        let (spammers, faults) = SpammerSet::parse_lines(&text, &protected());
+        assert_eq!((spammers.len(), faults), (3, Vec::new()));
+        let has = |jid: &str| spammers.has(&Jid::parse(jid).expect("an address"));
+        for jid in ["x@spam.example/y", "spam.example", "a@other.example/z", "b@hidden.example"] {
+            assert!(has(jid), "{jid}");
+        }
+        for jid in ["b@other.example", "x@sub.spam.example", "a@hidden.example", "hidden.example"] {
+            assert!(!has(jid), "{jid}");
+        }
+    }
+
+    #[test]
+    fn invalid_and_protected_entries_are_ignored() {
+        let hashed = HEXLOWER_PERMISSIVE.encode(&hash("im.example"));
+        let text = format!("*\n@\nim.example\nx@im.example\n{hashed}\nz@friend.example\na@b/c");
+        let (spammers, faults) = SpammerSet::parse_lines(&text, &protected());
+        let protected_lines = [3, 4, 5, 6].map(|line| (line, SpammerEntryError::Protected));
+        let expected = [(1, SpammerEntryError::NoAddress), (2, SpammerEntryError::NoAddress)];
+        let expected =
+            [&expected[..], &protected_lines, &[(7, SpammerEntryError::NoAddress)]].concat();
+        assert_eq!((spammers.len(), faults), (0, expected));
+    }
+}

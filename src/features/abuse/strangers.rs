@@ -1,0 +1,388 @@
+//! Counts what strangers send, and applies the limits. The caller decides who is a stranger.
+//!
+//! Each node counts for itself, in memory. The caller passes the current time.
+
+use std::hash::BuildHasher;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use hashbrown::DefaultHashBuilder;
+
+use crate::features::abuse::AbuseRefusal;
+use crate::features::abuse::config::Config;
+use crate::net::rate_limit::UseRateLimit;
+use crate::router::archive::content::is_user_content;
+use crate::xml::element::Element;
+use crate::xmpp::jid::Jid;
+use crate::xmpp::kind::{Kind, MessageType};
+use crate::xmpp::namespaces::{CALLS, CLIENT};
+use crate::xmpp::stanza::Stanza;
+
+/// Maximum number of entries in each table of counters. They take about 10 MB for each table (not
+/// measured). While a table is full, senders and recipients that are not yet in it are not counted.
+const COUNTERS_MAX: usize = 200_000;
+
+/// Shortest interval between two searches for expired entries in a full table of counters.
+/// Unmeasured default.
+const SWEEP_SECONDS: u64 = 10;
+
+/// How long this node remembers that a recipient knows a sender, before it reads the rosters again.
+/// Unmeasured default.
+const KNOWN_SECONDS: u64 = 600;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const DAY_SECONDS: u64 = 86_400;
+
+/// Names and namespaces of elements that point to a file: XEP-0066, XEP-0385, XEP-0447.
+const FILES: [(&str, &str); 3] = [
+    ("x", "jabber:x:oob"),
+    ("reference", "urn:xmpp:reference:0"),
+    ("file-sharing", "urn:xmpp:sfs:0"),
+];
+
+/// Counts what strangers have sent, and decides whether they may send more.
+#[derive(Debug)]
+pub(super) struct StrangerLimits {
+    started: Instant,
+    hasher: DefaultHashBuilder,
+    pairs: DashMap<u64, StrangerCounter, DefaultHashBuilder>,
+    swept_at: AtomicU64,
+    senders: HourlyRateLimiter,
+    recipients: HourlyRateLimiter,
+}
+
+/// What one address has sent to one account. Times are in seconds since
+/// [`StrangerLimits::started`].
+#[derive(Debug, Clone, Copy, Default)]
+struct StrangerCounter {
+    /// The end of the 24 hours in which the sender's messages to the account are counted.
+    until: u64,
+    messages: u32,
+    /// Until this time, the recipient is taken to know the sender. 0: the sender is a stranger.
+    known_until: u64,
+}
+
+/// Limits how many accounts a sender writes to, or how many strangers write to a recipient. A key
+/// is the hash of the sender's or recipient's address. Each key has a quota for an hour, which is
+/// refilled gradually.
+#[derive(Debug, Default)]
+struct HourlyRateLimiter {
+    /// For each sender or recipient, by the hash of the address: when the hourly quota is full
+    /// again if it is not used until then.
+    full_at: DashMap<u64, Instant, DefaultHashBuilder>,
+    swept_at: AtomicU64,
+}
+
+/// A stanza whose sender may be a stranger to its recipient.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CheckedStanza<'a> {
+    pub(super) stanza: &'a Stanza,
+    pub(super) from: &'a Jid,
+    pub(super) to: &'a Jid,
+    /// Whether the recipient is an account of this server. For a recipient on another server, only
+    /// the limits of the sender are checked.
+    pub(super) is_recipient_local: bool,
+}
+
+impl StrangerLimits {
+    pub(super) fn new(started: Instant) -> Self {
+        Self {
+            started,
+            hasher: DefaultHashBuilder::default(),
+            pairs: DashMap::default(),
+            swept_at: AtomicU64::new(0),
+            senders: HourlyRateLimiter::default(),
+            recipients: HourlyRateLimiter::default(),
+        }
+    }
+
+    /// Decides whether a message or a subscription request may pass. `knows` returns whether the
+    /// recipient knows the sender; this function calls `knows` only if the decision depends on it.
+    ///
+    /// # Errors
+    /// [`AbuseRefusal`]. A refused stanza does not count towards the limits of its recipient.
+    pub(super) fn check(
+        &self,
+        rules: &Config,
+        checked: CheckedStanza<'_>,
+        knows: impl FnOnce() -> bool,
+        now: Instant,
+    ) -> Result<(), AbuseRefusal> {
+        let CheckedStanza { stanza, from, to, is_recipient_local } = checked;
+        let seconds = now.saturating_duration_since(self.started).as_secs();
+        // all occupants of a room on another server count as one sender: nothing in a stanza proves
+        // that its sender is a room, and an occupant could change the nickname instead of waiting
+        let key = self.key(from.bare_str(), to.bare_str());
+        let pair = self.pairs.get(&key).map(|pair| *pair).unwrap_or_default();
+        let is_message = matches!(stanza.kind, Kind::Message(_));
+        if pair.known_until > seconds || (is_message && !may_have_text(stanza)) {
+            return Ok(());
+        }
+        let is_new = pair.until <= seconds;
+        let pair = if is_new { StrangerCounter::default() } else { pair };
+        let is_over = rules.messages_max > 0 && pair.messages >= rules.messages_max;
+        let is_over = is_recipient_local && is_message && is_over;
+        if !(is_new
+            || is_over
+            || (is_message && is_recipient_local && !(rules.links && rules.files)))
+        {
+            self.count(key, pair, is_message);
+            return Ok(());
+        }
+        if knows() {
+            let known_until = seconds + KNOWN_SECONDS;
+            self.put(
+                key,
+                StrangerCounter { known_until, until: known_until, messages: 0 },
+                seconds,
+            );
+            return Ok(());
+        }
+        if is_message {
+            let elements = stanza.elements().unwrap_or_default();
+            let is_content = |element: &Element| {
+                element.ns != CALLS && (is_user_content(element) || is_subject(element))
+            };
+            if !elements.iter().any(is_content) {
+                return Ok(());
+            }
+            if is_over {
+                return Err(AbuseRefusal::Unanswered);
+            }
+            if is_recipient_local && !rules.files && elements.iter().any(is_file) {
+                return Err(AbuseRefusal::Files);
+            }
+            if is_recipient_local && !rules.links && elements.iter().any(has_link) {
+                return Err(AbuseRefusal::Links);
+            }
+        }
+        if is_new {
+            let hash = |jid: &Jid| self.hasher.hash_one(jid.bare_str());
+            // the limit of the sender is checked first, so that a sender who has reached it cannot
+            // use up the limit of a recipient
+            if !self.senders.try_acquire(hash(from), rules.accounts_max, now, seconds) {
+                return Err(AbuseRefusal::Accounts);
+            }
+            if is_recipient_local
+                && !self.recipients.try_acquire(hash(to), rules.strangers_max, now, seconds)
+            {
+                return Err(AbuseRefusal::Strangers);
+            }
+        }
+        let until = if is_new { seconds + DAY_SECONDS } else { pair.until };
+        let messages = pair.messages.saturating_add(is_message.into());
+        self.put(key, StrangerCounter { until, messages, known_until: 0 }, seconds);
+        Ok(())
+    }
+
+    /// Whether this node has let a message with text or a subscription request from `from` to `to`
+    /// pass. `false` also if the counter for these two addresses has been removed since then.
+    pub(super) fn has_written(&self, from: &Jid, to: &Jid) -> bool {
+        self.pairs.contains_key(&self.key(from.bare_str(), to.bare_str()))
+    }
+
+    fn key(&self, from: &str, to: &str) -> u64 {
+        self.hasher.hash_one((from, to))
+    }
+
+    fn count(&self, key: u64, pair: StrangerCounter, is_message: bool) {
+        if is_message && let Some(mut counter) = self.pairs.get_mut(&key) {
+            counter.messages = pair.messages.saturating_add(1);
+        }
+    }
+
+    fn put(&self, key: u64, pair: StrangerCounter, seconds: u64) {
+        if self.pairs.len() >= COUNTERS_MAX && try_begin_sweep(&self.swept_at, seconds) {
+            self.pairs.retain(|_, pair| pair.until > seconds);
+        }
+        if self.pairs.len() < COUNTERS_MAX || self.pairs.contains_key(&key) {
+            self.pairs.insert(key, pair);
+        }
+    }
+}
+
+impl HourlyRateLimiter {
+    /// Takes one use from the hourly quota of `key`, the hash of an address. Returns `false` if all
+    /// `uses_max` uses of the quota are taken (0: no limit). `seconds`: the same time as `now`, in
+    /// seconds since [`StrangerLimits::started`].
+    fn try_acquire(&self, key: u64, uses_max: u32, now: Instant, seconds: u64) -> bool {
+        if uses_max == 0 {
+            return true;
+        }
+        if self.full_at.len() >= COUNTERS_MAX && try_begin_sweep(&self.swept_at, seconds) {
+            self.full_at.retain(|_, until| *until > now);
+        }
+        if self.full_at.len() >= COUNTERS_MAX && !self.full_at.contains_key(&key) {
+            return true;
+        }
+        let mut full_at = self.full_at.entry(key).or_insert(now);
+        UseRateLimit::new(uses_max, HOUR).try_use(&mut full_at, now)
+    }
+}
+
+fn try_begin_sweep(swept_at: &AtomicU64, seconds: u64) -> bool {
+    let last = swept_at.load(Ordering::Relaxed);
+    let is_due = last == 0 || seconds >= last + SWEEP_SECONDS;
+    is_due
+        && swept_at
+            .compare_exchange(last, seconds.max(1), Ordering::Relaxed, Ordering::Relaxed)
+            .is_ok()
+}
+
+/// Whether a message may contain text, so that the limits for strangers may apply to it. To be
+/// fast, it only searches for the names of elements such as `body`, and does not parse the XML:
+/// many messages are typing notifications, receipts and calls, which have no text.
+fn may_have_text(stanza: &Stanza) -> bool {
+    let payload = &stanza.payload;
+    matches!(stanza.kind, Kind::Message(kind) if kind != MessageType::Error)
+        && [&b"body"[..], b"subject", b"encrypted", b"openpgp", b"invite", b"conference"]
+            .iter()
+            .any(|word| memchr::memmem::find(payload, word).is_some())
+}
+
+/// Whether a message counts as an answer to a stranger: it has content for its recipient, or
+/// accepts a call.
+pub(super) fn is_answer(stanza: &Stanza) -> bool {
+    let accepts_call = |element: &Element| {
+        element.ns == CALLS && (element.name == "proceed" || element.name == "accept")
+    };
+    let elements = stanza.elements().unwrap_or_default();
+    elements.iter().any(|element| accepts_call(element) || is_user_content(element))
+}
+
+fn is_file(element: &Element) -> bool {
+    FILES.iter().any(|(name, ns)| element.is(name, ns))
+}
+
+/// Whether an element is a subject. It counts as content, because some clients show it without a
+/// body.
+fn is_subject(element: &Element) -> bool {
+    element.is("subject", CLIENT)
+}
+
+fn has_link(element: &Element) -> bool {
+    if is_file(element) {
+        return true;
+    }
+    if !element.is("body", CLIENT) && !is_subject(element) {
+        return false;
+    }
+    let text = element.own_text().to_lowercase();
+    ["://", "www.", "xmpp:"].iter().any(|prefix| text.contains(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+
+    /// Test fixture: sends stanzas from strangers at a simulated time, and compares the decision of
+    /// the limits with the expected one.
+    struct LimitsScenario {
+        strangers: StrangerLimits,
+        rules: Config,
+        now: Instant,
+    }
+
+    impl LimitsScenario {
+        fn new(rules: &str) -> Self {
+            let now = Instant::now();
+            let rules = toml::from_str(rules).expect("TOML");
+            Self { strangers: StrangerLimits::new(now), rules, now }
+        }
+
+        #[track_caller]
+        fn check(&self, from: &str, to: &str, payload: &str, expected: Result<(), AbuseRefusal>) {
+            let jid = |text: &str| Jid::parse(text).expect("an address");
+            let (from, to) = (jid(from), jid(to));
+            let payload = Bytes::from(payload.to_owned());
+            let kind = match payload.is_empty() {
+                true => Kind::Presence(crate::xmpp::kind::PresenceType::Subscribe),
+                false => Kind::Message(MessageType::Chat),
+            };
+            let stanza = Stanza::new(kind, None, None, payload);
+            let checked =
+                CheckedStanza { stanza: &stanza, from: &from, to: &to, is_recipient_local: true };
+            let knows = || from.local() == Some("friend");
+            assert_eq!(self.strangers.check(&self.rules, checked, knows, self.now), expected);
+        }
+    }
+
+    const HI: &str = "<body>hi</body>";
+
+    #[test]
+    fn messages_of_a_stranger_are_limited_until_an_answer() {
+        let mut scenario = LimitsScenario::new("messages_max = 2");
+        for _ in 0..5 {
+            scenario.check("friend@x/1", "a@im", HI, Ok(()));
+            scenario.check("b@x/1", "a@im", "<composing xmlns='u'/>", Ok(()));
+            let call = "<propose xmlns='urn:xmpp:jingle-message:0' id='1'><description/></propose>";
+            scenario.check("b@x/1", "a@im", call, Ok(()));
+            scenario.check("b@x/1", "a@im", "", Ok(()));
+        }
+        scenario.check("b@x/1", "a@im", HI, Ok(()));
+        scenario.check("b@x/2", "a@im/y", HI, Ok(()));
+        scenario.check("b@x/1", "a@im", HI, Err(AbuseRefusal::Unanswered));
+        scenario.check("b@x/1", "c@im", HI, Ok(()));
+        scenario.check("d@x/1", "a@im", HI, Ok(()));
+        for expected in [Ok(()), Ok(()), Err(AbuseRefusal::Unanswered)] {
+            scenario.check("e@x/1", "a@im", "<subject>hi</subject>", expected);
+        }
+        scenario.now += Duration::from_secs(DAY_SECONDS);
+        scenario.check("b@x/1", "a@im", HI, Ok(()));
+    }
+
+    #[test]
+    fn resources_of_a_stranger_share_the_limit() {
+        let scenario = LimitsScenario::new("messages_max = 1");
+        // as in private messages from a room, which a stranger can imitate
+        let private = "<body>hi</body><x xmlns='http://jabber.org/protocol/muc#user'/>";
+        scenario.check("b@x/1", "a@im/y", private, Ok(()));
+        scenario.check("b@x/2", "a@im/y", private, Err(AbuseRefusal::Unanswered));
+        scenario.check("b@x/3", "a@im/y", HI, Err(AbuseRefusal::Unanswered));
+    }
+
+    #[test]
+    fn links_and_files_of_strangers_are_refused() {
+        let scenario = LimitsScenario::new("links = false");
+        scenario.check("b@x", "a@im", HI, Ok(()));
+        let link = "<body>see HTTPS&#58;//spam.example</body>";
+        scenario.check("b@x", "a@im", link, Err(AbuseRefusal::Links));
+        scenario.check(
+            "b@x",
+            "a@im",
+            "<subject>www.spam.example</subject>",
+            Err(AbuseRefusal::Links),
+        );
+        scenario.check("friend@x", "a@im", link, Ok(()));
+        let scenario = LimitsScenario::new("files = false");
+        let file = "<body>https://x.example/a.png</body><x xmlns='jabber:x:oob'><url/></x>";
+        scenario.check("b@x", "a@im", file, Err(AbuseRefusal::Files));
+        scenario.check("b@x", "a@im", link, Ok(()));
+    }
+
+    #[test]
+    fn senders_and_recipients_have_hourly_limits() {
+        let mut scenario = LimitsScenario::new("accounts_max = 3\nstrangers_max = 0");
+        for to in ["a@im", "b@im", "c@im", "a@im"] {
+            scenario.check("x@x", to, HI, Ok(()));
+        }
+        scenario.check("x@x", "d@im", HI, Err(AbuseRefusal::Accounts));
+        scenario.check("x@x", "d@im", "", Err(AbuseRefusal::Accounts));
+        scenario.check("y@x", "d@im", "", Ok(()));
+        scenario.now += HOUR / 3;
+        scenario.check("x@x", "d@im", HI, Ok(()));
+        scenario.check("x@x", "e@im", HI, Err(AbuseRefusal::Accounts));
+        let scenario = LimitsScenario::new("strangers_max = 2");
+        scenario.check("x@x", "a@im", HI, Ok(()));
+        scenario.check("y@x", "a@im", HI, Ok(()));
+        scenario.check("z@x", "a@im", HI, Err(AbuseRefusal::Strangers));
+        scenario.check("friend@x", "a@im", HI, Ok(()));
+        scenario.check("x@x", "a@im", HI, Ok(()));
+        let scenario = LimitsScenario::new("accounts_max = 1\nstrangers_max = 1");
+        scenario.check("x@x", "a@im", HI, Ok(()));
+        scenario.check("x@x", "b@im", HI, Err(AbuseRefusal::Accounts));
+        scenario.check("y@x", "b@im", HI, Ok(()));
+    }
+}

@@ -1,0 +1,264 @@
+//! An invitation as it is stored, its token, and the links that contain the token.
+
+use std::fmt::{self, Write as _};
+use std::time::{Duration, SystemTime};
+
+use data_encoding::HEXLOWER;
+use rand::TryRngCore;
+use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
+use zeroize::Zeroizing;
+
+use crate::sasl::hash::HashFunction;
+use crate::util::unix_time::system_time;
+
+/// Characters of a token: no two look the same in most fonts, and none needs an escape in a URL.
+const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
+
+/// Number of characters of a token: 120 random bits. XEP-0379 suggests at least 80. A token cannot
+/// be guessed from its hash, so the hash needs no salt and no iterations.
+const TOKEN_CHARACTERS: usize = 24;
+
+/// Length of an invitation's id before it is written in hexadecimal. The id consists of the first
+/// bytes of the token's hash.
+const ID_BYTES: usize = 6;
+
+/// The secret of an invitation. It is shown once and never stored or logged.
+#[derive(Clone, PartialEq, Eq)]
+pub struct InvitationToken(Zeroizing<String>);
+
+/// What an invitation is mainly for. Its link tells the app what to do: add a contact or create an
+/// account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkPurpose {
+    /// Becoming a contact of the inviter.
+    Contact,
+    /// Creating an account.
+    Account,
+}
+
+/// An invitation as it is stored. New fields are only ever added at the end.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// SHA-256 of the token.
+    pub(super) token_hash: Vec<u8>,
+    /// The main purpose of the invitation.
+    pub purpose: LinkPurpose,
+    /// The domain on which an account can be created.
+    pub domain: String,
+    /// Bare JID of the account that invites; empty: an operator.
+    pub inviter: String,
+    /// Whether the invitation allows the creation of an account.
+    pub allows_registration: bool,
+    /// Username of the account that can be created; empty: any.
+    pub username: String,
+    /// Whether the inviter and the user of the invitation become contacts.
+    pub adds_contact: bool,
+    /// Whether the invitation can be used several times.
+    pub is_reusable: bool,
+    /// When the invitation was created, in seconds since 1970.
+    pub created_at: u64,
+    /// When the invitation expires, in seconds since 1970.
+    pub expires_at: u64,
+}
+
+impl InvitationToken {
+    /// A new random token. `None`: the operating system returned no random bytes.
+    pub(super) fn new() -> Option<Self> {
+        let mut random = Zeroizing::new([0; TOKEN_CHARACTERS]);
+        rand::rngs::OsRng.try_fill_bytes(&mut *random).ok()?;
+        // 32 divides 256, so all characters are equally likely
+        let character = |byte: &u8| char::from(ALPHABET[usize::from(byte % 32)]);
+        Some(Self(Zeroizing::new(random.iter().map(character).collect())))
+    }
+
+    /// Parses a token that may have been typed by hand: ignores case and surrounding spaces.
+    /// `None`: the text cannot be a token.
+    pub fn parse(text: &str) -> Option<Self> {
+        let text = text.trim();
+        if text.len() != TOKEN_CHARACTERS {
+            return None;
+        }
+        let text = Zeroizing::new(text.to_ascii_lowercase());
+        text.bytes().all(|byte| ALPHABET.contains(&byte)).then_some(Self(text))
+    }
+
+    /// The token as text, as links and web pages contain it.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(super) fn hash(&self) -> Vec<u8> {
+        HashFunction::Sha256.digest(self.0.as_bytes())
+    }
+
+    /// The id of the token's invitation. Operators use the id in commands.
+    pub(super) fn invitation_id(&self) -> String {
+        let mut hash = self.hash();
+        hash.truncate(ID_BYTES);
+        HEXLOWER.encode(&hash)
+    }
+}
+
+impl fmt::Debug for InvitationToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("InvitationToken(..)")
+    }
+}
+
+impl fmt::Debug for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let about = (&self.domain, &self.inviter, &self.username);
+        f.debug_tuple("Invitation").field(&about).finish_non_exhaustive()
+    }
+}
+
+impl Invitation {
+    /// Creates an invitation for a new token. The caller sets the other fields, which are still
+    /// empty.
+    pub(super) fn with_token(token: &InvitationToken, purpose: LinkPurpose, domain: &str) -> Self {
+        Self {
+            token_hash: token.hash(),
+            purpose,
+            domain: domain.to_owned(),
+            inviter: String::new(),
+            allows_registration: false,
+            username: String::new(),
+            adds_contact: false,
+            is_reusable: false,
+            created_at: 0,
+            expires_at: 0,
+        }
+    }
+
+    pub(super) fn decode(stored: &[u8]) -> Option<Self> {
+        postcard::take_from_bytes(stored).ok().map(|(invitation, _)| invitation)
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+    }
+
+    /// Whether `token` belongs to this invitation. The comparison takes constant time.
+    pub(super) fn matches(&self, token: &InvitationToken) -> bool {
+        self.token_hash.ct_eq(&token.hash()).into()
+    }
+
+    /// When the invitation was created.
+    pub fn creation_time(&self) -> SystemTime {
+        system_time(Duration::from_secs(self.created_at))
+    }
+
+    /// When the invitation expires.
+    pub fn expiry_time(&self) -> SystemTime {
+        system_time(Duration::from_secs(self.expires_at))
+    }
+
+    /// The `xmpp:` link that opens the invitation in an app (XEP-0401 §5).
+    pub fn uri(&self, token: &InvitationToken) -> String {
+        let (domain, token) = (encode_uri(&self.domain), token.as_str());
+        match self.purpose {
+            LinkPurpose::Contact => {
+                let inviter = self.inviter.split_once('@').unwrap_or((&self.inviter, &self.domain));
+                let (name, domain) = (encode_uri(inviter.0), encode_uri(inviter.1));
+                let registers = if self.allows_registration { ";ibr=y" } else { "" };
+                format!("xmpp:{name}@{domain}?roster;preauth={token}{registers}")
+            }
+            LinkPurpose::Account if self.username.is_empty() => {
+                format!("xmpp:{domain}?register;preauth={token}")
+            }
+            LinkPurpose::Account => {
+                format!("xmpp:{}@{domain}?register;preauth={token}", encode_uri(&self.username))
+            }
+        }
+    }
+}
+
+/// Percent-encodes a part of an address for an `xmpp:` link (RFC 5122 §2.2): everything but the
+/// unreserved characters of RFC 3986 §2.3.
+fn encode_uri(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'-' | b'.' | b'_' | b'~' => out.push(char::from(byte)),
+            byte if byte.is_ascii_alphanumeric() => out.push(char::from(byte)),
+            byte => {
+                let _ = write!(out, "%{byte:02X}");
+            }
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::wire_format::WireFormatTest;
+
+    fn token() -> InvitationToken {
+        InvitationToken::parse("abcdefghijkmnpqrstuvwxyz").expect("a token")
+    }
+
+    fn invitation() -> Invitation {
+        Invitation {
+            inviter: "romeo@im.example".into(),
+            allows_registration: true,
+            adds_contact: true,
+            created_at: 1_790_000_000,
+            expires_at: 1_790_604_800,
+            ..Invitation::with_token(&token(), LinkPurpose::Contact, "im.example")
+        }
+    }
+
+    #[test]
+    fn tokens_are_random_and_parsed_leniently() {
+        let (first, second) =
+            (InvitationToken::new().expect("random"), InvitationToken::new().expect("random"));
+        assert!(first != second && first.invitation_id() != second.invitation_id());
+        assert_eq!(InvitationToken::parse(first.as_str()), Some(first.clone()));
+        assert_eq!(
+            InvitationToken::parse(&format!(" {}\n", first.as_str().to_uppercase())),
+            Some(first)
+        );
+        for invalid in ["", "a", "abcdefghijkmnpqrstuvwxy1", "abcdefghijkmnpqrstuvwxyé"] {
+            assert_eq!(InvitationToken::parse(invalid), None, "{invalid}");
+        }
+        assert_eq!(format!("{:?}", token()), "InvitationToken(..)");
+    }
+
+    #[test]
+    fn uri_follows_the_purpose() {
+        let check = |change: fn(&mut Invitation), expected: &str| {
+            let mut invitation = invitation();
+            change(&mut invitation);
+            let expected = expected.replace("TOKEN", token().as_str());
+            assert_eq!(invitation.uri(&token()), expected);
+        };
+        check(|_| (), "xmpp:romeo@im.example?roster;preauth=TOKEN;ibr=y");
+        check(
+            |invitation| invitation.allows_registration = false,
+            "xmpp:romeo@im.example?roster;preauth=TOKEN",
+        );
+        check(
+            |invitation| invitation.purpose = LinkPurpose::Account,
+            "xmpp:im.example?register;preauth=TOKEN",
+        );
+        let odd = |invitation: &mut Invitation| {
+            (invitation.purpose, invitation.username) = (LinkPurpose::Account, "d?s;é".into());
+        };
+        check(odd, "xmpp:d%3Fs%3B%C3%A9@im.example?register;preauth=TOKEN");
+    }
+
+    #[test]
+    fn invitation_row_format() {
+        let mut wire_format = WireFormatTest::load("invites", "invitations");
+        wire_format.check_encoding("an id", token().invitation_id().as_bytes());
+        wire_format.check_codec(
+            "an invitation",
+            &invitation(),
+            Invitation::encode,
+            Invitation::decode,
+        );
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,487 @@
+//! Invitations (XEP-0401): users and operators create them, and people use them to create an
+//! account (XEP-0445) or to become a contact (XEP-0379). Also decides who may register, and stores
+//! the registrations that wait for an administrator.
+//!
+//! | file | |
+//! |---|---|
+//! | `invitation` | an invitation as it is stored, its token and its links |
+//! | `registration` | creates accounts, with an invitation, with approval, or freely |
+//! | `uses` | makes sure that an invitation is used once |
+//! | `approval` | registrations that wait for an administrator |
+//! | `page`, `apps` | the page that the link leads to |
+//!
+//! All rows of this module are in the settings table, because nodes of older versions keep unknown
+//! rows there, and can even be their home node.
+
+pub mod approval;
+pub mod apps;
+pub mod config;
+pub mod invitation;
+pub mod page;
+pub mod registration;
+mod uses;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tracing::info;
+
+use crate::c2s::negotiation::registration::{InvitationRequirement, RegistrationRules};
+use crate::features::invitations::config::{Config, Inviters};
+use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::session_manager::accounts::AccountStore;
+use crate::store::change::{ChangeError, DurableChange, Precondition};
+use crate::store::engine::StoreError;
+use crate::store::value_cache::ValueCache;
+use crate::store::{DurableTables, Table, key_of};
+use crate::util::unix_time::now_seconds;
+use crate::xmpp::jid::{BareJid, Domain};
+
+/// First part of an invitation's key in the settings table; the invitation's id follows.
+const NAME: &str = "invitations";
+
+/// If the cluster has this many invitations, users cannot create more. Operators can, up to twice
+/// this number. All invitations are cached in memory, which takes about 3 MB (not measured).
+const INVITATIONS_MAX: usize = 10_000;
+
+/// Maximum lifetime of an invitation.
+pub const LIFETIME_MAX: Duration = Duration::from_secs(366 * 86_400);
+
+/// How long an invitation is kept after it has expired, so that its page can say what has happened.
+/// Unmeasured default.
+const EXPIRED_RETENTION_SECONDS: u64 = 7 * 86_400;
+
+/// For this time after an invitation was used, the same client can use it again to repeat the
+/// registration. Clients do so if they have not received the result, because their node was killed.
+/// Unmeasured default.
+const REPEATABLE_SECONDS: u64 = 3_600;
+
+/// By how many seconds the clocks of two nodes may differ. Used when the times of an invitation and
+/// an account are compared. Equal to `AHEAD_MAX`, the limit for the timestamps of durable rows.
+const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
+
+/// Rules for registration; the same on all nodes.
+#[derive(Debug, Clone)]
+pub struct RegistrationPolicy {
+    /// The configuration section `[invitations]`.
+    pub config: Config,
+    /// Whether anyone may register without an invitation.
+    pub is_open: bool,
+    /// Whether an administrator has to approve accounts that are created without an invitation.
+    pub needs_approval: bool,
+    /// Rules for names and passwords.
+    pub rules: RegistrationRules,
+    /// The accounts that administer the server.
+    pub administrators: Vec<BareJid>,
+    /// Domains whose accounts this server hosts (`[server] domains`).
+    pub domains: BTreeSet<String>,
+    /// Base URL of the invitations' web pages, for each domain. Domains whose pages browsers cannot
+    /// reach are missing.
+    pub pages: BTreeMap<String, String>,
+}
+
+/// Creates, finds and uses invitations.
+#[derive(Debug)]
+pub struct Invites {
+    policy: RegistrationPolicy,
+    durable: Arc<DurableTables>,
+    accounts: Arc<AccountStore>,
+    cache: ValueCache<InvitationCache>,
+}
+
+/// All invitations of the cluster, by id.
+pub type InvitationsById = BTreeMap<String, Invitation>;
+
+/// All stored invitations.
+#[derive(Debug, Clone, Default)]
+struct InvitationCache {
+    all: Arc<InvitationsById>,
+    /// Until this time, in seconds since 1970, there is an invitation with which an account can be
+    /// created. 0: there is none.
+    registers_until: u64,
+}
+
+/// Details of a new invitation.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InviteOptions {
+    /// Whether an operator or administrator creates the invitation. Then the limits for users do
+    /// not apply, and the username may be a reserved one.
+    pub is_by_operator: bool,
+    /// The domain on which an account can be created. Empty: the domain of the inviter; without an
+    /// inviter, the only served domain.
+    pub domain: String,
+    /// The account that invites; `None`: an operator.
+    pub inviter: Option<BareJid>,
+    /// Whether the main purpose of the link is to become a contact of the inviter, and not to
+    /// create an account.
+    pub is_for_contact: bool,
+    /// Whether the invitation allows the creation of an account.
+    pub allows_registration: bool,
+    /// Username of the account that can be created; `None`: any.
+    pub username: Option<String>,
+    /// Whether the inviter and the new account become contacts.
+    pub adds_contact: bool,
+    /// Whether the invitation can be used several times.
+    pub is_reusable: bool,
+    /// How long the invitation is valid; `None`: the configured time.
+    pub lifetime: Option<Duration>,
+}
+
+/// A new invitation with its links, which cannot be shown again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CreatedInvitation {
+    /// The invitation's id, by which operators name it.
+    pub id: String,
+    /// The `xmpp:` link that opens the invitation in an app.
+    pub uri: String,
+    /// URL of the invitation's page; `None`: browsers cannot reach the pages of its domain.
+    pub page: Option<String>,
+    /// When the invitation expires.
+    pub expires_at: SystemTime,
+}
+
+/// An invitation with the accounts that have used it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedInvitation {
+    /// The invitation's id, by which operators name it.
+    pub id: String,
+    /// The invitation as it is stored.
+    pub invitation: Invitation,
+    /// Bare JIDs of the accounts that have used the invitation: new accounts, or new contacts of
+    /// the inviter.
+    pub used_by: Vec<String>,
+}
+
+/// Why an invitation cannot be created or revoked.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InviteError {
+    /// The configuration does not allow invitations to create accounts.
+    #[error("invitations to create accounts are turned off: see [invitations] accounts")]
+    Off,
+    /// No domain is given, and several are served.
+    #[error("several domains are served here: name one")]
+    WhichDomain,
+    /// The domain is not served here.
+    #[error("{0:?} is not served here")]
+    Domain(String),
+    /// The username is invalid, or reserved for operators.
+    #[error("{0:?} cannot be a username here")]
+    Name(String),
+    /// An operator wants to reserve a username for which there is already an account.
+    #[error("the account {0} exists already")]
+    Exists(BareJid),
+    /// This server cannot create accounts on the domain, because an external service manages them
+    /// (`[[auth]]`).
+    #[error("another service manages the accounts of {0}: create the account there")]
+    Outside(String),
+    /// The inviting account does not exist.
+    #[error("there is no account {0}")]
+    Inviter(BareJid),
+    /// The lifetime is out of range.
+    #[error("an invitation is valid for 1 minute to 366 days")]
+    Lifetime,
+    /// Too many invitations exist: of the inviting user, or in the whole cluster.
+    #[error("there are too many invitations: revoke some, or wait until they expire")]
+    Full,
+    /// There is no such invitation.
+    #[error("there is no invitation {0}; `jabiru invite list` shows all")]
+    Missing(String),
+    /// The storage or the random generator failed.
+    #[error("{0}")]
+    Unable(String),
+}
+
+/// Result of looking up an invitation by its token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum InvitationLookup {
+    /// The invitation can be used.
+    Open(Invitation),
+    /// The invitation can be used only once, and was used.
+    Used(Invitation),
+    /// The invitation has expired, or its inviter was removed or banned.
+    Expired,
+    /// No invitation has this token.
+    Unknown,
+}
+
+impl From<StoreError> for InviteError {
+    fn from(error: StoreError) -> Self {
+        Self::Unable(error.to_string())
+    }
+}
+
+impl From<ChangeError> for InviteError {
+    fn from(error: ChangeError) -> Self {
+        Self::Unable(error.to_string())
+    }
+}
+
+impl Invites {
+    /// Creates the interface to the invitations that are stored in `durable`. `policy`: the rules
+    /// for registration.
+    pub fn new(
+        policy: RegistrationPolicy,
+        durable: Arc<DurableTables>,
+        accounts: Arc<AccountStore>,
+    ) -> Self {
+        Self { policy, durable, accounts, cache: ValueCache::default() }
+    }
+
+    /// The rules for registration.
+    pub fn policy(&self) -> &RegistrationPolicy {
+        &self.policy
+    }
+
+    /// Whether a client can, or must, present an invitation to register. `Off`: no valid invitation
+    /// allows registration, so clients can register only if they need no invitation.
+    pub fn registration_mode(&self) -> InvitationRequirement {
+        let registers = self.policy.config.accounts != Inviters::Nobody
+            && self.cached().registers_until > now_seconds();
+        match (registers, self.policy.is_open) {
+            (false, _) => InvitationRequirement::Off,
+            (true, true) => InvitationRequirement::Optional,
+            (true, false) => InvitationRequirement::Required,
+        }
+    }
+
+    /// The rules for the names and passwords of new accounts. `None`: registration is not possible.
+    /// `invitations`: the result of [`Self::registration_mode`].
+    pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
+        let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
+        is_possible.then(|| self.policy.rules.clone())
+    }
+
+    /// Whether administrators may invite people to create an account.
+    pub fn may_admins_invite(&self) -> bool {
+        self.policy.config.accounts != Inviters::Nobody
+    }
+
+    /// Whether a user who is not an administrator may invite people to create an account.
+    pub fn may_users_invite(&self) -> bool {
+        self.policy.config.accounts == Inviters::Users
+    }
+
+    /// All invitations, including expired ones. If the store cannot be read, the invitations that
+    /// were read last.
+    pub fn all(&self) -> Arc<InvitationsById> {
+        self.cached().all
+    }
+
+    fn cached(&self) -> InvitationCache {
+        let changes = self.durable.write_count_of_owner(Table::Settings, NAME);
+        self.cache.get_or_read(changes, || {
+            let rows = self.durable.rows_of_owner(Table::Settings, NAME)?.into_iter();
+            let rows = rows.filter_map(|(id, row)| {
+                Some((String::from_utf8(id).ok()?, Invitation::decode(&row)?))
+            });
+            let all: InvitationsById = rows.collect();
+            let registering = all.values().filter(|invitation| invitation.allows_registration);
+            let registers_until =
+                registering.map(|invitation| invitation.expires_at).max().unwrap_or_default();
+            Ok(InvitationCache { all: Arc::new(all), registers_until })
+        })
+    }
+
+    /// All invitations with the accounts that have used them, ordered by the time of their
+    /// creation.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn list(&self) -> Result<Vec<ListedInvitation>, StoreError> {
+        let mut uses = self.users_by_invitation()?;
+        let listed = |(id, invitation): (&String, &Invitation)| ListedInvitation {
+            id: id.clone(),
+            invitation: invitation.clone(),
+            used_by: uses.remove(id).unwrap_or_default(),
+        };
+        let mut all: Vec<ListedInvitation> = self.all().iter().map(listed).collect();
+        all.sort_by_key(|listed| listed.invitation.created_at);
+        Ok(all)
+    }
+
+    /// Creates and stores an invitation with a new random token.
+    ///
+    /// # Errors
+    /// [`InviteError`].
+    pub async fn create(&self, options: InviteOptions) -> Result<CreatedInvitation, InviteError> {
+        let lifetime = options.lifetime.unwrap_or(self.policy.config.keep.get());
+        if lifetime < Duration::from_secs(60) || lifetime > LIFETIME_MAX {
+            return Err(InviteError::Lifetime);
+        }
+        if options.allows_registration && self.policy.config.accounts == Inviters::Nobody {
+            return Err(InviteError::Off);
+        }
+        let domain = self.resolve_domain(&options)?;
+        let account =
+            options.username.as_ref().map(|name| self.check_username(name, &domain, &options));
+        let account = account.transpose()?;
+        let is_outside = self.is_external(&domain, account.as_deref());
+        if is_outside && !options.is_for_contact {
+            return Err(InviteError::Outside(domain.as_str().to_owned()));
+        }
+        let now = now_seconds();
+        let all = self.all();
+        let inviter = options.inviter.as_ref().map_or("", BareJid::as_str);
+        let own_count = || {
+            all.values()
+                .filter(|invitation| invitation.inviter == inviter && invitation.expires_at > now)
+                .count()
+        };
+        let is_over_user_limit =
+            !options.is_by_operator && own_count() >= self.policy.config.per_user_max;
+        // the invitations of users must not keep operators from inviting
+        let invitations_max =
+            if options.is_by_operator { 2 * INVITATIONS_MAX } else { INVITATIONS_MAX };
+        if is_over_user_limit || all.len() >= invitations_max {
+            return Err(InviteError::Full);
+        }
+        if let Some(inviter) = &options.inviter
+            && !self.accounts.exists(inviter)?
+        {
+            return Err(InviteError::Inviter(inviter.clone()));
+        }
+        let token = InvitationToken::new();
+        let token = token.ok_or_else(|| InviteError::Unable("there are no random bytes".into()))?;
+        let purpose =
+            if options.is_for_contact { LinkPurpose::Contact } else { LinkPurpose::Account };
+        let invitation = Invitation {
+            inviter: inviter.to_owned(),
+            allows_registration: options.allows_registration && !is_outside,
+            username: account.unwrap_or_default(),
+            adds_contact: options.adds_contact && options.inviter.is_some(),
+            is_reusable: options.is_reusable,
+            created_at: now,
+            expires_at: now.saturating_add(lifetime.as_secs()),
+            ..Invitation::with_token(&token, purpose, domain.as_str())
+        };
+        let id = token.invitation_id();
+        let change = DurableChange::put(Table::Settings, key(&id), invitation.encode());
+        self.durable.change([change.with_precondition(Precondition::Absent)]).await?;
+        info!(%id, inviter, "invitation created");
+        let (uri, page) = (invitation.uri(&token), self.page_url(&invitation, &token));
+        Ok(CreatedInvitation { id, uri, page, expires_at: invitation.expiry_time() })
+    }
+
+    fn resolve_domain(&self, options: &InviteOptions) -> Result<Domain, InviteError> {
+        let mut all = self.policy.domains.iter();
+        let name = match (options.domain.as_str(), &options.inviter, all.next(), all.next()) {
+            ("", Some(inviter), ..) => inviter.domain(),
+            ("", None, Some(only), None) => only,
+            ("", ..) => return Err(InviteError::WhichDomain),
+            (name, ..) => name,
+        };
+        let domain = Domain::parse(name).ok();
+        let domain = domain.filter(|domain| self.policy.domains.contains(domain.as_str()));
+        domain.ok_or_else(|| InviteError::Domain(name.to_owned()))
+    }
+
+    /// Checks the username that an invitation reserves, and returns it in normalised form.
+    ///
+    /// Operators may choose any name that no account has. Users may not choose names that only
+    /// operators may assign. If an account has the name, users get no error, so that they cannot
+    /// find out which accounts exist.
+    fn check_username(
+        &self,
+        name: &str,
+        domain: &Domain,
+        options: &InviteOptions,
+    ) -> Result<String, InviteError> {
+        let invalid = || InviteError::Name(name.to_owned());
+        let account = BareJid::of_account(name, domain).map_err(|_| invalid())?;
+        match options.is_by_operator {
+            false if self.policy.rules.is_reserved(&account) => return Err(invalid()),
+            true if self.accounts.exists(&account)? => return Err(InviteError::Exists(account)),
+            _ => {}
+        }
+        Ok(account.local().unwrap_or_default().to_owned())
+    }
+
+    /// Whether an external service (`[[auth]]`), and not this server, manages the account with the
+    /// username `account`. `None`: whether it manages any accounts of the domain.
+    fn is_external(&self, domain: &Domain, account: Option<&str>) -> bool {
+        match account.and_then(|name| BareJid::of_account(name, domain).ok()) {
+            Some(account) => self.accounts.auth_service(&account).is_some(),
+            None => {
+                self.accounts.auth_services().domains().any(|(name, _)| name == domain.as_str())
+            }
+        }
+    }
+
+    /// URL of an invitation's page; `None`: browsers cannot reach the pages of its domain.
+    pub fn page_url(&self, invitation: &Invitation, token: &InvitationToken) -> Option<String> {
+        let base = self.policy.pages.get(&invitation.domain)?;
+        Some(format!("{base}{}{}", page::PATH, token.as_str()))
+    }
+
+    /// Revokes the invitation with this id.
+    ///
+    /// # Errors
+    /// [`InviteError`].
+    pub async fn revoke(&self, id: &str) -> Result<(), InviteError> {
+        if !self.all().contains_key(id) {
+            return Err(InviteError::Missing(id.to_owned()));
+        }
+        self.durable.change([DurableChange::remove(Table::Settings, key(id))]).await?;
+        info!(%id, "invitation revoked");
+        Ok(())
+    }
+
+    /// Finds the invitation with this token, and whether it can be used.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn find(&self, token: &InvitationToken) -> Result<InvitationLookup, StoreError> {
+        let Some(invitation) = self.stored_invitation(token)? else {
+            return Ok(InvitationLookup::Unknown);
+        };
+        if !invitation.is_reusable && self.last_use(&token.invitation_id(), "")?.is_some() {
+            return Ok(InvitationLookup::Used(invitation));
+        }
+        let is_valid =
+            invitation.expires_at > now_seconds() && self.is_inviter_valid(&invitation)?;
+        Ok(if is_valid { InvitationLookup::Open(invitation) } else { InvitationLookup::Expired })
+    }
+
+    /// The stored invitation with this token; `None`: there is none.
+    fn stored_invitation(&self, token: &InvitationToken) -> Result<Option<Invitation>, StoreError> {
+        let stored = self.durable.get(Table::Settings, &key(&token.invitation_id()))?;
+        let invitation = stored.and_then(|stored| Invitation::decode(&stored));
+        Ok(invitation.filter(|invitation| invitation.matches(token)))
+    }
+
+    /// Whether the inviter still exists and is not banned. Always `true` if an operator has
+    /// invited.
+    ///
+    /// If the inviter's account is newer than the invitation, it is another account with the same
+    /// name, and the result is `false`.
+    fn is_inviter_valid(&self, invitation: &Invitation) -> Result<bool, StoreError> {
+        let Ok(inviter) = BareJid::parse(&invitation.inviter) else { return Ok(true) };
+        if !self.accounts.may_be_used(&inviter)? {
+            return Ok(false);
+        }
+        let created_millis =
+            self.accounts.incarnation(&inviter)?.map(|incarnation| incarnation.created_millis());
+        Ok(created_millis.is_none_or(|created_millis| {
+            created_millis / 1_000 <= invitation.created_at + CLOCK_SKEW_SECONDS_MAX
+        }))
+    }
+
+    /// Whether a valid and unused invitation reserves this account's username.
+    fn is_username_reserved(&self, account: &BareJid) -> Result<bool, StoreError> {
+        let (name, now) = (account.local().unwrap_or_default(), now_seconds());
+        for (id, invitation) in self.all().iter() {
+            let matches = invitation.username == name
+                && invitation.domain == account.domain()
+                && invitation.expires_at > now;
+            if matches && self.last_use(id, "")?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn key(id: &str) -> Vec<u8> {
+    key_of(NAME, id.as_bytes())
+}

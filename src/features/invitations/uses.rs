@@ -1,0 +1,295 @@
+//! Makes sure that an invitation is used only once, even if it is presented to several nodes at the
+//! same time, or if a node is killed.
+//!
+//! Each use begins with a new row. One node, the home node of these rows, makes all changes of
+//! them. If two clients use an invitation at the same time, it accepts only the first row. The row
+//! contains the credentials of the new account. The node that has stored the row creates the
+//! account; if that node is killed, the home node of the rows does (`Invites::run_maintenance`).
+//!
+//! If the account cannot be created, for example because the username was taken in the meantime,
+//! the row is marked as void. The invitation can then be used again, with a new row whose key has
+//! the next number. With an invitation for several accounts, a username can be registered again
+//! after its account was removed. The earlier use becomes void then.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::features::invitations::invitation::{Invitation, InvitationToken};
+use crate::features::invitations::{Invites, REPEATABLE_SECONDS};
+use crate::sasl::credentials::Credentials;
+use crate::store::change::{ChangeError, DurableChange, Precondition};
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
+use crate::util::unix_time::now_seconds;
+use crate::xmpp::jid::BareJid;
+
+/// First part of the key under which the use of an invitation is stored in the settings table. The
+/// function `key` adds the other parts.
+pub(super) const NAME: &str = "uses of invitations";
+
+/// An invitation is refused after this many uses that did not create an account, or whose account
+/// was removed ([`Progress::Void`]). If the invitation is for several accounts, the uses for each
+/// account are counted separately. Unmeasured default: far more than happen by accident.
+const FAILED_USES_MAX: u8 = 16;
+
+/// Progress of one use of an invitation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Progress {
+    /// The account is being created.
+    Begun,
+    /// The account exists, but the inviter is not its contact yet.
+    Created,
+    /// The use is complete.
+    Done,
+    /// The use does not count: the account was not created, or was removed.
+    Void,
+}
+
+/// One use of an invitation, as it is stored. This struct cannot get new fields: [`Self::encode`]
+/// appends the keys for SCRAM-SHA-512 to it, and new data can only follow these keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct InvitationUse {
+    /// Bare JID of the new account, or of the new contact.
+    pub(super) used_by: String,
+    pub(super) progress: Progress,
+    /// When the use began, in seconds since 1970.
+    pub(super) began_at: u64,
+    /// Credentials for the new account; `None` after the account was created, or if the invitation
+    /// was used by a new contact.
+    pub(super) credentials: Option<Credentials>,
+}
+
+/// A use of an invitation, and the key under which it is stored.
+pub(super) struct StoredUse {
+    pub(super) key: Vec<u8>,
+    pub(super) content: InvitationUse,
+}
+
+/// Result of an attempt to use an invitation.
+pub(super) enum InvitationClaim {
+    /// The account has used the invitation for the first time; the use is stored.
+    New(StoredUse),
+    /// The account had used the invitation before. Contains that earlier use.
+    Repeated(StoredUse),
+    /// Another account has used the invitation, or too many of its uses are void.
+    Refused,
+}
+
+impl InvitationUse {
+    pub(super) fn decode(stored: &[u8]) -> Option<Self> {
+        let (mut used, rest) = postcard::take_from_bytes::<Self>(stored).ok()?;
+        if let Some(credentials) = &mut used.credentials {
+            credentials.decode_sha512(rest);
+        }
+        Some(used)
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut used = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        used.extend(self.credentials.iter().flat_map(Credentials::encode_sha512));
+        used
+    }
+
+    /// Whether the client that has used the invitation can still repeat its registration.
+    pub(super) fn may_be_repeated(&self) -> bool {
+        now_seconds().saturating_sub(self.began_at) < REPEATABLE_SECONDS
+    }
+}
+
+impl Invites {
+    /// Records that `by` uses an invitation, unless another account has used it. `by` is a new
+    /// account, or a new contact of the inviter. `credentials`: those of the new account, which are
+    /// stored until it exists; `None` for a new contact.
+    ///
+    /// # Errors
+    /// [`ChangeError`]: it is unknown whether the invitation was used. The same account may try
+    /// again.
+    pub(super) async fn claim(
+        &self,
+        (invitation, token): (&Invitation, &InvitationToken),
+        by: &BareJid,
+        credentials: Option<Credentials>,
+    ) -> Result<InvitationClaim, ChangeError> {
+        let slot = if invitation.is_reusable { by.as_str() } else { "" };
+        let progress = if credentials.is_some() { Progress::Begun } else { Progress::Done };
+        let new = InvitationUse {
+            used_by: by.to_string(),
+            progress,
+            began_at: now_seconds(),
+            credentials,
+        };
+        for number in 0..FAILED_USES_MAX {
+            let key = key(&token.invitation_id(), slot, number);
+            let mut used = self.stored_use(&key)?;
+            if used.is_none() {
+                let change = DurableChange::put(Table::Settings, key.clone(), new.encode());
+                match self.durable.change([change.with_precondition(Precondition::Absent)]).await {
+                    Ok(_) => return Ok(InvitationClaim::New(StoredUse { key, content: new })),
+                    Err(ChangeError::Exists) => {
+                        // the row of the other use may not have reached this node yet
+                        self.durable.flush().await;
+                        used = self.stored_use(&key)?;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            let used = used.ok_or(ChangeError::Conflict)?;
+            match used.progress {
+                Progress::Void => {}
+                _ if used.used_by == by.as_str() => {
+                    return Ok(InvitationClaim::Repeated(StoredUse { key, content: used }));
+                }
+                _ => return Ok(InvitationClaim::Refused),
+            }
+        }
+        Ok(InvitationClaim::Refused)
+    }
+
+    /// Records the progress of a use. Also removes the credentials from the stored use, because the
+    /// account has its own copy by then, or cannot be created.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub(super) async fn store_progress(
+        &self,
+        StoredUse { key, content: used }: &StoredUse,
+        progress: Progress,
+    ) -> Result<(), ChangeError> {
+        let used = InvitationUse { progress, credentials: None, ..used.clone() };
+        let change = DurableChange::put(Table::Settings, key.clone(), used.encode());
+        self.durable.change([change]).await.map(drop)
+    }
+
+    /// The use of the invitation `id` that counts; uses in the state [`Progress::Void`] do not.
+    /// `None`: the invitation can still be used. `slot`: the account, if the invitation is for
+    /// several accounts; otherwise empty.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(super) fn last_use(
+        &self,
+        id: &str,
+        slot: &str,
+    ) -> Result<Option<InvitationUse>, StoreError> {
+        Ok(self.last_stored_use(id, slot)?.map(|stored_use| stored_use.content))
+    }
+
+    fn last_stored_use(&self, id: &str, slot: &str) -> Result<Option<StoredUse>, StoreError> {
+        for number in 0..FAILED_USES_MAX {
+            let key = key(id, slot, number);
+            match self.stored_use(&key)? {
+                Some(content) if content.progress != Progress::Void => {
+                    return Ok(Some(StoredUse { key, content }));
+                }
+                Some(_) => {}
+                None => break,
+            }
+        }
+        Ok(None)
+    }
+
+    /// If the account was removed, marks its use of an invitation for several accounts as void, so
+    /// that the username can be registered again.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub(super) async fn void_use_of_removed_account(
+        &self,
+        token: &InvitationToken,
+        account: &BareJid,
+    ) -> Result<(), ChangeError> {
+        let stored_use = self.last_stored_use(&token.invitation_id(), account.as_str())?;
+        let Some(stored_use) = stored_use else { return Ok(()) };
+        let is_created = matches!(stored_use.content.progress, Progress::Created | Progress::Done);
+        if !is_created || self.accounts.exists(account)? {
+            return Ok(());
+        }
+        // an account that does not exist here may be a new one whose row has not reached this node
+        // yet
+        let was_removed = !stored_use.content.may_be_repeated()
+            || self.durable.has_row_or_tombstone(Table::Accounts, account.as_str().as_bytes())?;
+        if was_removed {
+            self.store_progress(&stored_use, Progress::Void).await?;
+            // `claim` reads the row from this node's disk: wait until it is there
+            self.durable.flush().await;
+        }
+        Ok(())
+    }
+
+    /// The accounts that have used each invitation, by the invitation's id.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(super) fn users_by_invitation(&self) -> Result<BTreeMap<String, Vec<String>>, StoreError> {
+        let mut all = BTreeMap::<String, Vec<String>>::new();
+        for (rest, stored) in self.durable.rows_of_owner(Table::Settings, NAME)? {
+            let used =
+                InvitationUse::decode(&stored).filter(|used| used.progress != Progress::Void);
+            let Some(used) = used else { continue };
+            all.entry(String::from_utf8_lossy(invitation_id(&rest)).into_owned())
+                .or_default()
+                .push(used.used_by);
+        }
+        Ok(all)
+    }
+
+    fn stored_use(&self, key: &[u8]) -> Result<Option<InvitationUse>, StoreError> {
+        let stored = self.durable.get(Table::Settings, key)?;
+        Ok(stored.and_then(|stored| InvitationUse::decode(&stored)))
+    }
+}
+
+/// The key under which one use of the invitation `id` is stored. `slot`: the account, if the
+/// invitation is for several accounts; otherwise empty. `number`: how many earlier uses with the
+/// same `slot` do not count ([`Progress::Void`]).
+fn key(id: &str, slot: &str, number: u8) -> Vec<u8> {
+    key_of(NAME, &[id.as_bytes(), &[0], slot.as_bytes(), &[0, number]].concat())
+}
+
+/// Returns the id of the invitation from the key of a stored use. `rest`: the key without [`NAME`].
+pub(super) fn invitation_id(rest: &[u8]) -> &[u8] {
+    rest.split(|byte| *byte == 0).next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sasl::credentials::Iterations;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn invitation_use_row_format() {
+        let mut wire_format = WireFormatTest::load("invites", "uses");
+        wire_format.check_encoding("a key", &key("0123456789ab", "", 1));
+        wire_format.check_encoding("a key of one account", &key("0123456789ab", "juliet@im", 0));
+        assert_eq!(invitation_id(b"0123456789ab\0\0\x01"), b"0123456789ab");
+        let few = Iterations::try_from(4096).expect("allowed");
+        let credentials = Credentials::from_password("x", [7; 16], few).expect("a password");
+        let (used_by, began_at) = ("juliet@im".to_owned(), 1_790_000_000);
+        let begun = InvitationUse {
+            used_by,
+            progress: Progress::Begun,
+            began_at,
+            credentials: Some(credentials),
+        };
+        wire_format.check_codec(
+            "one that has begun",
+            &begun,
+            InvitationUse::encode,
+            InvitationUse::decode,
+        );
+        for (name, progress) in
+            [("created", Progress::Created), ("done", Progress::Done), ("void", Progress::Void)]
+        {
+            let used = InvitationUse { progress, credentials: None, ..begun.clone() };
+            wire_format.check_codec(
+                &format!("one that is {name}"),
+                &used,
+                InvitationUse::encode,
+                InvitationUse::decode,
+            );
+        }
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,39 @@
+//! Access to a room's archive, for all who may enter the room at the time of the request (XEP-0313
+//! §6.1.2).
+
+use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::handler::RoomHandler;
+use crate::features::muc::settings::Whois;
+use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+
+impl RoomHandler<'_> {
+    /// Checks whether the sender of a request may read the room's archive. The sender need not be
+    /// an occupant. On success, sets the field `archive_access` to what the sender may see: the
+    /// authors' real addresses, or only their nicknames.
+    pub(super) fn handle_archive_query(&mut self) -> Result<(), StanzaError> {
+        if !matches!(self.context.archive, RoomArchiveState::On(_)) {
+            return Err(StanzaCondition::ServiceUnavailable.into());
+        }
+        let account = self.account();
+        let forbidden = |_| StanzaError::from(StanzaCondition::Forbidden);
+        self.may_be_in_room(&account).map_err(forbidden)?;
+        let affiliation = self.state.affiliation(&account);
+        let settings = &self.state.stored.settings;
+        let occupant = self.state.occupant_by_jid(&self.from);
+        // occupants have proved that they know the password; owners can read it in the
+        // configuration
+        let knows_password =
+            settings.password.is_empty() || occupant.is_some() || affiliation == Affiliation::Owner;
+        if !knows_password {
+            return Err(StanzaCondition::Forbidden.into());
+        }
+        // users who are not in the room get the role that they would have after entering
+        let role = Role::initial(affiliation, settings.is_moderated);
+        let role = occupant.map_or(role, |occupant| occupant.role);
+        let sees_all = settings.whois == Whois::Anyone || role == Role::Moderator;
+        self.archive_access =
+            Some(if sees_all { SenderVisibility::Addresses } else { SenderVisibility::Nicknames });
+        Ok(())
+    }
+}

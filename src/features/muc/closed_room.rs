@@ -1,0 +1,113 @@
+//! The record of a persistent room that was closed. Users who enter the room from a bookmark get an
+//! error with the address of the room's successor, instead of creating a new room. Only an
+//! administrator of the service can create the room again: the clients of former owners also enter
+//! from bookmarks, and would create it by accident.
+
+use serde::{Deserialize, Serialize};
+
+use crate::features::muc::room_parts::StoredRoom;
+use crate::features::muc::settings::RoomSettings;
+use crate::xml::element::Element;
+use crate::xmpp::error::StanzaCondition;
+use crate::xmpp::jid::Jid;
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::namespaces::{CLIENT, MUC, MUC_USER, STANZA_ERRORS};
+use crate::xmpp::stanza::Stanza;
+
+/// How long the record is kept, in seconds: 30 days, as on other servers.
+const RETENTION_SECONDS: u64 = 30 * 24 * 3_600;
+
+/// The record of a closed room. Extend this struct only at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedRoom {
+    /// When the room was closed, in seconds since 1970.
+    closed_at: u64,
+    /// The reason why the room was closed; empty if none was given.
+    reason: Box<str>,
+    /// The room that replaces the closed one; `None` if none was given.
+    successor: Option<Jid>,
+}
+
+/// Decodes the persistent room in a row of the table of rooms; `None` if the row only records that
+/// the room was closed.
+pub fn persistent_room(stored: &[u8]) -> Option<StoredRoom> {
+    StoredRoom::decode(stored).filter(|room| room.settings.is_persistent)
+}
+
+impl ClosedRoom {
+    /// Creates the record of a room that was closed at `closed_at`, in seconds since 1970.
+    pub fn new(closed_at: u64, reason: Option<String>, successor: Option<Jid>) -> Self {
+        Self { closed_at, reason: reason.unwrap_or_default().into(), successor }
+    }
+
+    /// Encodes the record as a row of the table of rooms. Versions of this server that do not know
+    /// such records find no persistent room in the row.
+    pub fn encode(&self) -> Vec<u8> {
+        let settings = RoomSettings { is_public: false, ..RoomSettings::default() };
+        let empty_row = StoredRoom { settings, ..StoredRoom::default() }.encode();
+        let closed = postcard::to_stdvec(self).expect("postcard can serialize all its fields");
+        [empty_row, closed].concat()
+    }
+
+    /// Decodes the record in a row of the table of rooms; `None` if the row has none, or if the
+    /// record has expired. `now` is in seconds since 1970.
+    pub fn decode(stored: &[u8], now: u64) -> Option<Self> {
+        let (room, rest) = postcard::take_from_bytes::<StoredRoom>(stored).ok()?;
+        let (closed, _) = postcard::take_from_bytes::<Self>(rest).ok()?;
+        (!room.settings.is_persistent && !closed.is_expired(now)).then_some(closed)
+    }
+
+    /// Whether a row of the table of rooms can be removed, because it has neither a persistent room
+    /// nor a record that is still valid. `now` is in seconds since 1970.
+    pub fn is_expired_row(stored: &[u8], now: u64) -> bool {
+        let decoded = postcard::take_from_bytes::<StoredRoom>(stored);
+        decoded.is_ok_and(|(room, _)| !room.settings.is_persistent)
+            && Self::decode(stored, now).is_none()
+    }
+
+    fn is_expired(&self, now: u64) -> bool {
+        now.saturating_sub(self.closed_at) > RETENTION_SECONDS
+    }
+
+    /// The `<destroy/>` element that occupants get when the room is closed.
+    pub(super) fn destroy_element(&self) -> Element {
+        let mut destroy = Element::new("destroy", MUC_USER);
+        if let Some(successor) = &self.successor {
+            destroy = destroy.attr("jid", successor.as_str());
+        }
+        match self.reason.is_empty() {
+            true => destroy,
+            false => destroy.child(Element::new("reason", MUC_USER).text(&*self.reason)),
+        }
+    }
+
+    /// The answer to an attempt to enter the closed room (RFC 6120 §8.3.3.5).
+    pub(super) fn gone_error(&self, stanza: &Stanza) -> Stanza {
+        let mut gone = Element::new("gone", STANZA_ERRORS);
+        if let Some(successor) = &self.successor {
+            gone = gone.text(format!("xmpp:{}?join", encode_uri(successor.as_str())));
+        }
+        let error = Element::new("error", CLIENT).attr("type", "cancel");
+        let mut error = match StanzaCondition::Gone.legacy_code() {
+            Some(code) => error.attr("code", code).child(gone),
+            None => error.child(gone),
+        };
+        if !self.reason.is_empty() {
+            error = error.child(Element::new("text", STANZA_ERRORS).text(&*self.reason));
+        }
+        let mut payload = Element::new("x", MUC).to_bytes(CLIENT).to_vec();
+        error.write(CLIENT, &mut payload);
+        let (from, to) = (stanza.to.clone(), stanza.from.clone());
+        let answer = Stanza::new(Kind::Presence(PresenceType::Error), from, to, payload.into());
+        Stanza { id: stanza.id.clone(), ..answer }
+    }
+}
+
+/// Percent-encodes an address for an `xmpp:` URI (RFC 5122 §2.2).
+fn encode_uri(address: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/".contains(&byte);
+    address.bytes().fold(String::new(), |uri, byte| match is_plain(byte) {
+        true => uri + char::from(byte).encode_utf8(&mut [0; 4]),
+        false => uri + &format!("%{byte:02X}"),
+    })
+}

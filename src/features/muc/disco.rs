@@ -1,0 +1,108 @@
+//! Service discovery of rooms and of the domains that host them (XEP-0045 §6).
+
+use bytes::Bytes;
+
+use crate::features::muc::form;
+use crate::features::muc::settings::Whois;
+use crate::features::muc::state::RoomState;
+use crate::features::muc::vcard::avatar_hashes;
+use crate::router::archive::rooms::RoomArchiveState;
+use crate::xml::element::Element;
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::namespaces::{
+    CLIENT, DATA, DISCO_INFO, DISCO_ITEMS, MAM, MAM_EXTENDED, MODERATION, MUC, OCCUPANT_ID,
+    OLD_MODERATION, PING, STANZA_ID, VCARD,
+};
+use crate::xmpp::stanza::Stanza;
+
+/// The features that the service and each room announce.
+const FEATURES: [&str; 8] = [
+    DISCO_INFO,
+    DISCO_ITEMS,
+    MUC,
+    "http://jabber.org/protocol/muc#stable_id",
+    "http://jabber.org/protocol/muc#self-ping-optimization",
+    OCCUPANT_ID,
+    PING,
+    VCARD,
+];
+
+fn disco_info(name: &str, features: impl IntoIterator<Item = &'static str>) -> Element {
+    let identity = Element::new("identity", DISCO_INFO)
+        .attr("category", "conference")
+        .attr("type", "text")
+        .attr("name", name);
+    let query = Element::new("query", DISCO_INFO).child(identity);
+    features.into_iter().fold(query, |query, feature| {
+        query.child(Element::new("feature", DISCO_INFO).attr("var", feature))
+    })
+}
+
+/// The disco#info answer of the service.
+pub fn service_info() -> Element {
+    disco_info("Chat rooms", FEATURES)
+}
+
+/// The disco#items answer of the service: the addresses of `rooms` with their names, which may be
+/// empty.
+pub fn room_items(rooms: impl IntoIterator<Item = (BareJid, Box<str>)>) -> Element {
+    rooms.into_iter().fold(Element::new("query", DISCO_ITEMS), |query, (jid, name)| {
+        let item = Element::new("item", DISCO_ITEMS).attr("jid", jid.as_str());
+        query.child(if name.is_empty() { item } else { item.attr("name", name) })
+    })
+}
+
+impl RoomState {
+    /// The name of the room; if it has none, the local part of its address.
+    pub fn title(&self) -> &str {
+        match &*self.stored.settings.name {
+            "" => self.jid.local().unwrap_or_default(),
+            name => name,
+        }
+    }
+
+    /// The disco#info answer of the room. `history`: the maximum number of messages in the history;
+    /// `vcard`: the room's vCard, for the hash of the avatar.
+    pub(super) fn disco_info(
+        &self,
+        history: usize,
+        archive: RoomArchiveState,
+        vcard: Option<&Bytes>,
+    ) -> Element {
+        let settings = &self.stored.settings;
+        let either = |condition, yes, no| if condition { yes } else { no };
+        let room_features = [
+            STANZA_ID,
+            MODERATION,
+            OLD_MODERATION,
+            either(settings.is_persistent, "muc_persistent", "muc_temporary"),
+            either(settings.is_public, "muc_public", "muc_hidden"),
+            either(settings.is_members_only, "muc_membersonly", "muc_open"),
+            either(settings.is_moderated, "muc_moderated", "muc_unmoderated"),
+            either(!settings.password.is_empty(), "muc_passwordprotected", "muc_unsecured"),
+            either(settings.whois == Whois::Anyone, "muc_nonanonymous", "muc_semianonymous"),
+        ];
+        let subject = Stanza::parse_bytes(self.subject_message()).ok();
+        let subject = subject.and_then(|message| message.elements().ok()).unwrap_or_default();
+        let subject = subject.iter().find(|element| element.is("subject", CLIENT));
+        let subject = subject.map(Element::own_text).unwrap_or_default();
+        let info = form::info_form(settings, &subject, self.occupants().len(), history);
+        let hashes = vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();
+        let info = match hashes.is_empty() {
+            true => info,
+            false => {
+                let field = Element::new("field", DATA)
+                    .attr("var", "muc#roominfo_avatarhash")
+                    .attr("type", "text-multi");
+                let value = |hash: String| Element::new("value", DATA).text(hash);
+                info.child(hashes.into_iter().map(value).fold(field, Element::child))
+            }
+        };
+        let archive: &[&str] = match archive {
+            RoomArchiveState::On(_) => &[MAM, MAM_EXTENDED],
+            RoomArchiveState::Off | RoomArchiveState::Unavailable => &[],
+        };
+        let features = FEATURES.into_iter().chain(room_features).chain(archive.iter().copied());
+        disco_info(self.title(), features).child(info)
+    }
+}

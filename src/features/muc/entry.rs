@@ -1,0 +1,379 @@
+//! Entering a room, changing the nickname and changing the presence (XEP-0045 §7.2, §7.6, §7.7).
+
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+
+use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::handler::RoomHandler;
+use crate::features::muc::limits::PRESENCE_LIMIT;
+use crate::features::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
+use crate::features::muc::settings::Whois;
+use crate::features::muc::stanzas::{self, PresenceDetails};
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients};
+use crate::router::archive::rooms::RoomArchiveState;
+use crate::sasl::hash::HashFunction;
+use crate::xml::element::Element;
+use crate::xmpp::date;
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, FullJid, Jid};
+use crate::xmpp::namespaces::MUC;
+
+/// The maximum number of sessions that one account may have under one nickname; further ones are
+/// refused. This is also the default limit for all sessions of an account.
+const SESSIONS_PER_OCCUPANT_MAX: usize = 10;
+
+/// How long a new room stays locked while its owner configures it. After that, the default
+/// configuration applies (§10.1.1). Unmeasured default: longer than filling in a form takes.
+const LOCKED_SECONDS_MAX: u64 = 300;
+
+/// The length of an occupant id in hexadecimal digits: 128 bits.
+const ID_DIGITS: usize = 32;
+
+/// Which of an occupant's own sessions get the new presence from [`RoomHandler::send_presence`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SelfPresence {
+    /// All sessions except the one that is entering: it gets the presence in
+    /// [`RoomOutput::Welcome`].
+    InWelcome,
+    /// All sessions of the occupant: none of them is entering the room.
+    Separate,
+}
+
+impl RoomHandler<'_> {
+    /// Handles available presence: the sender enters the room, changes the nickname or updates the
+    /// presence.
+    pub(super) fn handle_available_presence(&mut self) -> Result<(), StanzaError> {
+        let stanza = &self.input.stanza;
+        let address = stanza.to.as_ref().and_then(Jid::to_full);
+        let is_visible = |to: &FullJid| !to.resource().trim().is_empty();
+        let Some(address) = address.filter(is_visible) else {
+            return Err(StanzaError::from(StanzaCondition::JidMalformed)
+                .with_text("a room is entered under a nickname"));
+        };
+        let presence = stanzas::without_room_elements(stanza)?;
+        PRESENCE_LIMIT.check(presence.len())?;
+        let elements = stanza.elements().unwrap_or_default();
+        let x = elements.iter().find(|element| element.is("x", MUC));
+        match (self.state.occupant_by_jid(&self.from).cloned(), x) {
+            // a client that enters again may have lost the state of the room: send everything again
+            (Some(occupant), Some(x)) if occupant.address == address => {
+                let after = self.with_new_presence(occupant, presence);
+                self.try_apply_change(RoomChange::Occupant(after.clone()))?;
+                self.send_welcome(Vec::new(), parse_history_request(x, self.seconds()));
+                self.send_presence(&after, &PresenceDetails::default(), SelfPresence::InWelcome);
+                self.send_avatar_hash();
+                Ok(())
+            }
+            (Some(occupant), _) if occupant.address == address => {
+                let after = self.with_new_presence(occupant, presence);
+                self.try_apply_change(RoomChange::Occupant(after.clone()))?;
+                self.send_presence(&after, &PresenceDetails::default(), SelfPresence::Separate);
+                Ok(())
+            }
+            (Some(occupant), _) => self.change_nick(occupant, address, presence),
+            (None, Some(x)) => self.enter(address, presence, x),
+            (None, None) => {
+                let answer = stanzas::not_in_room(address.as_jid(), &[110, 307, 333]);
+                self.reply(&answer);
+                Ok(())
+            }
+        }
+    }
+
+    fn enter(&mut self, address: FullJid, presence: Bytes, x: &Element) -> Result<(), StanzaError> {
+        check_nick(&address)?;
+        let account = self.account();
+        let is_new = !self.state.exists();
+        // users who may not create rooms also get the `gone` error, because they may have a
+        // bookmark of the closed room
+        let closed = self.state.closed.as_ref();
+        if let Some(closed) = closed.filter(|_| is_new && !self.context.is_admin) {
+            let answer = closed.gone_error(&self.input.stanza);
+            self.reply(&answer);
+            return Ok(());
+        }
+        if is_new && let Some(error) = self.context.creation_error {
+            return Err(error);
+        }
+        let before = self.state.occupant_by_nick(address.resource()).cloned();
+        if !is_new {
+            self.may_enter(&account, &address, x)?;
+        }
+        let mut codes = Vec::new();
+        if self.state.stored.settings.whois == Whois::Anyone {
+            codes.push(100);
+        }
+        if is_new {
+            let affiliation = Affiliation::Owner;
+            let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
+            self.apply_change(RoomChange::Affiliation(account.clone(), Some(entry)));
+            self.apply_change(RoomChange::Locked(Some(self.seconds())));
+            codes.push(201);
+        }
+        if let RoomArchiveState::On(_) = self.context.archive {
+            codes.push(170);
+        }
+        let affiliation = self.state.affiliation(&account);
+        let id = occupant_id(self.context.secret, &self.state.jid, &account);
+        let mut occupant = before.unwrap_or_else(|| Occupant {
+            address,
+            account,
+            role: Role::initial(affiliation, self.state.stored.settings.is_moderated),
+            id,
+            sessions: Vec::new(),
+        });
+        occupant.sessions.push(OccupantSession {
+            jid: self.from.clone(),
+            session_ref: self.input.session_ref,
+            entry_step: self.state.steps + 1,
+            presence,
+        });
+        self.try_apply_change(RoomChange::Occupant(occupant.clone()))?;
+        self.send_welcome(codes, parse_history_request(x, self.seconds()));
+        self.send_presence(&occupant, &PresenceDetails::default(), SelfPresence::InWelcome);
+        self.send_avatar_hash();
+        Ok(())
+    }
+
+    fn may_enter(
+        &mut self,
+        account: &BareJid,
+        address: &FullJid,
+        x: &Element,
+    ) -> Result<(), StanzaError> {
+        self.may_be_in_room(account)?;
+        let affiliation = self.state.affiliation(account);
+        let settings = &self.state.stored.settings;
+        let password = x.find("password", MUC).map(Element::own_text).unwrap_or_default();
+        if !settings.password.is_empty() && password != *settings.password {
+            return Err(StanzaCondition::NotAuthorized.into());
+        }
+        self.may_use_nick(account, address.resource())?;
+        let occupants_max = match settings.occupants_max {
+            0 => self.context.config.occupants_max,
+            occupants_max => occupants_max.min(self.context.config.occupants_max),
+        };
+        let existing = self.state.occupant_by_nick(address.resource());
+        let is_full = existing.is_none() && self.state.occupants().len() >= occupants_max as usize;
+        if (is_full && affiliation < Affiliation::Admin)
+            || existing.is_some_and(|occupant| occupant.sessions.len() >= SESSIONS_PER_OCCUPANT_MAX)
+        {
+            return Err(StanzaError::from(StanzaCondition::ServiceUnavailable)
+                .with_type(ErrorType::Wait)
+                .with_text("too many are in the room"));
+        }
+        if self.state.locked_since.is_some() && affiliation != Affiliation::Owner {
+            self.apply_change(RoomChange::Locked(None));
+        }
+        Ok(())
+    }
+
+    /// Checks that an account may be in the room: it is not banned, it is a member if the room
+    /// requires that, and the room is not locked. Does not check the password.
+    pub(super) fn may_be_in_room(&self, account: &BareJid) -> Result<(), StanzaError> {
+        let affiliation = self.state.affiliation(account);
+        if affiliation == Affiliation::Outcast {
+            return Err(StanzaCondition::Forbidden.into());
+        }
+        let is_waiting = |since: u64| self.seconds() < since.saturating_add(LOCKED_SECONDS_MAX);
+        if affiliation != Affiliation::Owner && self.state.locked_since.is_some_and(is_waiting) {
+            return Err(StanzaCondition::ItemNotFound.into());
+        }
+        if self.state.stored.settings.is_members_only && affiliation < Affiliation::Member {
+            return Err(StanzaCondition::RegistrationRequired.into());
+        }
+        Ok(())
+    }
+
+    /// Checks that no other account uses a nickname or has reserved it (§7.2.8).
+    fn may_use_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
+        let has_other =
+            self.state.occupant_by_nick(nick).is_some_and(|occupant| occupant.account != *account);
+        let mut entries = self.state.stored.affiliations.iter();
+        if has_other || entries.any(|(jid, entry)| *entry.nick == *nick && jid != account) {
+            return Err(StanzaCondition::Conflict.into());
+        }
+        Ok(())
+    }
+
+    fn send_welcome(&mut self, codes: Vec<u16>, history: HistoryRequest) {
+        let (jid, id) = (self.from.clone(), self.input.stanza.id.clone());
+        self.push_output(RoomOutput::Welcome { jid, codes, id, history });
+    }
+
+    /// Returns `occupant` with `presence` as the new presence of the session that has sent it. If
+    /// the occupant has several sessions, other occupants see the presence that was sent last.
+    fn with_new_presence(&self, mut occupant: Occupant, presence: Bytes) -> Occupant {
+        let index = occupant.sessions.iter().position(|session| session.jid == self.from);
+        if let Some(index) = index {
+            let session = occupant.sessions.remove(index);
+            let session_ref = self.input.session_ref.or(session.session_ref);
+            occupant.sessions.push(OccupantSession { presence, session_ref, ..session });
+        }
+        occupant
+    }
+
+    fn change_nick(
+        &mut self,
+        before: Occupant,
+        address: FullJid,
+        presence: Bytes,
+    ) -> Result<(), StanzaError> {
+        check_nick(&address)?;
+        if self.state.occupant_by_nick(address.resource()).is_some() {
+            return Err(StanzaCondition::Conflict.into());
+        }
+        self.may_use_nick(&before.account, address.resource())?;
+        let after = self
+            .with_new_presence(Occupant { address: address.clone(), ..before.clone() }, presence);
+        self.state.check_size_limits(&[RoomChange::Occupant(after.clone())])?;
+        let details = PresenceDetails {
+            leave_payload: Some(Bytes::new()),
+            status_codes: vec![303],
+            new_nick: Some(address.resource().into()),
+            ..PresenceDetails::default()
+        };
+        self.send_presence(&before, &details, SelfPresence::Separate);
+        self.apply_change(RoomChange::Left(before.address.resource().into()));
+        self.apply_change(RoomChange::Occupant(after.clone()));
+        self.send_presence(&after, &PresenceDetails::default(), SelfPresence::Separate);
+        Ok(())
+    }
+
+    /// Sends an occupant's presence to all occupants. The occupant's own sessions get it with
+    /// status code 110.
+    pub(super) fn send_presence(
+        &mut self,
+        occupant: &Occupant,
+        details: &PresenceDetails,
+        self_presence: SelfPresence,
+    ) {
+        let own = stanzas::presence(self.state, occupant, details, (true, true));
+        let mut sessions = occupant.jids();
+        sessions.retain(|jid| self_presence == SelfPresence::Separate || *jid != self.from);
+        if !sessions.is_empty() {
+            self.send(RoomRecipients::Addresses(sessions), &own);
+        }
+        self.send_presence_to_others(occupant, details);
+    }
+
+    /// Sends an occupant's presence to all other occupants.
+    pub(super) fn send_presence_to_others(
+        &mut self,
+        occupant: &Occupant,
+        details: &PresenceDetails,
+    ) {
+        // the presence is sent at the end of the step, when the occupant already has the new
+        // nickname
+        let nick = details.new_nick.clone();
+        let except: Box<str> = nick.unwrap_or_else(|| occupant.address.resource().into());
+        let with_addresses = stanzas::presence(self.state, occupant, details, (true, false));
+        self.send_last(RoomRecipients::SeeingAddresses { except: except.clone() }, &with_addresses);
+        if self.state.stored.settings.whois != Whois::Anyone {
+            let without_addresses =
+                stanzas::presence(self.state, occupant, details, (false, false));
+            self.send_last(RoomRecipients::NotSeeingAddresses { except }, &without_addresses);
+        }
+    }
+}
+
+impl RoomState {
+    /// Everything that the session `jid` receives after it has entered the room (§7.1): the
+    /// presence of the other occupants, its own presence, the history and the subject. `step`: the
+    /// number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which it has entered. The other
+    /// parameters are the fields of [`RoomOutput::Welcome`].
+    pub fn welcome_stanzas(
+        &self,
+        (jid, step): (&Jid, u64),
+        codes: &[u16],
+        id: Option<&str>,
+        history: HistoryRequest,
+    ) -> Vec<Bytes> {
+        let Some(own) = self.occupant_by_jid(jid) else { return Vec::new() };
+        let sees_addresses = self.may_see_addresses(own);
+        let entered_before = |occupant: &&Occupant| {
+            occupant.address != own.address
+                && occupant.sessions.iter().any(|session| session.entry_step < step)
+        };
+        let others = self.occupants().filter(entered_before);
+        let mut output: Vec<Bytes> = others
+            .map(|occupant| {
+                stanzas::presence(
+                    self,
+                    occupant,
+                    &PresenceDetails::default(),
+                    (sees_addresses, false),
+                )
+                .write()
+            })
+            .collect();
+        let details =
+            PresenceDetails { status_codes: codes.to_vec(), ..PresenceDetails::default() };
+        let mut presence = stanzas::presence(self, own, &details, (true, true));
+        presence.id = id.map(Into::into);
+        output.push(presence.write());
+        output.extend(self.requested_history(step, history));
+        output.push(self.subject_message());
+        output
+    }
+
+    /// The part of the history that an entering session has requested, the oldest message first.
+    /// `step`: the number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the session
+    /// enters; messages of this step are not included.
+    fn requested_history(&self, step: u64, request: HistoryRequest) -> Vec<Bytes> {
+        let mut characters = request.characters_max.map(|max| max as usize);
+        let since = request.since.unwrap_or(0);
+        let latest = self.history.iter().rev().filter(|past| past.step < step);
+        let mut messages: Vec<Bytes> = latest
+            .take_while(|past| past.at >= since)
+            .take(request.messages_max.map_or(usize::MAX, |max| max as usize))
+            .take_while(|past| {
+                let Some(rest) = &mut characters else { return true };
+                let length = String::from_utf8_lossy(&past.message).chars().count();
+                let fits = rest.checked_sub(length);
+                *rest = fits.unwrap_or(0);
+                fits.is_some()
+            })
+            .map(|past| past.message.clone())
+            .collect();
+        messages.reverse();
+        messages
+    }
+}
+
+/// Checks a new nickname, the resource of `address`. The rules are those for resources of clients:
+/// no invisible characters, and none that make it look like another nickname.
+fn check_nick(address: &FullJid) -> Result<(), StanzaError> {
+    match address.bare().with_resource(address.resource()) {
+        Ok(_) => Ok(()),
+        Err(_) => Err(StanzaError::from(StanzaCondition::JidMalformed)
+            .with_text("this nickname has characters that a nickname must not have")),
+    }
+}
+
+/// Parses which part of the history a user requests in the element `<x/>` of the presence that
+/// enters the room (§7.2.14). `now`: in seconds since 1970.
+fn parse_history_request(x: &Element, now: u64) -> HistoryRequest {
+    let Some(history) = x.find("history", MUC) else { return HistoryRequest::default() };
+    let number = |name: &str| history.attribute(name)?.parse::<u32>().ok();
+    let seconds = number("seconds").map(|seconds| now.saturating_sub(u64::from(seconds)));
+    let since = history
+        .attribute("since")
+        .and_then(|text| u64::try_from(date::parse(text)?.div_euclid(1_000_000)).ok());
+    HistoryRequest {
+        messages_max: number("maxstanzas"),
+        characters_max: number("maxchars"),
+        since: seconds.max(since),
+    }
+}
+
+/// Computes an account's occupant id for a room (XEP-0421). The id reveals nothing about the
+/// account.
+fn occupant_id(secret: &[u8], room: &BareJid, account: &BareJid) -> Box<str> {
+    let input = [room.as_str(), "\0", account.as_str()].concat();
+    let hash = HashFunction::Sha256.hmac(secret, input.as_bytes());
+    let mut text = HEXLOWER.encode(&hash);
+    text.truncate(ID_DIGITS);
+    text.into()
+}

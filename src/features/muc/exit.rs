@@ -1,0 +1,160 @@
+//! Leaving a room, and removing occupants that cannot be reached any more (XEP-0045 §7.14, §11).
+
+use bytes::Bytes;
+
+use crate::features::muc::entry::SelfPresence;
+use crate::features::muc::handler::{self, RoomHandler};
+use crate::features::muc::limits::PRESENCE_LIMIT;
+use crate::features::muc::room_parts::{Occupant, OccupantSession};
+use crate::features::muc::stanzas::{self, PresenceDetails};
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::session_manager::dedup::DedupId;
+use crate::session_manager::session::SessionRef;
+use crate::xmpp::namespaces::STANZA_ERRORS;
+
+/// Error conditions with which a client refuses a single message; its session stays in the room.
+/// Any other condition means that the session cannot be reached, which servers report in various
+/// ways (XEP-0045 §18.1.2).
+const MESSAGE_REFUSALS: [&str; 9] = [
+    "bad-request",
+    "conflict",
+    "feature-not-implemented",
+    "forbidden",
+    "not-acceptable",
+    "not-allowed",
+    "policy-violation",
+    "resource-constraint",
+    "unexpected-request",
+];
+
+impl RoomHandler<'_> {
+    /// Handles unavailable presence: the sending session leaves the room.
+    pub(super) fn handle_unavailable_presence(&mut self) {
+        let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else { return };
+        // a late presence of an ended session must not remove a new session with the same address
+        let is_other = |session: &OccupantSession| {
+            let refs = session.session_ref.zip(self.input.session_ref);
+            session.jid == self.from && refs.is_some_and(|(present, ended)| present != ended)
+        };
+        if occupant.sessions.iter().any(is_other) {
+            return;
+        }
+        // leaving always succeeds: a status that is too long is dropped
+        let goodbye = stanzas::without_room_elements(&self.input.stanza).unwrap_or_default();
+        let goodbye =
+            if PRESENCE_LIMIT.check(goodbye.len()).is_ok() { goodbye } else { Bytes::new() };
+        self.remove_session(
+            occupant,
+            PresenceDetails { leave_payload: Some(goodbye), ..PresenceDetails::default() },
+        );
+    }
+
+    /// Removes the sending session from the room, and also the occupant if it has no other session.
+    fn remove_session(&mut self, occupant: Occupant, details: PresenceDetails) {
+        let mut remaining = occupant.clone();
+        remaining.sessions.retain(|session| session.jid != self.from);
+        let own = stanzas::presence(self.state, &occupant, &details, (true, true));
+        self.reply(&own);
+        if !remaining.sessions.is_empty() {
+            let shown_changes = remaining.shown_session() != occupant.shown_session();
+            self.apply_change(RoomChange::Occupant(remaining.clone()));
+            if shown_changes {
+                self.send_presence(&remaining, &PresenceDetails::default(), SelfPresence::Separate);
+            }
+            return;
+        }
+        self.send_presence_to_others(&occupant, &details);
+        self.apply_change(RoomChange::Left(occupant.address.resource().into()));
+    }
+
+    /// Removes an occupant from the room, and notifies all occupants, including the removed one.
+    pub(super) fn remove_occupant(&mut self, occupant: &Occupant, details: PresenceDetails) {
+        let details = PresenceDetails { leave_payload: Some(Bytes::new()), ..details };
+        self.send_presence(occupant, &details, SelfPresence::Separate);
+        self.apply_change(RoomChange::Left(occupant.address.resource().into()));
+    }
+
+    /// Handles a presence probe by which a node asks whether one of its sessions is still in the
+    /// room. If it is not, the room informs the session.
+    pub(super) fn handle_probe(&mut self) {
+        // senders without a session in this cluster get no answer: it would reveal who is in the
+        // room
+        let Some(session_ref) = self.input.session_ref else { return };
+        let Some(mut occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
+            if let Some(address) = self.input.stanza.to.clone() {
+                self.reply(&stanzas::not_in_room(&address, &[110, 332, 333]));
+            }
+            return;
+        };
+        let mut sessions = occupant.sessions.iter_mut();
+        let own = sessions
+            .find(|session| session.jid == self.from && session.session_ref != Some(session_ref));
+        if let Some(session) = own {
+            session.session_ref = Some(session_ref);
+            self.apply_change(RoomChange::Occupant(occupant));
+        }
+    }
+
+    /// Handles an error stanza that answers a stanza from the room. Removes the session that has
+    /// sent it, if the error means that the session cannot be reached.
+    pub(super) fn handle_delivery_error(&mut self) {
+        let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else { return };
+        let elements = self.input.stanza.elements().unwrap_or_default();
+        let conditions = elements.iter().flat_map(|element| element.elements());
+        let mut conditions = conditions.filter(|condition| condition.ns == STANZA_ERRORS);
+        if !conditions.any(|condition| MESSAGE_REFUSALS.contains(&condition.name.as_str())) {
+            let goodbye = Some(Bytes::new());
+            self.remove_session(
+                occupant,
+                PresenceDetails {
+                    leave_payload: goodbye,
+                    status_codes: vec![333],
+                    ..PresenceDetails::default()
+                },
+            );
+        }
+    }
+}
+
+/// Removes the sessions for which `is_lost` returns true, because their nodes were lost, and
+/// notifies the other occupants.
+pub fn remove_lost_sessions(
+    state: &mut RoomState,
+    is_lost: impl Fn(SessionRef) -> bool,
+    dedup_id: DedupId,
+) -> RoomStep {
+    let is_gone = |session: &OccupantSession| session.session_ref.is_some_and(&is_lost);
+    let lost = state.occupants().filter(|occupant| occupant.sessions.iter().any(is_gone));
+    let lost: Vec<Occupant> = lost.cloned().collect();
+    let was_persistent = state.stored.settings.is_persistent;
+    let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    for occupant in lost {
+        let except: Box<str> = occupant.address.resource().into();
+        let mut remaining = occupant.clone();
+        remaining.sessions.retain(|session| !is_gone(session));
+        let (shown, details, change) = match remaining.sessions.is_empty() {
+            true => {
+                let goodbye = Some(Bytes::new());
+                let details = PresenceDetails {
+                    leave_payload: goodbye,
+                    status_codes: vec![333],
+                    ..PresenceDetails::default()
+                };
+                (&occupant, details, RoomChange::Left(except.clone()))
+            }
+            false => {
+                (&remaining, PresenceDetails::default(), RoomChange::Occupant(remaining.clone()))
+            }
+        };
+        let output = |sees_addresses, recipients| {
+            let presence = stanzas::presence(state, shown, &details, (sees_addresses, false));
+            RoomOutput::Stanza(recipients, presence.write())
+        };
+        step.outputs.push(output(true, RoomRecipients::SeeingAddresses { except: except.clone() }));
+        step.outputs.push(output(false, RoomRecipients::NotSeeingAddresses { except }));
+        state.apply(&change);
+        step.changes.push(change);
+    }
+    handler::finish_step(state, step, was_persistent)
+}

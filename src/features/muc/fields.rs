@@ -1,0 +1,178 @@
+//! Splits the rows of the table of rooms into fields: each setting, each affiliation and the
+//! subject. After a network split, each field is merged independently, and its latest value wins.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::cluster::hash::stable_hash;
+use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::features::muc::settings::RoomSettings;
+use crate::store::Table;
+use crate::store::fields::{FieldCodec, FieldValues};
+use crate::xmpp::jid::BareJid;
+
+/// How a row of the table of rooms is split into fields, and joined again.
+pub const FIELDS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
+
+const SUBJECT: &[u8] = b"subject";
+
+/// Name of the field for the bytes that follow the [`StoredRoom`] in a row: the record of a closed
+/// room, or fields that a newer version of this server has added.
+const UNKNOWN_FIELDS: &[u8] = b"more";
+
+/// Length of the field names of affiliations. Such a name is the beginning of a hash of the
+/// account's address, because whole addresses would take too much space. No other field name has
+/// this length.
+const AFFILIATION_FIELD_BYTES: usize = 6;
+
+/// Calls the macro `$what` with all fields of [`RoomSettings`] and the names under which they are
+/// stored. These names must never change.
+macro_rules! with_settings {
+    ($what:ident) => {
+        $what! {
+            name = b"n",
+            description = b"d",
+            is_persistent = b"p",
+            is_public = b"l",
+            is_members_only = b"m",
+            is_moderated = b"v",
+            password = b"k",
+            whois = b"w",
+            members_invite = b"i",
+            anyone_changes_subject = b"s",
+            occupants_max = b"o",
+        }
+    };
+}
+
+fn affiliation_field(account: &BareJid) -> Vec<u8> {
+    stable_hash(account.as_str().as_bytes()).to_le_bytes()[..AFFILIATION_FIELD_BYTES].to_vec()
+}
+
+fn encode(value: &impl Serialize) -> Option<Vec<u8>> {
+    postcard::to_stdvec(value).ok()
+}
+
+fn decode<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
+    postcard::from_bytes(part).ok()
+}
+
+fn split(stored: &[u8]) -> Option<FieldValues> {
+    let (StoredRoom { settings, affiliations, subject }, rest) =
+        postcard::take_from_bytes(stored).ok()?;
+    macro_rules! parts {
+        ($($field:ident = $name:literal,)*) => {{
+            let RoomSettings { $($field),* } = settings;
+            [$(($name.to_vec(), encode(&$field)?)),*]
+        }};
+    }
+    let mut parts = FieldValues::from(with_settings!(parts));
+    for entry in affiliations {
+        if parts.insert(affiliation_field(&entry.0), encode(&entry)?).is_some() {
+            // two addresses with the same hash: the row is merged as a whole
+            return None;
+        }
+    }
+    if !subject.is_empty() {
+        parts.insert(SUBJECT.to_vec(), subject.into());
+    }
+    if !rest.is_empty() {
+        parts.insert(UNKNOWN_FIELDS.to_vec(), rest.to_vec());
+    }
+    Some(parts)
+}
+
+fn join(parts: &FieldValues) -> Option<Vec<u8>> {
+    macro_rules! settings {
+        ($($field:ident = $name:literal,)*) => {
+            RoomSettings { $($field: decode(parts.get(&$name[..])?)?),* }
+        };
+    }
+    let settings = with_settings!(settings);
+    let affiliations = parts.iter().filter(|(name, _)| name.len() == AFFILIATION_FIELD_BYTES);
+    let affiliations = affiliations.map(|(_, part)| decode::<(BareJid, AffiliationEntry)>(part));
+    let affiliations = affiliations.collect::<Option<_>>()?;
+    let subject = parts.get(SUBJECT).cloned().unwrap_or_default().into();
+    // the two sides of a split may each have filled the room
+    let room = StoredRoom { settings, affiliations, subject }.without_excess_affiliations();
+    let mut stored = room.encode();
+    stored.extend(parts.get(UNKNOWN_FIELDS).into_iter().flatten());
+    Some(stored)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::features::muc::affiliation::Affiliation;
+    use crate::features::muc::limits::{MERGED_ROW_BYTES_MAX, ROW_BYTES_MAX};
+    use crate::features::muc::settings::Whois;
+
+    fn room(accounts: &[&str]) -> StoredRoom {
+        let entry = |account: &&str| {
+            let account = BareJid::parse(account).expect("an address");
+            let affiliation = Affiliation::Outcast;
+            (account, AffiliationEntry { affiliation, nick: "".into(), reason: "spam".into() })
+        };
+        let settings = RoomSettings {
+            name: "Hall".into(),
+            is_persistent: true,
+            whois: Whois::Anyone,
+            occupants_max: 300,
+            ..RoomSettings::default()
+        };
+        let subject = bytes::Bytes::from_static(b"<message/>");
+        StoredRoom { settings, affiliations: accounts.iter().map(entry).collect(), subject }
+    }
+
+    #[test]
+    fn split_row_joins_to_the_same_row() {
+        for extra in [&b""[..], b"closed, or newer"] {
+            for room in [StoredRoom::default(), room(&["bob@im", "example.org", "eve@im"])] {
+                let stored = [room.encode(), extra.to_vec()].concat();
+                let parts = split(&stored).expect("it can be read");
+                assert_eq!(join(&parts), Some(stored));
+            }
+        }
+        assert_eq!(split(b"\xff"), None);
+    }
+
+    #[test]
+    fn each_setting_and_affiliation_is_a_field() {
+        let [before, mut after] = [room(&["bob@im"]), room(&["bob@im", "eve@im"])];
+        after.settings.is_moderated = true;
+        let [before, after] = [before, after].map(|room| split(&room.encode()).expect("readable"));
+        let changed = after.iter().filter(|(name, part)| before.get(*name) != Some(part));
+        assert_eq!(changed.count(), 2);
+        assert!(before.keys().all(|name| after.contains_key(name)));
+    }
+
+    #[test]
+    fn merged_row_of_two_full_rooms_fits_and_keeps_the_most_important() {
+        let reason = "x".repeat(1_000);
+        let side = |side: &str| {
+            let entry = |number: usize| {
+                let affiliation = match number {
+                    0 => Affiliation::Owner,
+                    1 => Affiliation::Admin,
+                    2..50 => Affiliation::Outcast,
+                    _ => Affiliation::Member,
+                };
+                let account = BareJid::parse(&format!("{side}{number}@im")).expect("an address");
+                let (nick, reason) = ("".into(), reason.as_str().into());
+                (account, AffiliationEntry { affiliation, nick, reason })
+            };
+            let affiliations = (0..440).map(entry).collect();
+            split(&StoredRoom { affiliations, ..StoredRoom::default() }.encode()).expect("readable")
+        };
+        let (one, other) = (side("one"), side("other"));
+        let both: FieldValues = one.clone().into_iter().chain(other).collect();
+        let merged = join(&both).expect("it can be joined");
+        assert!((ROW_BYTES_MAX..=MERGED_ROW_BYTES_MAX).contains(&merged.len()), "{}", merged.len());
+        let room = StoredRoom::decode(&merged).expect("a room");
+        let kept = room.affiliations.values();
+        assert_eq!(kept.filter(|entry| entry.affiliation != Affiliation::Member).count(), 100);
+        // another node sends one of the sides once more
+        let again = split(&merged).expect("readable").into_iter().chain(one).collect();
+        assert_eq!(join(&again), Some(merged));
+    }
+}

@@ -1,0 +1,214 @@
+//! The data forms of a room (XEP-0004): configuration, service discovery and voice requests.
+
+use crate::features::muc::limits::SETTING_LIMIT;
+use crate::features::muc::settings::{RoomSettings, Whois};
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::namespaces::DATA;
+
+/// The `FORM_TYPE` of a voice request.
+pub(super) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";
+const CONFIGURATION: &str = "http://jabber.org/protocol/muc#roomconfig";
+const INFO: &str = "http://jabber.org/protocol/muc#roominfo";
+
+/// The fields of the configuration form: the name without `muc#roomconfig_`, the type and the label
+/// of each.
+const LABELS: [(&str, &str, &str); 12] = [
+    ("roomname", "text-single", "Name"),
+    ("roomdesc", "text-single", "Description"),
+    ("persistentroom", "boolean", "The room stays when all have left"),
+    ("publicroom", "boolean", "The room is in the list of rooms"),
+    ("membersonly", "boolean", "Only members may enter"),
+    ("moderatedroom", "boolean", "Only those with voice may speak"),
+    ("passwordprotectedroom", "boolean", "A password is needed to enter"),
+    ("roomsecret", "text-private", "The password"),
+    ("whois", "list-single", "Who sees real addresses"),
+    ("allowinvites", "boolean", "Members may invite others"),
+    ("changesubject", "boolean", "All with voice may change the subject"),
+    ("maxusers", "list-single", "Maximum number of people"),
+];
+
+/// The limits for the number of occupants that the configuration form offers, in addition to the
+/// room's present limit and that of the service.
+const OCCUPANT_LIMITS: [u32; 6] = [10, 20, 50, 100, 200, 500];
+
+fn field(var: &str, kind: &str, label: &str, value: &str) -> Element {
+    let field = Element::new("field", DATA).attr("var", var).attr("type", kind);
+    let field = if label.is_empty() { field } else { field.attr("label", label) };
+    field.child(Element::new("value", DATA).text(value))
+}
+
+fn form(kind: &str, form_type: &str) -> Element {
+    let form = Element::new("x", DATA).attr("type", kind);
+    form.child(field("FORM_TYPE", "hidden", "", form_type))
+}
+
+fn option(field: Element, label: &str, value: &str) -> Element {
+    let value = Element::new("value", DATA).text(value);
+    field.child(Element::new("option", DATA).attr("label", label).child(value))
+}
+
+fn bit(value: bool) -> &'static str {
+    if value { "1" } else { "0" }
+}
+
+/// Whether the value of a boolean field is true (XEP-0004 §3.3).
+pub(super) fn is_true(value: &str) -> bool {
+    matches!(value, "1" | "true")
+}
+
+/// The values of the form field `var`.
+pub(super) fn values(form: &Element, var: &str) -> Vec<String> {
+    let fields = form.elements().filter(|child| child.is("field", DATA));
+    let fields = fields.filter(|child| child.attribute("var") == Some(var));
+    let values = fields.flat_map(Element::elements).filter(|child| child.is("value", DATA));
+    values.map(Element::own_text).collect()
+}
+
+/// The form field that turns the archive on and off. Clients know this name from Prosody; no XEP
+/// defines it.
+const ARCHIVE: &str = "muc#roomconfig_enablearchiving";
+
+/// The configuration form with the present settings. `service_max`: the maximum number of occupants
+/// that the service permits in a room. `is_archived`: whether the room is archived; `None`: the
+/// form has no field for the archive.
+pub(super) fn configuration_form(
+    settings: &RoomSettings,
+    service_max: u32,
+    is_archived: Option<bool>,
+) -> Element {
+    let occupants_max = if settings.occupants_max == 0 {
+        service_max
+    } else {
+        settings.occupants_max.min(service_max)
+    };
+    let occupants_max = occupants_max.to_string();
+    let title = Element::new("title", DATA).text("Configuration of the room");
+    let form = form("form", CONFIGURATION).child(title);
+    let form = LABELS.into_iter().fold(form, |form, (name, kind, label)| {
+        let value: &str = match name {
+            "roomname" => &settings.name,
+            "roomdesc" => &settings.description,
+            "persistentroom" => bit(settings.is_persistent),
+            "publicroom" => bit(settings.is_public),
+            "membersonly" => bit(settings.is_members_only),
+            "moderatedroom" => bit(settings.is_moderated),
+            "passwordprotectedroom" => bit(!settings.password.is_empty()),
+            "roomsecret" => &settings.password,
+            "whois" if settings.whois == Whois::Anyone => "anyone",
+            "whois" => "moderators",
+            "allowinvites" => bit(settings.members_invite),
+            "changesubject" => bit(settings.anyone_changes_subject),
+            _ => &occupants_max,
+        };
+        let field = field(&format!("muc#roomconfig_{name}"), kind, label, value);
+        form.child(match name {
+            "whois" => option(option(field, "Moderators", "moderators"), "Everybody", "anyone"),
+            "maxusers" => {
+                let mut limits: Vec<u32> =
+                    OCCUPANT_LIMITS.into_iter().filter(|limit| *limit < service_max).collect();
+                limits.push(service_max);
+                let limits = limits.into_iter().map(|limit| limit.to_string());
+                let is_missing = limits.clone().all(|limit| limit != occupants_max);
+                let limits = limits.chain(is_missing.then(|| occupants_max.clone()));
+                limits.fold(field, |field, limit| option(field, &limit, &limit))
+            }
+            _ => field,
+        })
+    });
+    let label = "Messages are archived for all who may enter";
+    is_archived.into_iter().fold(form, |form, is_archived| {
+        form.child(field(ARCHIVE, "boolean", label, bit(is_archived)))
+    })
+}
+
+/// Whether the submitted form turns the archive on or off; `None`: the form lacks this field.
+pub(super) fn archive_choice(form: &Element) -> Option<bool> {
+    values(form, ARCHIVE).first().map(|value| is_true(value))
+}
+
+/// Returns the settings `before` with the changes from the submitted form. Settings that the form
+/// lacks keep their values.
+///
+/// # Errors
+/// `not-acceptable` if a value is invalid or too long; the error's text tells which.
+pub(super) fn parse_configuration(
+    before: &RoomSettings,
+    form: &Element,
+) -> Result<RoomSettings, StanzaError> {
+    let wrong = |why| StanzaError::from(StanzaCondition::NotAcceptable).with_text(why);
+    let value = |name: &str| values(form, &format!("muc#roomconfig_{name}")).into_iter().next();
+    let text = |name: &str, before: &str| -> Result<Box<str>, StanzaError> {
+        let text = value(name).unwrap_or_else(|| before.to_owned());
+        SETTING_LIMIT.check(text.len())?;
+        Ok(text.into())
+    };
+    let bit = |name: &str, before: bool| value(name).map_or(before, |value| is_true(&value));
+    let mut password = text("roomsecret", &before.password)?;
+    match value("passwordprotectedroom").map(|value| is_true(&value)) {
+        Some(true) if password.is_empty() => return Err(wrong("the password is missing")),
+        Some(false) => password = "".into(),
+        _ => {}
+    }
+    let occupants_max = match value("maxusers").as_deref() {
+        None => before.occupants_max,
+        Some("" | "none") => 0,
+        Some(number) => number.parse().map_err(|_| wrong("maxusers must be a number"))?,
+    };
+    Ok(RoomSettings {
+        name: text("roomname", &before.name)?,
+        description: text("roomdesc", &before.description)?,
+        is_persistent: bit("persistentroom", before.is_persistent),
+        is_public: bit("publicroom", before.is_public),
+        is_members_only: bit("membersonly", before.is_members_only),
+        is_moderated: bit("moderatedroom", before.is_moderated),
+        password,
+        whois: match value("whois").as_deref() {
+            None => before.whois,
+            Some("anyone") => Whois::Anyone,
+            Some("moderators") => Whois::Moderators,
+            Some(_) => return Err(wrong("whois must be moderators or anyone")),
+        },
+        members_invite: bit("allowinvites", before.members_invite),
+        anyone_changes_subject: bit("changesubject", before.anyone_changes_subject),
+        occupants_max,
+    })
+}
+
+/// The room's form for service discovery (XEP-0045 §6.4). `occupants`: their number; `history`: the
+/// maximum number of messages in the history.
+pub(super) fn info_form(
+    settings: &RoomSettings,
+    subject: &str,
+    occupants: usize,
+    history: usize,
+) -> Element {
+    let count = occupants.to_string();
+    let changes = bit(settings.anyone_changes_subject);
+    let invites = bit(settings.members_invite || !settings.is_members_only);
+    [
+        ("muc#roominfo_description", "text-single", &*settings.description),
+        ("muc#roomconfig_roomname", "text-single", &*settings.name),
+        ("muc#roominfo_subject", "text-single", subject),
+        ("muc#roominfo_subjectmod", "boolean", changes),
+        ("muc#roominfo_changesubject", "boolean", changes),
+        ("muc#roomconfig_changesubject", "boolean", changes),
+        ("muc#roomconfig_allowinvites", "boolean", invites),
+        ("muc#roominfo_occupants", "text-single", &count),
+        ("muc#maxhistoryfetch", "text-single", &history.to_string()),
+    ]
+    .into_iter()
+    .fold(form("result", INFO), |form, (var, kind, value)| form.child(field(var, kind, "", value)))
+}
+
+/// The form that moderators get when a visitor requests voice (XEP-0045 §8.6). `jid` and `nick` are
+/// the visitor's real address and nickname.
+pub(super) fn voice_request_form(jid: &str, nick: &str) -> Element {
+    let title = Element::new("title", DATA).text("A visitor requests voice");
+    form("form", VOICE_REQUEST)
+        .child(title)
+        .child(field("muc#role", "list-single", "Requested role", "participant"))
+        .child(field("muc#jid", "jid-single", "Address", jid))
+        .child(field("muc#roomnick", "text-single", "Nickname", nick))
+        .child(field("muc#request_allow", "boolean", "Give this person voice?", "false"))
+}

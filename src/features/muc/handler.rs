@@ -1,0 +1,295 @@
+//! Handles a stanza for a room: dispatches it by its kind, and collects the resulting changes and
+//! stanzas in a [`RoomStep`].
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+
+use crate::features::muc::closed_room::ClosedRoom;
+use crate::features::muc::config::Config;
+use crate::features::muc::limits::LIST_BYTES_MAX;
+use crate::features::muc::stanzas;
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
+use crate::router::archive::id::ArchiveId;
+use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use crate::session_manager::dedup::DedupId;
+use crate::session_manager::session::SessionRef;
+use crate::util::unix_time::since_1970;
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use crate::xmpp::namespaces::MUC;
+use crate::xmpp::stanza::Stanza;
+
+/// What a room needs to know to handle a stanza, besides the stanza and its own state. The router
+/// provides it.
+#[derive(Debug, Clone, Copy)]
+pub struct RoomContext<'a> {
+    /// The configuration of the service.
+    pub config: &'a Config,
+    /// The key for computing occupant ids (XEP-0421); the same on all nodes.
+    pub secret: &'a [u8],
+    /// The current time.
+    pub now: SystemTime,
+    /// Set if the sender may not create a room: the error to answer with.
+    pub creation_error: Option<StanzaError>,
+    /// Whether the sender administers the service. Set only if the stanza is available presence.
+    pub is_admin: bool,
+    /// Whether the room is archived.
+    pub archive: RoomArchiveState,
+    /// Set when the room handles a stanza for the second time, after the router has stored the
+    /// owner's choice to turn the archive on (`true`) or off (`false`): see
+    /// [`RoomStep::archive_choice`].
+    pub stored_archive_choice: Option<bool>,
+    /// The archived message that the stanza asks to retract: see
+    /// [`requested_id`](crate::features::muc::retraction::requested_id).
+    pub archived_message: Option<&'a Bytes>,
+    /// The room's vCard, if the stanza needs it: see
+    /// [`needs_vcard`](crate::features::muc::vcard::needs_vcard).
+    pub vcard: Option<&'a Bytes>,
+}
+
+/// A stanza for a room or one of its occupants.
+#[derive(Debug, Clone)]
+pub struct RoomInput {
+    /// The stanza. Its `from` is the sender's real address.
+    pub stanza: Stanza,
+    /// The session that has sent the stanza; `None`: unknown, or a sender outside this cluster.
+    pub session_ref: Option<SessionRef>,
+    /// The deduplication id, by which a repeated stanza is recognised; never 0.
+    pub dedup_id: DedupId,
+}
+
+/// Handles one stanza for a room, and collects the changes and stanzas that result from it.
+pub(super) struct RoomHandler<'a> {
+    pub(super) state: &'a mut RoomState,
+    pub(super) context: RoomContext<'a>,
+    pub(super) input: &'a RoomInput,
+    /// The sender's real address.
+    pub(super) from: Jid,
+    changes: Vec<RoomChange>,
+    outputs: Vec<RoomOutput>,
+    /// Stanzas that are sent after those in `outputs`.
+    last_outputs: Vec<RoomOutput>,
+    /// Set if the owner asks to turn the archive on (`true`) or off (`false`): see
+    /// [`RoomStep::archive_choice`].
+    pub(super) archive_choice: Option<bool>,
+    // these fields become the fields of `RoomStep` with the same names
+    pub(super) archive_access: Option<SenderVisibility>,
+    pub(super) closed: Option<ClosedRoom>,
+    pub(super) private_message: Option<Stanza>,
+    pub(super) tombstone: Option<(ArchiveId, Bytes)>,
+    pub(super) vcard_change: Option<Bytes>,
+}
+
+/// Handles a stanza and updates the room's state. Returns an empty step if the room has handled the
+/// same stanza before.
+pub fn handle_stanza(
+    state: &mut RoomState,
+    input: &RoomInput,
+    context: RoomContext<'_>,
+) -> RoomStep {
+    let Some(from) = input.stanza.from.clone() else { return RoomStep::default() };
+    // after the loss of a node, a stanza may arrive again although it was handled completely
+    if state.has_processed(input.dedup_id) {
+        return RoomStep::default();
+    }
+    let was_persistent = state.stored.settings.is_persistent;
+    let mut handler = RoomHandler {
+        state,
+        context,
+        input,
+        from,
+        changes: Vec::new(),
+        outputs: Vec::new(),
+        last_outputs: Vec::new(),
+        archive_choice: None,
+        archive_access: None,
+        closed: None,
+        private_message: None,
+        tombstone: None,
+        vcard_change: None,
+    };
+    if let Err(error) = handler.dispatch() {
+        handler.reply_error(error);
+    }
+    let RoomHandler {
+        changes,
+        mut outputs,
+        last_outputs,
+        archive_choice,
+        archive_access,
+        closed,
+        private_message,
+        tombstone,
+        vcard_change,
+        ..
+    } = handler;
+    outputs.extend(last_outputs);
+    let dedup_id = input.dedup_id;
+    let step = RoomStep {
+        dedup_id,
+        changes,
+        outputs,
+        archive_choice,
+        archive_access,
+        closed,
+        private_message,
+        tombstone,
+        vcard_change,
+        ..RoomStep::default()
+    };
+    finish_step(state, step, was_persistent)
+}
+
+/// Completes a step whose changes were already applied to `state`: remembers its deduplication id,
+/// and decides whether the room's stored row must be written or removed. `was_persistent`: whether
+/// the room was persistent before the step.
+pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent: bool) -> RoomStep {
+    if step.is_replicated() {
+        state.record_step(step.dedup_id);
+    }
+    let is_persistent = state.stored.settings.is_persistent;
+    let is_stored = |change: &RoomChange| {
+        matches!(
+            change,
+            RoomChange::Affiliation(..) | RoomChange::Settings(_) | RoomChange::Subject(_)
+        )
+    };
+    let row_action = match (was_persistent, is_persistent) {
+        (_, true) if step.changes.iter().any(is_stored) => RoomRowAction::Write,
+        (true, false) => RoomRowAction::Remove,
+        _ => RoomRowAction::Keep,
+    };
+    RoomStep { has_room_ended: !state.exists(), row_action, ..step }
+}
+
+impl RoomHandler<'_> {
+    fn dispatch(&mut self) -> Result<(), StanzaError> {
+        let stanza = &self.input.stanza;
+        let is_to_occupant = stanza.to.as_ref().is_some_and(|to| to.resource().is_some());
+        match stanza.kind {
+            Kind::Presence(PresenceType::Available) => self.handle_available_presence(),
+            Kind::Presence(PresenceType::Unavailable) => {
+                self.handle_unavailable_presence();
+                Ok(())
+            }
+            Kind::Presence(PresenceType::Probe) => {
+                self.handle_probe();
+                Ok(())
+            }
+            Kind::Presence(PresenceType::Error) | Kind::Message(MessageType::Error) => {
+                self.handle_delivery_error();
+                Ok(())
+            }
+            // a room refuses subscriptions to its presence
+            Kind::Presence(PresenceType::Subscribe) => {
+                let kind = Kind::Presence(PresenceType::Unsubscribed);
+                let answer = Stanza::new(kind, Some(self.room_jid()), None, Bytes::new());
+                self.send(RoomRecipients::Addresses(vec![self.from.bare().into()]), &answer);
+                Ok(())
+            }
+            Kind::Presence(_) => Ok(()),
+            Kind::Iq(_) if is_to_occupant => self.handle_occupant_iq(),
+            Kind::Iq(IqType::Result | IqType::Error) => Ok(()),
+            _ if !self.state.exists() => Err(StanzaCondition::ItemNotFound.into()),
+            Kind::Iq(_) => self.handle_room_iq(),
+            Kind::Message(MessageType::Groupchat) if is_to_occupant => {
+                Err(StanzaCondition::BadRequest.into())
+            }
+            Kind::Message(MessageType::Groupchat) => self.handle_groupchat(),
+            Kind::Message(_) if is_to_occupant => self.handle_private_message(),
+            Kind::Message(_) => self.handle_room_message(),
+        }
+    }
+
+    pub(super) fn room_jid(&self) -> Jid {
+        self.state.jid.clone().into()
+    }
+
+    /// The sender's bare address.
+    pub(super) fn account(&self) -> BareJid {
+        self.from.bare()
+    }
+
+    /// Now, in seconds since 1970.
+    pub(super) fn seconds(&self) -> u64 {
+        since_1970(self.context.now).as_secs()
+    }
+
+    pub(super) fn apply_change(&mut self, change: RoomChange) {
+        self.state.apply(&change);
+        self.record_change(change);
+    }
+
+    /// Adds a change to the resulting [`RoomStep`]. The caller has already applied it to the state.
+    pub(super) fn record_change(&mut self, change: RoomChange) {
+        self.changes.push(change);
+    }
+
+    /// Applies a change, or returns `resource-constraint` if the room would exceed its size limits.
+    pub(super) fn try_apply_change(&mut self, change: RoomChange) -> Result<(), StanzaError> {
+        self.state.check_size_limits(std::slice::from_ref(&change))?;
+        self.apply_change(change);
+        Ok(())
+    }
+
+    /// Sends a stanza; `to` is set for each recipient.
+    pub(super) fn send(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
+        self.outputs.push(stanza_output(recipients, stanza));
+    }
+
+    /// Sends a stanza after all others that result from the handled stanza.
+    pub(super) fn send_last(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
+        self.last_outputs.push(stanza_output(recipients, stanza));
+    }
+
+    /// Like [`Self::send_last`], for a serialised stanza.
+    pub(super) fn send_serialized_last(&mut self, recipients: RoomRecipients, stanza: Bytes) {
+        self.last_outputs.push(RoomOutput::Stanza(recipients, stanza));
+    }
+
+    /// Sends an output other than a plain stanza, such as [`RoomOutput::Welcome`].
+    pub(super) fn push_output(&mut self, output: RoomOutput) {
+        self.outputs.push(output);
+    }
+
+    /// Sends a stanza to the sender of the handled stanza.
+    pub(super) fn reply(&mut self, stanza: &Stanza) {
+        self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);
+    }
+
+    /// Answers a request with a list. If the list is too long for one stanza, sends nothing and
+    /// returns the error for the sender.
+    pub(super) fn reply_list(&mut self, payload: Bytes) -> Result<(), StanzaError> {
+        if payload.len() > LIST_BYTES_MAX {
+            return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
+                .with_type(ErrorType::Cancel)
+                .with_text("the list is longer than a stanza may be"));
+        }
+        self.reply_result(payload);
+        Ok(())
+    }
+
+    /// Answers a request with a result.
+    pub(super) fn reply_result(&mut self, payload: Bytes) {
+        if let Some(result) = self.input.stanza.result(payload) {
+            self.reply(&result);
+        }
+    }
+
+    fn reply_error(&mut self, error: StanzaError) {
+        let Some(mut answer) = self.input.stanza.error(error) else { return };
+        if let Kind::Presence(_) = answer.kind {
+            // by this element clients recognise an error from a room
+            let payload = [format!("<x xmlns='{MUC}'/>").as_bytes(), &answer.payload].concat();
+            answer.payload = payload.into();
+        }
+        self.reply(&answer);
+    }
+}
+
+pub(super) fn stanza_output(recipients: RoomRecipients, stanza: &Stanza) -> RoomOutput {
+    RoomOutput::Stanza(recipients, stanzas::without_recipient(stanza))
+}

@@ -1,0 +1,220 @@
+//! Messages to the room itself: mediated invitations and their refusal (XEP-0045 §7.8.2), and voice
+//! requests (§7.13, §8.6).
+
+use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::form::{self, VOICE_REQUEST};
+use crate::features::muc::handler::RoomHandler;
+use crate::features::muc::limits::REASON_LIMIT;
+use crate::features::muc::room_parts::{AffiliationEntry, Occupant};
+use crate::features::muc::step::{RoomChange, RoomRecipients};
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{Kind, MessageType};
+use crate::xmpp::namespaces::{CLIENT, CONFERENCE, DATA, MUC_USER};
+use crate::xmpp::stanza::Stanza;
+
+/// The maximum number of invitations in one message. If there are more, all are refused. Unmeasured
+/// default.
+const INVITED_MAX: usize = 50;
+
+impl RoomHandler<'_> {
+    /// Handles a message that is meant for the room itself: an invitation, the refusal of one, or a
+    /// request for voice. Any other message is refused.
+    pub(super) fn handle_room_message(&mut self) -> Result<(), StanzaError> {
+        let elements = self.input.stanza.elements().unwrap_or_default();
+        if let Some(x) = elements.iter().find(|element| element.is("x", MUC_USER)) {
+            if let Some(decline) = x.find("decline", MUC_USER) {
+                return self.decline(decline);
+            }
+            let invites = x.elements().filter(|element| element.is("invite", MUC_USER));
+            let invites: Vec<&Element> = invites.collect();
+            if !invites.is_empty() && invites.len() <= INVITED_MAX {
+                return self.invite(&invites);
+            }
+        }
+        match elements.iter().find(|element| element.is("x", DATA)) {
+            Some(form) if form::values(form, "FORM_TYPE").contains(&VOICE_REQUEST.to_owned()) => {
+                self.handle_voice_request(form)
+            }
+            _ => Err(StanzaCondition::BadRequest.into()),
+        }
+    }
+
+    fn occupant(&self) -> Result<Occupant, StanzaError> {
+        Ok(self.state.occupant_by_jid(&self.from).cloned().ok_or(StanzaCondition::NotAcceptable)?)
+    }
+
+    fn invite(&mut self, invites: &[&Element]) -> Result<(), StanzaError> {
+        let inviter = self.occupant()?;
+        let affiliation = self.state.affiliation(&inviter.account);
+        let settings = &self.state.stored.settings;
+        let is_allowed = match settings.is_members_only {
+            true => affiliation >= Affiliation::Admin || settings.members_invite,
+            false => inviter.role >= Role::Participant,
+        };
+        if !is_allowed {
+            return Err(StanzaCondition::Forbidden.into());
+        }
+        let invitations: Result<Vec<_>, StanzaError> =
+            invites.iter().map(MediatedInvitation::read).collect();
+        let (invitations, mut members) = (invitations?, Vec::new());
+        for account in invitations.iter().map(|invitation| invitation.to.bare()) {
+            let before = self.state.affiliation(&account);
+            if before == Affiliation::Outcast && affiliation < Affiliation::Admin {
+                return Err(StanzaCondition::Forbidden.into());
+            }
+            if self.state.stored.settings.is_members_only && before < Affiliation::Member {
+                let affiliation = Affiliation::Member;
+                let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
+                members.push(RoomChange::Affiliation(account, Some(entry)));
+            }
+        }
+        self.state.check_size_limits(&members)?;
+        for member in members {
+            if let RoomChange::Affiliation(account, Some(entry)) = &member {
+                self.announce_affiliation(account, entry);
+            }
+            self.apply_change(member);
+        }
+        invitations
+            .into_iter()
+            .for_each(|invitation| self.send_invitation(&inviter.account, invitation));
+        Ok(())
+    }
+
+    /// Sends an invitation from the room. A body and a direct invitation (XEP-0249) are included
+    /// for clients that do not support mediated ones.
+    fn send_invitation(
+        &mut self,
+        inviter: &BareJid,
+        MediatedInvitation { to, reason, thread }: MediatedInvitation,
+    ) {
+        let (room, password) =
+            (self.state.jid.clone(), self.state.stored.settings.password.clone());
+        let mut invite = Element::new("invite", MUC_USER).attr("from", inviter.as_str());
+        let mut direct = Element::new("x", CONFERENCE).attr("jid", room.as_str());
+        let mut body = format!("{inviter} invites you to the room {room}");
+        if let Some(reason) = reason {
+            body = format!("{body}: {reason}");
+            direct = direct.attr("reason", reason.as_str());
+            invite = invite.child(Element::new("reason", MUC_USER).text(reason));
+        }
+        if let Some(thread) = thread {
+            let mut continuation = Element::new("continue", MUC_USER);
+            direct = direct.attr("continue", "true");
+            if !thread.is_empty() {
+                continuation = continuation.attr("thread", thread.as_str());
+                direct = direct.attr("thread", thread);
+            }
+            invite = invite.child(continuation);
+        }
+        let mut x = Element::new("x", MUC_USER).child(invite);
+        if !password.is_empty() {
+            direct = direct.attr("password", &*password);
+            x = x.child(Element::new("password", MUC_USER).text(&*password));
+        }
+        let body = Element::new("body", CLIENT).text(body);
+        self.send_room_message(RoomRecipients::Addresses(vec![to]), &[body, x, direct]);
+    }
+
+    fn decline(&mut self, decline: &Element) -> Result<(), StanzaError> {
+        let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
+        let to = to.ok_or(StanzaCondition::JidMalformed)?;
+        // an invitation may name the inviter by the address in the room
+        let inviter = match to.bare() == self.state.jid {
+            true => self.state.occupant_by_nick(to.resource().unwrap_or_default()),
+            false => self.state.occupants().find(|occupant| occupant.account == to.bare()),
+        };
+        // any user may send a refusal, so the room forwards it only to occupants
+        let inviter = inviter.ok_or(StanzaCondition::ItemNotFound)?.jids();
+        let forwarded = Element::new("decline", MUC_USER).attr("from", self.account().as_str());
+        let forwarded = match reason(decline)? {
+            Some(reason) => forwarded.child(Element::new("reason", MUC_USER).text(reason)),
+            None => forwarded,
+        };
+        let x = Element::new("x", MUC_USER).child(forwarded);
+        self.send_room_message(RoomRecipients::Addresses(inviter), &[x]);
+        Ok(())
+    }
+
+    /// Handles a visitor's request for voice, or a moderator's decision on such a request.
+    fn handle_voice_request(&mut self, form: &Element) -> Result<(), StanzaError> {
+        let occupant = self.occupant()?;
+        let value = |var: &str| form::values(form, var).into_iter().next().unwrap_or_default();
+        if occupant.role == Role::Moderator {
+            let visitor = self.state.occupant_by_nick(&value("muc#roomnick")).cloned();
+            let visitor = visitor.ok_or(StanzaCondition::ItemNotFound)?;
+            if form::is_true(&value("muc#request_allow")) && visitor.role == Role::Visitor {
+                self.change_role(
+                    &visitor,
+                    Role::Participant,
+                    &crate::features::muc::stanzas::PresenceDetails::default(),
+                );
+            }
+            return Ok(());
+        }
+        if occupant.role != Role::Visitor {
+            return Ok(());
+        }
+        let moderators = self.state.occupants().filter(|occupant| occupant.role == Role::Moderator);
+        let moderators: Vec<Jid> = moderators.flat_map(Occupant::jids).collect();
+        let jid = occupant.shown_session().map(|session| session.jid.as_str()).unwrap_or_default();
+        let form = form::voice_request_form(jid, occupant.address.resource());
+        self.send_room_message(RoomRecipients::Addresses(moderators), &[form]);
+        Ok(())
+    }
+
+    /// Sends a message from the room itself.
+    fn send_room_message(&mut self, recipients: RoomRecipients, payload: &[Element]) {
+        let mut bytes = Vec::new();
+        payload.iter().for_each(|element| element.write(CLIENT, &mut bytes));
+        let kind = Kind::Message(MessageType::Normal);
+        let message = Stanza::new(kind, Some(self.room_jid()), None, bytes.into());
+        let message = Stanza { id: self.input.stanza.id.clone(), ..message };
+        self.send(recipients, &message);
+    }
+
+    /// Notifies the occupants who may see real addresses that the affiliation of an absent account
+    /// has changed (§9). Their clients need this to encrypt messages for all members.
+    pub(super) fn announce_affiliation(&mut self, account: &BareJid, entry: &AffiliationEntry) {
+        let mut item = Element::new("item", MUC_USER)
+            .attr("affiliation", entry.affiliation.word())
+            .attr("jid", account.as_str())
+            .attr("role", Role::None.word());
+        if !entry.nick.is_empty() {
+            item = item.attr("nick", &*entry.nick);
+        }
+        let x = Element::new("x", MUC_USER).child(item).to_bytes(CLIENT);
+        let kind = Kind::Message(MessageType::Normal);
+        let message = Stanza::new(kind, Some(self.room_jid()), None, x);
+        self.send_last(RoomRecipients::SeeingAddresses { except: "".into() }, &message);
+    }
+}
+
+/// An invitation that an occupant asks the room to send.
+struct MediatedInvitation {
+    to: Jid,
+    reason: Option<String>,
+    /// Set if a one-to-one conversation continues in the room (§7.9): its thread id, or an empty
+    /// text if it has none.
+    thread: Option<String>,
+}
+
+impl MediatedInvitation {
+    fn read(invite: &&Element) -> Result<Self, StanzaError> {
+        let to = invite.attribute("to").and_then(|to| Jid::parse(to).ok());
+        let to = to.ok_or(StanzaCondition::JidMalformed)?;
+        let thread = invite.find("continue", MUC_USER);
+        let thread =
+            thread.map(|element| element.attribute("thread").unwrap_or_default().to_owned());
+        REASON_LIMIT.check(thread.as_ref().map_or(0, String::len))?;
+        Ok(Self { to, reason: reason(invite)?, thread })
+    }
+}
+
+fn reason(element: &Element) -> Result<Option<String>, StanzaError> {
+    let reason = element.find("reason", MUC_USER).map(Element::own_text);
+    REASON_LIMIT.check(reason.as_ref().map_or(0, String::len))?;
+    Ok(reason.filter(|reason| !reason.is_empty()))
+}

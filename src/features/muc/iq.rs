@@ -1,0 +1,144 @@
+//! IQ requests to the room and to occupants. The room forwards requests to occupants without
+//! revealing real addresses (XEP-0045 §17.4).
+
+use bytes::Bytes;
+
+use crate::features::muc::handler::{RoomContext, RoomHandler};
+use crate::features::muc::room_parts::Occupant;
+use crate::features::muc::step::RoomRecipients;
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::Jid;
+use crate::xmpp::namespaces::{
+    CLIENT, DISCO_INFO, DISCO_ITEMS, FASTENING, MAM, MODERATION, MUC_ADMIN, MUC_OWNER, PING, VCARD,
+};
+use crate::xmpp::stanza::Stanza;
+
+/// The disco node with which users ask for their reserved nickname (§7.12).
+const RESERVED_NICK_NODE: &str = "x-roomuser-item";
+
+impl RoomHandler<'_> {
+    pub(super) fn handle_room_iq(&mut self) -> Result<(), StanzaError> {
+        let stanza = &self.input.stanza;
+        let ns = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
+        let query = Element::parse(&stanza.payload, CLIENT);
+        let query = query.map_err(|_| StanzaCondition::BadRequest)?;
+        match &*ns {
+            MUC_ADMIN => return self.handle_admin_query(&query),
+            MUC_OWNER => return self.handle_owner_query(&query),
+            PING => self.reply_result(Bytes::new()),
+            MAM => return self.handle_archive_query(),
+            MODERATION | FASTENING => return self.handle_retraction(&query),
+            VCARD => return self.handle_vcard(),
+            DISCO_INFO => match query.attribute("node") {
+                None | Some("") => {
+                    let RoomContext { config, archive, vcard, .. } = self.context;
+                    let info = self.state.disco_info(config.history_max, archive, vcard);
+                    self.reply_result(info.to_bytes(CLIENT));
+                }
+                Some(RESERVED_NICK_NODE) => self.reply_reserved_nick(),
+                Some(_) => return Err(StanzaCondition::ItemNotFound.into()),
+            },
+            DISCO_ITEMS => return self.reply_occupants(),
+            _ => return Err(StanzaCondition::ServiceUnavailable.into()),
+        }
+        Ok(())
+    }
+
+    fn reply_reserved_nick(&mut self) {
+        let query = Element::new("query", DISCO_INFO).attr("node", RESERVED_NICK_NODE);
+        let entry = self.state.stored.affiliations.get(&self.account());
+        let query = match entry.filter(|entry| !entry.nick.is_empty()) {
+            None => query,
+            Some(entry) => query.child(
+                Element::new("identity", DISCO_INFO)
+                    .attr("category", "conference")
+                    .attr("type", "text")
+                    .attr("name", &*entry.nick),
+            ),
+        };
+        self.reply_result(query.to_bytes(CLIENT));
+    }
+
+    /// Replies with the list of occupants. Users who are not in the room get an empty list.
+    fn reply_occupants(&mut self) -> Result<(), StanzaError> {
+        let is_occupant = self.state.occupant_by_jid(&self.from).is_some();
+        let occupants = self.state.occupants().filter(|_| is_occupant);
+        let query = occupants.fold(Element::new("query", DISCO_ITEMS), |query, occupant| {
+            query.child(Element::new("item", DISCO_ITEMS).attr("jid", occupant.address.as_str()))
+        });
+        self.reply_list(query.to_bytes(CLIENT))
+    }
+
+    /// Forwards a request from one occupant to another, or the answer to it. A ping to the sender's
+    /// own nickname is answered by the room (XEP-0410).
+    pub(super) fn handle_occupant_iq(&mut self) -> Result<(), StanzaError> {
+        let stanza = &self.input.stanza;
+        let is_request = stanza.kind.is_request();
+        // an answer comes from a bare address if a server has answered on behalf of the account
+        let is_account = |occupant: &&Occupant| {
+            self.from.resource().is_none() && occupant.account == self.account()
+        };
+        let (answering, id) = match stanza.id.as_deref().and_then(split_nick_from_id) {
+            Some((nick, id)) => {
+                (self.state.occupant_by_nick(nick).filter(is_account), Some(id.into()))
+            }
+            None => (None, None),
+        };
+        let id = if answering.is_some() { id } else { stanza.id.clone() };
+        let sender = self.state.occupant_by_jid(&self.from).or(answering);
+        let sender = sender.or_else(|| self.state.occupants().find(is_account)).cloned();
+        let Some(sender) = sender else {
+            return match is_request {
+                // this error tells a client that it is no longer in the room (XEP-0410)
+                true => Err(StanzaCondition::NotAcceptable.into()),
+                false => Ok(()),
+            };
+        };
+        let nick = stanza.to.as_ref().and_then(Jid::resource).unwrap_or_default();
+        let ns = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
+        if is_request && *ns == *PING && sender.address.resource() == nick {
+            self.reply_result(Bytes::new());
+            return Ok(());
+        }
+        let Some(recipient) = self.state.occupant_by_nick(nick).cloned() else {
+            return match is_request {
+                true => Err(StanzaCondition::ItemNotFound.into()),
+                false => Ok(()),
+            };
+        };
+        let (jids, id) = match is_request {
+            // an answer is sent to all sessions of the recipient: only the session that has sent
+            // the request recognises the id
+            false => (recipient.jids(), id),
+            true if *ns == *VCARD => {
+                let id = id.map(|id| add_nick_to_id(nick, &id).into());
+                (vec![recipient.account.clone().into()], id)
+            }
+            true => (
+                recipient.shown_session().map(|session| session.jid.clone()).into_iter().collect(),
+                id,
+            ),
+        };
+        let from = Some(sender.address.as_jid().clone());
+        self.send(
+            RoomRecipients::Addresses(jids),
+            &Stanza { from, to: None, id, ..stanza.clone() },
+        );
+        Ok(())
+    }
+}
+
+/// The id for a request that the room forwards to an account. It contains the nickname to which the
+/// request is addressed, because the account may have several nicknames in the room.
+fn add_nick_to_id(nick: &str, id: &str) -> String {
+    format!("{}:{nick}:{id}", nick.len())
+}
+
+/// The inverse of [`add_nick_to_id`]: the nickname and the original id. `None`: the id was not made
+/// by that function.
+fn split_nick_from_id(id: &str) -> Option<(&str, &str)> {
+    let (length, rest) = id.split_once(':')?;
+    let (nick, rest) = rest.split_at_checked(length.parse().ok()?)?;
+    Some((nick, rest.strip_prefix(':')?))
+}

@@ -1,0 +1,86 @@
+//! Size limits of a room: for each text that users write into it, and for the whole state.
+
+use crate::store::change::CHANGE_BYTES_MAX;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+
+/// The maximum bytes of a room's state: occupants, affiliations, settings, subject and history.
+/// Changes that would exceed it are refused. Unmeasured default: enough for 5,000 occupants whose
+/// presences have 700 bytes each.
+pub(super) const ROOM_BYTES_MAX: usize = 4 << 20;
+
+/// The maximum bytes of a persistent room's stored part: settings, affiliations and subject. They
+/// are stored as one row, so this must be less than the limit for a change of durable rows.
+pub(super) const ROW_BYTES_MAX: usize = 448 << 10;
+
+/// The maximum bytes of a persistent room's stored part after a merge. It is more than
+/// [`ROW_BYTES_MAX`], because users may have filled the room up to that limit on each side of a
+/// network split. The rest of [`CHANGE_BYTES_MAX`] is for the row's key, the address of the room,
+/// which has at most 2,047 bytes.
+pub(super) const MERGED_ROW_BYTES_MAX: usize = CHANGE_BYTES_MAX - (2 << 10);
+
+/// The maximum bytes, as XML, of a list of occupants or affiliations that a client requests. A
+/// request for a longer list fails with `resource-constraint`. The answer must also be small enough
+/// to be sent from one node to another.
+pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
+
+/// The size limit for one kind of text, and the error message for longer texts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TextLimit {
+    pub(super) bytes_max: usize,
+    refusal: &'static str,
+}
+
+// Unmeasured defaults, far above what users and clients write.
+
+/// Limit for the reason that is given for closing a room, a kick, a ban, an invitation or its
+/// refusal.
+pub(super) const REASON_LIMIT: TextLimit =
+    TextLimit { bytes_max: 4_096, refusal: "a reason has at most 4096 bytes" };
+
+/// Limit for the name, the description or the password of a room.
+pub(super) const SETTING_LIMIT: TextLimit = TextLimit {
+    bytes_max: 1_023,
+    refusal: "a name, a description or a password has at most 1023 bytes",
+};
+
+/// Limit for the payload of a session's presence, including the status.
+pub(super) const PRESENCE_LIMIT: TextLimit =
+    TextLimit { bytes_max: 4_096, refusal: "a presence in a room has at most 4096 bytes" };
+
+/// Limit for a message that sets the subject.
+pub(super) const SUBJECT_LIMIT: TextLimit =
+    TextLimit { bytes_max: 8_192, refusal: "a subject has at most 8192 bytes" };
+
+/// Limit for the vCard of a room, including its avatar. The same as the default limit for the vCard
+/// of an account.
+pub(super) const VCARD_LIMIT: TextLimit =
+    TextLimit { bytes_max: 131_072, refusal: "the vCard of a room has at most 131072 bytes" };
+
+impl TextLimit {
+    /// Checks the size of a text.
+    ///
+    /// # Errors
+    /// `not-acceptable` if the text has more than `bytes_max` bytes; the error's text states the
+    /// limit.
+    pub(super) fn check(self, bytes: usize) -> Result<(), StanzaError> {
+        match bytes > self.bytes_max {
+            true => Err(StanzaError::from(StanzaCondition::NotAcceptable).with_text(self.refusal)),
+            false => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_refusal_names_its_limit() {
+        for limit in [REASON_LIMIT, SETTING_LIMIT, PRESENCE_LIMIT, SUBJECT_LIMIT, VCARD_LIMIT] {
+            assert_eq!(limit.check(limit.bytes_max), Ok(()));
+            let refusal = limit.check(limit.bytes_max + 1).expect_err("it is too long");
+            let text = refusal.text.expect("it says why");
+            assert!(text.contains(&limit.bytes_max.to_string()), "{text}");
+        }
+    }
+}

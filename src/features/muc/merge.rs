@@ -1,0 +1,290 @@
+//! Merges the configuration, the affiliations and the subject of a room after a network split,
+//! field by field. If only one side has changed a field, the changed value wins. If both sides have
+//! changed it, a ban wins, or else the value on the node that merges.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tracing::warn;
+
+use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::closed_room::ClosedRoom;
+use crate::features::muc::handler::finish_step;
+use crate::features::muc::room_parts::{AffiliationEntry, Occupant, StoredRoom};
+use crate::features::muc::settings::RoomSettings;
+use crate::features::muc::sizes;
+use crate::features::muc::stanzas::{self, PresenceDetails};
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
+use crate::session_manager::dedup::DedupId;
+use crate::xmpp::jid::{BareJid, Jid};
+
+/// The changes to make in `ours`, so that it also contains what has changed in `theirs` since the
+/// common state `base`.
+pub(super) fn merge_changes(
+    base: &StoredRoom,
+    ours: &StoredRoom,
+    theirs: &StoredRoom,
+) -> Vec<RoomChange> {
+    let mut changes = Vec::new();
+    let settings = merge_settings(&base.settings, &ours.settings, &theirs.settings);
+    if settings != ours.settings {
+        changes.push(RoomChange::Settings(settings));
+    }
+    if ours.subject == base.subject && theirs.subject != base.subject {
+        changes.push(RoomChange::Subject(theirs.subject.clone()));
+    }
+    let accounts = ours.affiliations.keys().chain(theirs.affiliations.keys());
+    let accounts: BTreeSet<&BareJid> = accounts.collect();
+    let mut entries: Vec<(&BareJid, Option<AffiliationEntry>)> = Vec::new();
+    for account in accounts {
+        let of = |room: &StoredRoom| room.affiliations.get(account).cloned();
+        let (base, ours, theirs) = (of(base), of(ours), of(theirs));
+        let is_ban = |entry: &Option<AffiliationEntry>| {
+            entry.as_ref().is_some_and(|entry| entry.affiliation == Affiliation::Outcast)
+        };
+        if theirs != ours && theirs != base && (ours == base || is_ban(&theirs)) {
+            entries.push((account, theirs));
+        }
+    }
+    // a room must keep an owner
+    let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
+    let stays = |(account, entry): (&BareJid, &AffiliationEntry)| {
+        is_owner(entry) && entries.iter().all(|(changed, _)| *changed != account)
+    };
+    let has_owner = ours.affiliations.iter().any(stays)
+        || entries.iter().any(|(_, entry)| entry.as_ref().is_some_and(is_owner));
+    if !has_owner {
+        entries.retain(|(account, _)| !ours.affiliations.get(*account).is_some_and(is_owner));
+    }
+    let entries =
+        entries.into_iter().map(|(account, entry)| RoomChange::Affiliation(account.clone(), entry));
+    changes.extend(entries);
+    changes
+}
+
+/// Returns the [`RoomStep::row_before`] for writing the result of a merge. `ours` and `theirs` are
+/// the rows that the two sides of a network split have on disk, and `merged` must replace both. A
+/// write stores only the fields in which `merged` differs from `row_before`. Therefore the returned
+/// row differs from `merged` in each field in which `ours` or `theirs` does.
+pub(super) fn row_to_overwrite(
+    merged: &StoredRoom,
+    ours: &StoredRoom,
+    theirs: &StoredRoom,
+) -> StoredRoom {
+    let mut differing = theirs.clone();
+    differing.settings = merge_settings(&merged.settings, &theirs.settings, &ours.settings);
+    if theirs.subject == merged.subject {
+        differing.subject.clone_from(&ours.subject);
+    }
+    let accounts = [merged, ours, theirs].into_iter().flat_map(|room| room.affiliations.keys());
+    for account in accounts {
+        let [merged, ours, theirs] =
+            [merged, ours, theirs].map(|room| room.affiliations.get(account));
+        if theirs == merged && ours != merged {
+            match ours {
+                Some(ours) => drop(differing.affiliations.insert(account.clone(), ours.clone())),
+                None => drop(differing.affiliations.remove(account)),
+            }
+        }
+    }
+    differing
+}
+
+/// Merges the settings. A setting that `ours` has changed since `base` has the value of `ours`, any
+/// other that of `theirs`.
+fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSettings) -> RoomSettings {
+    fn of<T: PartialEq + Clone>(base: &T, ours: &T, theirs: &T) -> T {
+        if ours == base { theirs.clone() } else { ours.clone() }
+    }
+    macro_rules! merged {
+        ($($field:ident),*) => {
+            RoomSettings { $($field: of(&base.$field, &ours.$field, &theirs.$field)),* }
+        };
+    }
+    merged!(
+        name,
+        description,
+        is_persistent,
+        is_public,
+        is_members_only,
+        is_moderated,
+        password,
+        whois,
+        members_invite,
+        anyone_changes_subject,
+        occupants_max
+    )
+}
+
+/// Applies to `state` the changes that the other side of a network split has written to the room's
+/// row. `row` is the row with these changes, and `known` the row before them.
+pub fn merge_row(
+    state: &mut RoomState,
+    known: &StoredRoom,
+    row: &StoredRoom,
+    dedup_id: DedupId,
+) -> RoomStep {
+    let was_persistent = state.stored.settings.is_persistent;
+    let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    let changes = merge_changes(known, &state.stored, row);
+    apply_merged_changes(state, changes, &mut step);
+    let step = finish_step(state, step, was_persistent);
+    rewrite_if_different(state, step, row)
+}
+
+/// Turns a temporary room into the persistent room of the same name that was imported, or created
+/// on another node, while the temporary one was in use. `row` is the row of the persistent room.
+pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: DedupId) -> RoomStep {
+    let was_persistent = state.stored.settings.is_persistent;
+    let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    let mut changes = vec![RoomChange::Settings(row.settings.clone()), RoomChange::Locked(None)];
+    if row.subject != state.stored.subject {
+        changes.push(RoomChange::Subject(row.subject.clone()));
+    }
+    let accounts = state.stored.affiliations.keys().chain(row.affiliations.keys());
+    let accounts: BTreeSet<&BareJid> = accounts.collect();
+    changes.extend(accounts.into_iter().map(|account| {
+        RoomChange::Affiliation(account.clone(), row.affiliations.get(account).cloned())
+    }));
+    apply_merged_changes(state, changes, &mut step);
+    // the row is there already
+    RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
+}
+
+/// Lets `step` write the room's row if `row`, which is on disk, is outdated. Returns `step`
+/// unchanged if the room is not persistent, or if `step` writes or removes the row anyway.
+pub(super) fn rewrite_if_different(
+    state: &RoomState,
+    step: RoomStep,
+    row: &StoredRoom,
+) -> RoomStep {
+    match step.row_action == RoomRowAction::Keep
+        && state.stored.settings.is_persistent
+        && state.stored != *row
+    {
+        true => RoomStep { row_action: RoomRowAction::Write, ..step },
+        false => step,
+    }
+}
+
+/// Closes a room that was closed on the other side of a network split or by an operator, and
+/// informs the occupants.
+pub fn close_room(state: &mut RoomState, closed: &ClosedRoom, dedup_id: DedupId) -> RoomStep {
+    let was_persistent = state.stored.settings.is_persistent;
+    let (output, changes) = state.close(closed.destroy_element());
+    let step = RoomStep {
+        dedup_id,
+        changes,
+        outputs: output.into_iter().collect(),
+        ..RoomStep::default()
+    };
+    // the row is not removed: it keeps the record that the room was closed
+    RoomStep { closed: Some(closed.clone()), ..finish_step(state, step, was_persistent) }
+}
+
+/// Applies changes that were made on the other side of a network split or by an operator. Adds them
+/// to `step`, with the stanzas that inform the occupants. Occupants whose affiliation has changed
+/// get another role, or are removed from the room. If the room then has more affiliations than fit
+/// into its row, the least important are removed.
+pub(super) fn apply_merged_changes(
+    state: &mut RoomState,
+    mut changes: Vec<RoomChange>,
+    step: &mut RoomStep,
+) {
+    if changes.is_empty() {
+        return;
+    }
+    let settings = state.stored.settings.clone();
+    let occupants: Vec<(Occupant, Affiliation)> = state
+        .occupants()
+        .map(|occupant| (occupant.clone(), state.affiliation(&occupant.account)))
+        .collect();
+    changes.iter().for_each(|change| state.apply(change));
+    let excess = sizes::excess_affiliations(&state.stored);
+    if !excess.is_empty() {
+        warn!(
+            room = %state.jid,
+            removed = excess.len(),
+            "a room had too many affiliations after a network split: the least important were removed"
+        );
+    }
+    for account in excess {
+        let change = RoomChange::Affiliation(account, None);
+        state.apply(&change);
+        changes.push(change);
+    }
+    for change in &changes {
+        if let RoomChange::Subject(message) = change {
+            let message =
+                if message.is_empty() { state.subject_message() } else { message.clone() };
+            step.outputs.push(RoomOutput::Stanza(RoomRecipients::All, message));
+        }
+    }
+    step.changes.extend(changes);
+    let became_members_only = state.stored.settings.is_members_only && !settings.is_members_only;
+    for (occupant, before) in occupants {
+        let affiliation = state.affiliation(&occupant.account);
+        let is_moderated = state.stored.settings.is_moderated;
+        let role = match entry_role(state, &occupant) {
+            Role::None => Role::None,
+            _ if affiliation == before => continue,
+            _ => occupant.role.after_affiliation_change(before, affiliation, is_moderated),
+        };
+        let nick: Box<str> = occupant.address.resource().into();
+        let (shown, details, change) = match role {
+            Role::None => {
+                let code = match affiliation {
+                    Affiliation::Outcast => 301,
+                    _ if became_members_only && affiliation == before => 322,
+                    _ => 321,
+                };
+                let goodbye = Some(Bytes::new());
+                let details = PresenceDetails {
+                    leave_payload: goodbye,
+                    status_codes: vec![code],
+                    ..PresenceDetails::default()
+                };
+                (occupant, details, RoomChange::Left(nick.clone()))
+            }
+            _ => {
+                let occupant = Occupant { role, ..occupant };
+                (occupant.clone(), PresenceDetails::default(), RoomChange::Occupant(occupant))
+            }
+        };
+        let own = stanzas::presence(state, &shown, &details, (true, true)).write();
+        let jids: Vec<Jid> = shown.jids();
+        step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), own));
+        for sees_addresses in [true, false] {
+            let except = nick.clone();
+            let recipients = if sees_addresses {
+                RoomRecipients::SeeingAddresses { except }
+            } else {
+                RoomRecipients::NotSeeingAddresses { except }
+            };
+            let presence =
+                stanzas::presence(state, &shown, &details, (sees_addresses, false)).write();
+            step.outputs.push(RoomOutput::Stanza(recipients, presence));
+        }
+        state.apply(&change);
+        step.changes.push(change);
+    }
+    if state.stored.settings != settings {
+        let code = state.stored.settings.status_code(&settings);
+        step.outputs.push(RoomOutput::Stanza(
+            RoomRecipients::All,
+            stanzas::configuration_message(&state.jid, [code]),
+        ));
+    }
+}
+
+/// The role that `occupant` would get when entering the room now; [`Role::None`]: it would not be
+/// admitted.
+pub(super) fn entry_role(state: &RoomState, occupant: &Occupant) -> Role {
+    let affiliation = state.affiliation(&occupant.account);
+    let settings = &state.stored.settings;
+    match settings.is_members_only && affiliation < Affiliation::Member {
+        true => Role::None,
+        false => Role::initial(affiliation, settings.is_moderated),
+    }
+}

@@ -1,0 +1,48 @@
+//! Multi-User Chat (XEP-0045): the logic of a room, without I/O.
+//!
+//! A room handles one stanza at a time and returns a [`RoomStep`](step::RoomStep): the changes of
+//! its state and the stanzas to send. Nodes that apply the same steps have the same state. The
+//! router (`features/muc/service`) decides which nodes have a copy of a room, and forwards stanzas to them.
+
+pub mod config;
+pub mod service;
+
+pub mod affiliation;
+
+pub mod settings;
+
+mod limits;
+pub mod room_parts;
+mod sizes;
+
+pub mod state;
+pub mod step;
+
+pub mod closed_room;
+pub mod fields;
+pub mod fork;
+pub mod merge;
+pub mod operator;
+
+pub mod handler;
+
+mod entry;
+pub mod exit;
+pub mod replica_merge;
+
+mod archive_access;
+mod invitations;
+mod messages;
+pub mod retraction;
+
+mod admin;
+pub mod disco;
+mod form;
+mod iq;
+mod owner;
+pub mod vcard;
+
+pub mod stanzas;
+
+#[cfg(test)]
+mod tests;

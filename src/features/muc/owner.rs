@@ -1,0 +1,151 @@
+//! Requests that only owners may send: configuring and closing a room (XEP-0045 §10.1, §10.2,
+//! §10.9).
+
+use bytes::Bytes;
+
+use crate::features::muc::affiliation::Affiliation;
+use crate::features::muc::closed_room::ClosedRoom;
+use crate::features::muc::form;
+use crate::features::muc::handler::RoomHandler;
+use crate::features::muc::limits::{REASON_LIMIT, SETTING_LIMIT};
+use crate::features::muc::room_parts::Occupant;
+use crate::features::muc::settings::RoomSettings;
+use crate::features::muc::stanzas::{self, PresenceDetails};
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{RemovedOccupant, RoomChange, RoomOutput, RoomRecipients};
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::Jid;
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::namespaces::{CLIENT, DATA, MUC_OWNER, MUC_USER};
+
+impl RoomState {
+    /// Closes the room: removes all occupants, and makes the room temporary. `destroy` is the
+    /// element that tells the occupants the reason and the successor. Returns what to send to the
+    /// occupants (`None`: there are no occupants), and the changes, which are already applied to
+    /// the state.
+    pub(super) fn close(&mut self, destroy: Element) -> (Option<RoomOutput>, Vec<RoomChange>) {
+        let occupants = self.occupants().map(|occupant| RemovedOccupant {
+            address: occupant.address.clone(),
+            id: occupant.id.clone(),
+            jids: occupant.jids(),
+        });
+        let occupants: Vec<RemovedOccupant> = occupants.collect();
+        let exits =
+            occupants.iter().map(|occupant| RoomChange::Left(occupant.address.resource().into()));
+        let settings = RoomSettings { is_persistent: false, ..self.stored.settings.clone() };
+        let changes: Vec<RoomChange> = exits.chain([RoomChange::Settings(settings)]).collect();
+        changes.iter().for_each(|change| self.apply(change));
+        let payload = stanzas::closing_payload(destroy);
+        let output = (!occupants.is_empty()).then_some(RoomOutput::Closed { occupants, payload });
+        (output, changes)
+    }
+}
+
+impl RoomHandler<'_> {
+    pub(super) fn handle_owner_query(&mut self, query: &Element) -> Result<(), StanzaError> {
+        if self.state.affiliation(&self.account()) != Affiliation::Owner {
+            return Err(StanzaCondition::Forbidden.into());
+        }
+        if self.input.stanza.kind == Kind::Iq(IqType::Get) {
+            let (occupants_max, is_archived) =
+                (self.context.config.occupants_max, self.context.archive.is_on());
+            let form =
+                form::configuration_form(&self.state.stored.settings, occupants_max, is_archived);
+            self.reply_result(Element::new("query", MUC_OWNER).child(form).to_bytes(CLIENT));
+            return Ok(());
+        }
+        if let Some(destroy) = query.find("destroy", MUC_OWNER) {
+            self.destroy(destroy)?;
+            self.reply_result(Bytes::new());
+            return Ok(());
+        }
+        let form = query.find("x", DATA).ok_or(StanzaCondition::BadRequest)?;
+        match form.attribute("type") {
+            Some("submit") => {
+                let settings = form::parse_configuration(&self.state.stored.settings, form)?;
+                self.state.check_size_limits(&[RoomChange::Settings(settings.clone())])?;
+                let before = self.context.archive.is_on();
+                let choice = form::archive_choice(form)
+                    .filter(|choice| before.is_some_and(|before| before != *choice));
+                if choice.is_some() && self.context.stored_archive_choice.is_none() {
+                    // the request is handled again when the router has stored the choice
+                    self.archive_choice = choice;
+                    return Ok(());
+                }
+                self.configure(settings);
+            }
+            // an owner who cancels the first configuration closes the room
+            Some("cancel") if self.state.locked_since.is_some() => {
+                self.destroy(&Element::new("destroy", MUC_OWNER))?;
+            }
+            Some("cancel") => {}
+            _ => return Err(StanzaCondition::BadRequest.into()),
+        }
+        self.reply_result(Bytes::new());
+        Ok(())
+    }
+
+    fn configure(&mut self, settings: RoomSettings) {
+        let before = self.state.stored.settings.clone();
+        if self.state.locked_since.is_some() {
+            self.apply_change(RoomChange::Locked(None));
+        }
+        let archive = self.context.stored_archive_choice.map(|is_on| if is_on { 170 } else { 171 });
+        if settings == before {
+            return self.send_status_codes(archive);
+        }
+        let (code, is_members_only) = (settings.status_code(&before), settings.is_members_only);
+        self.apply_change(RoomChange::Settings(settings));
+        if is_members_only && !before.is_members_only {
+            let is_nonmember = |occupant: &&Occupant| {
+                self.state.affiliation(&occupant.account) < Affiliation::Member
+            };
+            let nonmembers = self.state.occupants().filter(is_nonmember);
+            let nonmembers: Vec<Occupant> = nonmembers.cloned().collect();
+            for nonmember in nonmembers {
+                self.remove_occupant(
+                    &nonmember,
+                    PresenceDetails { status_codes: vec![322], ..PresenceDetails::default() },
+                );
+            }
+        }
+        self.send_status_codes([code].into_iter().chain(archive));
+    }
+
+    /// Sends status codes about the configuration to all occupants. Sends nothing if `codes` is
+    /// empty.
+    pub(super) fn send_status_codes(&mut self, codes: impl IntoIterator<Item = u16>) {
+        let mut codes = codes.into_iter().peekable();
+        if codes.peek().is_some() {
+            let message = stanzas::configuration_message(&self.state.jid, codes);
+            self.send_serialized_last(RoomRecipients::All, message);
+        }
+    }
+
+    /// Closes the room at the request of its owner, and informs the occupants.
+    fn destroy(&mut self, request: &Element) -> Result<(), StanzaError> {
+        let text = |name: &str| request.find(name, MUC_OWNER).map(Element::own_text);
+        let (password, reason) = (text("password"), text("reason"));
+        SETTING_LIMIT.check(password.as_ref().map_or(0, String::len))?;
+        REASON_LIMIT.check(reason.as_ref().map_or(0, String::len))?;
+        // an invalid address of the successor is ignored
+        let successor = request.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
+        let mut destroy = Element::new("destroy", MUC_USER);
+        if let Some(jid) = &successor {
+            destroy = destroy.attr("jid", jid.as_str());
+        }
+        for (name, text) in [("password", &password), ("reason", &reason)] {
+            if let Some(text) = text {
+                destroy = destroy.child(Element::new(name, MUC_USER).text(text.as_str()));
+            }
+        }
+        if self.state.stored.settings.is_persistent {
+            self.closed = Some(ClosedRoom::new(self.seconds(), reason, successor));
+        }
+        let (output, changes) = self.state.close(destroy);
+        output.into_iter().for_each(|output| self.push_output(output));
+        changes.into_iter().for_each(|change| self.record_change(change));
+        Ok(())
+    }
+}

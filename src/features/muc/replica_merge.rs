@@ -1,0 +1,91 @@
+//! Merges the two copies of a room that existed during a network split.
+
+use crate::features::muc::affiliation::Role;
+use crate::features::muc::handler::finish_step;
+use crate::features::muc::merge;
+use crate::features::muc::room_parts::Occupant;
+use crate::features::muc::stanzas::{self, PresenceDetails};
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{
+    HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomStep,
+};
+use crate::session_manager::dedup::DedupId;
+
+/// Merges `other`, the copy of the room on the other side of a network split, into `state`. The
+/// occupants of `other` enter the room, and the occupants of each side receive the presence of the
+/// others. An occupant of `other` whose nickname is in use on this side is removed from the room,
+/// and may enter under another nickname. Settings, affiliations and the subject are merged only if
+/// their state before the split is known. Otherwise, for example because each side has created the
+/// room, those of `state` remain. The history of `other` is dropped.
+pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId) -> RoomStep {
+    let was_persistent = state.stored.settings.is_persistent;
+    let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    // a side that has changed thousands of affiliations no longer knows the common state
+    if state.fork.is_some()
+        && other.fork.is_some()
+        && let Some(base) = state.merge_base().or_else(|| other.merge_base())
+    {
+        let ours = state.stored.clone();
+        let changes = merge::merge_changes(&base, &ours, &other.stored);
+        merge::apply_merged_changes(state, changes, &mut step);
+        step.row_before = Some(merge::row_to_overwrite(&state.stored, &ours, &other.stored));
+    }
+    state.fork = None;
+    let mut entered = Vec::new();
+    for remote in other.occupants() {
+        let local = state.occupant_by_nick(remote.address.resource()).cloned();
+        let mut sessions = remote.sessions.clone();
+        sessions.retain(|session| state.occupant_by_jid(&session.jid).is_none());
+        if sessions.is_empty() {
+            continue;
+        }
+        let jids: Vec<_> = sessions.iter().map(|session| session.jid.clone()).collect();
+        let is_nick_taken = local.as_ref().is_some_and(|local| local.account != remote.account);
+        // the role that the occupant had on the other side does not count
+        let role = merge::entry_role(state, remote);
+        if is_nick_taken || role == Role::None {
+            let answer = stanzas::not_in_room(remote.address.as_jid(), &[110, 332, 333]);
+            step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), answer.write()));
+            continue;
+        }
+        sessions.iter_mut().for_each(|session| session.entry_step = state.steps + 1);
+        let role = local.as_ref().map_or(role, |local| local.role);
+        let before = local.map(|local| local.sessions).unwrap_or_default();
+        let sessions = before.into_iter().chain(sessions).collect();
+        let change = RoomChange::Occupant(Occupant { sessions, role, ..remote.clone() });
+        state.apply(&change);
+        step.changes.push(change);
+        entered.push((remote.address.resource().to_owned(), jids));
+    }
+    for (nick, jids) in entered {
+        let Some(occupant) = state.occupant_by_nick(&nick) else { continue };
+        for sees_addresses in [true, false] {
+            let except = nick.as_str().into();
+            let recipients = if sees_addresses {
+                RoomRecipients::SeeingAddresses { except }
+            } else {
+                RoomRecipients::NotSeeingAddresses { except }
+            };
+            let presence = stanzas::presence(
+                state,
+                occupant,
+                &PresenceDetails::default(),
+                (sees_addresses, false),
+            );
+            step.outputs.push(RoomOutput::Stanza(recipients, presence.write()));
+        }
+        // these occupants have already received the messages of their own side
+        let history = HistoryRequest { messages_max: Some(0), ..HistoryRequest::default() };
+        step.outputs.extend(jids.into_iter().map(|jid| RoomOutput::Welcome {
+            jid,
+            codes: Vec::new(),
+            id: None,
+            history,
+        }));
+    }
+    let step = finish_step(state, step, was_persistent);
+    match step.row_before.clone() {
+        Some(before) => merge::rewrite_if_different(state, step, &before),
+        None => step,
+    }
+}

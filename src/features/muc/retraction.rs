@@ -1,0 +1,181 @@
+//! Retraction of messages by moderators (XEP-0425). All occupants are told to remove the message.
+//! In the history and in the archive, it is replaced by a tombstone: a message without its content.
+
+use bytes::Bytes;
+
+use crate::features::muc::affiliation::Role;
+use crate::features::muc::handler::RoomHandler;
+use crate::features::muc::limits::REASON_LIMIT;
+use crate::features::muc::room_parts::HistoryMessage;
+use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients};
+use crate::features::time::utc;
+use crate::router::archive::id::ArchiveId;
+use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::kind::{IqType, Kind, MessageType};
+use crate::xmpp::namespaces::{
+    CLIENT, DELAY, FASTENING, MODERATION, OCCUPANT_ID, OLD_MODERATION, OLD_RETRACTION, RETRACTION,
+    STANZA_ID,
+};
+use crate::xmpp::stanza::Stanza;
+
+/// A moderator's request to retract a message.
+struct RetractionRequest {
+    /// The id that the room has assigned to the message (XEP-0359).
+    id: String,
+    reason: Option<String>,
+}
+
+impl RetractionRequest {
+    /// Parses the child element of an IQ; `None`: it does not ask to retract a message. Also
+    /// accepts the format of XEP-0425 before version 0.3, with `<apply-to/>`, because some clients
+    /// know no other.
+    fn read(query: &Element) -> Option<Self> {
+        let (moderate, retraction) = match query.is("apply-to", FASTENING) {
+            true => (query.find("moderate", OLD_MODERATION)?, OLD_RETRACTION),
+            false => (query, RETRACTION),
+        };
+        if moderate.name != "moderate" || moderate.find("retract", retraction).is_none() {
+            return None;
+        }
+        let reason = moderate.find("reason", &moderate.ns).map(Element::own_text);
+        let reason = reason.filter(|reason| !reason.is_empty());
+        Some(Self { id: query.attribute("id")?.to_owned(), reason })
+    }
+}
+
+/// The id of the message that a moderator asks to retract; `None`: the stanza is no such request.
+pub fn requested_id(stanza: &Stanza) -> Option<String> {
+    let child = stanza.child.as_ref()?;
+    if stanza.kind != Kind::Iq(IqType::Set) || ![MODERATION, FASTENING].contains(&&*child.ns) {
+        return None;
+    }
+    let query = Element::parse(&stanza.payload, CLIENT).ok()?;
+    RetractionRequest::read(&query).map(|request| request.id)
+}
+
+/// Returns the tombstone that replaces a retracted message. It contains the element `retracted`,
+/// and from the message only the sender and what the room itself has added: ids and, in the
+/// history, the time. `None`: the message cannot be parsed.
+fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Bytes> {
+    let stanza = Stanza::parse_bytes(message.clone()).ok()?;
+    let elements = stanza.elements().ok()?;
+    let is_of_room = |element: &Element, author| element.attribute(author) == Some(room.as_str());
+    let is_kept = |element: &&Element| {
+        element.is("occupant-id", OCCUPANT_ID)
+            || element.is("stanza-id", STANZA_ID) && is_of_room(element, "by")
+            || element.is("delay", DELAY) && is_of_room(element, "from")
+    };
+    let mut payload = Vec::new();
+    let remaining = elements.iter().filter(is_kept).chain([retracted]);
+    remaining.for_each(|element| element.write(CLIENT, &mut payload));
+    Some(Stanza { payload: payload.into(), ..stanza }.write())
+}
+
+/// Whether `id` is the id that the room has assigned to a message (XEP-0359).
+fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
+    let stanza = Stanza::parse_bytes(message.clone()).ok();
+    let elements = stanza.and_then(|stanza| stanza.elements().ok()).unwrap_or_default();
+    elements.iter().any(|element| {
+        element.is("stanza-id", STANZA_ID)
+            && element.attribute("by") == Some(room.as_str())
+            && element.attribute("id") == Some(id)
+    })
+}
+
+impl RoomHandler<'_> {
+    /// Handles a moderator's request to retract a message.
+    pub(super) fn handle_retraction(&mut self, query: &Element) -> Result<(), StanzaError> {
+        if self.input.stanza.kind != Kind::Iq(IqType::Set) {
+            return Err(StanzaCondition::BadRequest.into());
+        }
+        let occupant = self.state.occupant_by_jid(&self.from).cloned();
+        let moderator = occupant.filter(|occupant| occupant.role == Role::Moderator);
+        let moderator = moderator.ok_or(StanzaCondition::Forbidden)?;
+        let request = RetractionRequest::read(query).ok_or(StanzaCondition::BadRequest)?;
+        let RetractionRequest { id, reason } = request;
+        REASON_LIMIT.check(reason.as_ref().map_or(0, String::len))?;
+        let dedup_id = self.input.dedup_id;
+        let (position, retraction_id) = match self.context.archive {
+            RoomArchiveState::On(position) => {
+                let archive_id = ArchiveId { micros: position.micros, dedup_id };
+                (Some(position), archive_id.to_string())
+            }
+            RoomArchiveState::Off | RoomArchiveState::Unavailable => {
+                (None, format!("{dedup_id:016x}"))
+            }
+        };
+        let moderated = |ns: &str| {
+            let occupant_id = Element::new("occupant-id", OCCUPANT_ID).attr("id", &*moderator.id);
+            let moderated = Element::new("moderated", ns).attr("by", moderator.address.as_str());
+            moderated.child(occupant_id)
+        };
+        let with_reason = |element: Element| match &reason {
+            Some(reason) => {
+                let reason = Element::new("reason", &element.ns).text(reason.as_str());
+                element.child(reason)
+            }
+            None => element,
+        };
+        let retracted = Element::new("retracted", RETRACTION)
+            .attr("id", retraction_id.as_str())
+            .attr("stamp", utc(self.context.now))
+            .child(moderated(MODERATION));
+        let retracted = with_reason(retracted);
+        let is_in_history = self.retract_from_history(&id, &retracted);
+        let archived = self.context.archived_message;
+        let archived = archived.and_then(|message| tombstone(message, &self.state.jid, &retracted));
+        if !is_in_history && archived.is_none() {
+            return Err(StanzaCondition::ItemNotFound.into());
+        }
+        self.tombstone = id.parse::<ArchiveId>().ok().zip(archived);
+        let retract = Element::new("retract", RETRACTION)
+            .attr("id", id.as_str())
+            .child(moderated(MODERATION));
+        // the same for clients that know only the older format
+        let moderated = moderated(OLD_MODERATION).child(Element::new("retract", OLD_RETRACTION));
+        let apply_to =
+            Element::new("apply-to", FASTENING).attr("id", id).child(with_reason(moderated));
+        let stanza_id = Element::new("stanza-id", STANZA_ID)
+            .attr("by", self.state.jid.as_str())
+            .attr("id", retraction_id.as_str());
+        let mut payload = Vec::new();
+        let elements = [with_reason(retract), apply_to, stanza_id];
+        elements.iter().for_each(|element| element.write(CLIENT, &mut payload));
+        let kind = Kind::Message(MessageType::Groupchat);
+        let message = Stanza::new(kind, Some(self.room_jid()), None, payload.into());
+        let message = Stanza { id: Some(retraction_id.into()), ..message };
+        match position {
+            Some(position) => {
+                let (sender, message) = (self.room_jid(), message.write());
+                self.push_output(RoomOutput::ArchivedMessage(ArchivedRoomMessage {
+                    position,
+                    sender,
+                    message,
+                }));
+            }
+            None => self.send(RoomRecipients::All, &message),
+        }
+        self.reply_result(Bytes::new());
+        Ok(())
+    }
+
+    /// Replaces the message with this id in the history by its tombstone. `false`: the history does
+    /// not have the message. All messages are removed and added again in their order, because nodes
+    /// of older versions know no other change of the history.
+    fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
+        let room = self.state.jid.clone();
+        let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);
+        let Some(index) = self.state.history.iter().position(is_requested) else { return false };
+        let history: Vec<HistoryMessage> = self.state.history.iter().cloned().collect();
+        for (position, past) in history.into_iter().enumerate() {
+            let replaced = (position == index).then(|| tombstone(&past.message, &room, retracted));
+            let message = replaced.flatten().unwrap_or_else(|| past.message.clone());
+            let message = HistoryMessage { message, ..past };
+            self.apply_change(RoomChange::HistoryMessage { message, removed: 1 });
+        }
+        true
+    }
+}

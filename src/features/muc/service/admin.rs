@@ -1,0 +1,378 @@
+//! Chat room commands of operators: lists all rooms, and carries out the actions of
+//! `admin::actions::rooms`. They are carried out at the room's home node, which makes all changes of the
+//! room, in the room's queue.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tracing::info;
+
+use crate::admin::actions::rooms::{
+    RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomError,
+};
+use crate::cluster::node_request::NodeRequest;
+use crate::features::muc::affiliation::Affiliation;
+use crate::features::muc::closed_room::{self, ClosedRoom};
+use crate::features::muc::merge::close_room;
+use crate::features::muc::operator::set_affiliation;
+use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::features::muc::service::replica::RoomReplica;
+use crate::features::muc::service::topic::LIST_ALL;
+use crate::features::muc::settings::RoomSettings;
+use crate::features::muc::state::RoomState;
+use crate::router::Router;
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::store::change::DurableChange;
+use crate::store::engine::StoreError;
+use crate::store::fields::without_field_times;
+use crate::store::{DurableTables, Table};
+use crate::util::unix_time::now_seconds;
+use crate::xmpp::jid::BareJid;
+
+/// Maximum number of rooms in a page.
+pub const PAGE_MAX: usize = 1_000;
+
+/// Maximum total size of the addresses and names in a page. The page must fit as JSON into an
+/// answer between nodes, which may have 1 MiB.
+const PAGE_BYTES_MAX: usize = 256 << 10;
+
+/// Number of rows that are read from the disk at a time.
+const READ_ROWS: usize = 256;
+
+/// How long a node may take to list its rooms. Unmeasured default.
+const LIST_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A chat room in a list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RoomSummary {
+    /// Address of the room.
+    pub room: String,
+    /// Name that users see.
+    pub name: String,
+    /// Number of occupants.
+    pub occupants: usize,
+    /// Whether the room remains when it is empty.
+    pub is_persistent: bool,
+    /// Whether the room is in the list that clients can request.
+    pub is_public: bool,
+}
+
+/// A page of rooms, sorted by address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoomPage {
+    /// The rooms.
+    pub rooms: Vec<RoomSummary>,
+    /// Address at which the next page begins; `None`: this is the last page.
+    pub next: Option<String>,
+    /// Nodes that did not answer. The page lacks those of their rooms that are not persistent.
+    pub silent: Vec<String>,
+}
+
+/// A request for a page of rooms. Sent as JSON, so that later versions can add fields.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct RoomPageRequest {
+    domain: Option<String>,
+    from: String,
+    limit: usize,
+}
+
+/// The rooms that one node contributes to a page, and the address of its first room that did not
+/// fit; `None`: all of them fitted.
+type RoomPagePart = (Vec<RoomSummary>, Option<String>);
+
+impl Router {
+    /// Lists up to `limit` rooms of one domain, or of all domains, beginning at the address `from`.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the persistent rooms cannot be read from the disk.
+    pub async fn list_all_rooms(
+        &self,
+        domain: Option<&str>,
+        from: &str,
+        limit: usize,
+    ) -> Result<RoomPage, StoreError> {
+        let limit = limit.clamp(1, PAGE_MAX);
+        let request =
+            RoomPageRequest { domain: domain.map(str::to_owned), from: from.to_owned(), limit };
+        let body = Bytes::from(serde_json::to_vec(&request).expect("texts can be written"));
+        let mut requests = JoinSet::new();
+        for member in self.modules.cluster.members().others() {
+            let (cluster, node) = (Arc::clone(&self.modules.cluster), member.node.clone());
+            let body = body.clone();
+            requests.spawn(async move {
+                let answer = cluster.request(node.id, LIST_ALL, body, LIST_TIME_MAX).await.ok();
+                let part =
+                    answer.and_then(|answer| serde_json::from_slice::<RoomPagePart>(&answer).ok());
+                part.ok_or_else(|| node.name.to_string())
+            });
+        }
+        let (durable, disk_request) = (Arc::clone(&self.modules.durable), request.clone());
+        let persistent =
+            tokio::task::spawn_blocking(move || persistent_rooms(&durable, &disk_request)).await;
+        let persistent = persistent.map_err(|error| StoreError {
+            place: "rooms".into(),
+            reason: error.to_string().into(),
+        })??;
+        let (mut parts, mut silent) =
+            (vec![persistent, self.rooms_in_memory(&request)], Vec::new());
+        for answer in requests.join_all().await {
+            match answer {
+                Ok(part) => parts.push(part),
+                Err(node) => silent.push(node),
+            }
+        }
+        silent.sort();
+        let (rooms, next) = merge_pages(parts, limit);
+        Ok(RoomPage { rooms, next, silent })
+    }
+
+    /// Answers another node with a page of the rooms whose home node is this one.
+    pub(crate) fn answer_room_page_request(&self, node_request: NodeRequest) {
+        if let Ok(request) = serde_json::from_slice::<RoomPageRequest>(&node_request.body) {
+            let part = serde_json::to_vec(&self.rooms_in_memory(&request));
+            node_request.answer(part.unwrap_or_default().into());
+        }
+    }
+
+    /// Carries out an operator's command for a room, in the room's queue. The command may come from
+    /// any node.
+    pub(crate) fn handle_room_command(&self, node_request: NodeRequest) {
+        let command = serde_json::from_slice::<RoomAdminCommand>(&node_request.body).ok();
+        let command =
+            command.and_then(|command| Some((BareJid::parse(&command.room).ok()?, command.action)));
+        let (Some((room, action)), Some(router)) = (command, self.this.upgrade()) else { return };
+        let name = room.to_string();
+        // if the queue is full, the command is dropped, and the node that sent it gets a timeout
+        let _ = self.account_queues.push(&name, async move {
+            let outcome = router.execute_room_command(&room, action).await;
+            node_request.answer(serde_json::to_vec(&outcome).unwrap_or_default().into());
+        });
+    }
+
+    async fn execute_room_command(
+        &self,
+        room: &BareJid,
+        action: RoomAdminAction,
+    ) -> RoomAdminOutcome {
+        if !self.has_home_replica(room) {
+            if self.modules.cluster.members().home_node(room.as_str().as_bytes()) != self.me() {
+                return RoomAdminOutcome::Elsewhere;
+            }
+            self.wait_for_lost_node_changes().await;
+            self.become_room_home_node(room).await;
+        }
+        self.apply_stored_row(room).await;
+        let result = match (action, self.room_exists_here(room)) {
+            (RoomAdminAction::Make { .. }, true) => Err(RoomError::Exists),
+            (RoomAdminAction::Make { owner }, false) => {
+                self.create_room_here(room, owner.as_deref()).await
+            }
+            (RoomAdminAction::Close { reason }, true) => {
+                self.close_room_here(room, reason).await;
+                Ok(())
+            }
+            (RoomAdminAction::Affiliate { account, affiliation }, true) => {
+                self.set_affiliation_here(room, &account, affiliation).await
+            }
+            (RoomAdminAction::Close { .. } | RoomAdminAction::Affiliate { .. }, false) => {
+                Err(RoomError::Missing)
+            }
+        };
+        if !self.room_exists_here(room) || self.is_room_completely_stored(room) {
+            self.unload_room(room);
+        }
+        result.map_or_else(RoomAdminOutcome::Refused, |()| RoomAdminOutcome::Done)
+    }
+
+    /// Stores the row of a new room. The room is loaded from it when the first user enters.
+    async fn create_room_here(&self, room: &BareJid, owner: Option<&str>) -> Result<(), RoomError> {
+        if self.may_room_exist_elsewhere(room) {
+            let text = "a node that may have this room does not answer; try again in a minute";
+            return Err(RoomError::Unable(text.into()));
+        }
+        self.clear_room_data(room).await;
+        let entry = |owner: BareJid| {
+            let affiliation = Affiliation::Owner;
+            (owner, AffiliationEntry { affiliation, nick: "".into(), reason: "".into() })
+        };
+        let affiliations = owner.and_then(|owner| BareJid::parse(owner).ok()).map(entry);
+        let settings = RoomSettings { is_persistent: true, ..RoomSettings::default() };
+        let stored = StoredRoom {
+            settings,
+            affiliations: affiliations.into_iter().collect(),
+            ..StoredRoom::default()
+        };
+        let row = DurableChange::put(Table::Rooms, room.as_str(), stored.encode());
+        let result = self.modules.durable.change([row]).await;
+        result.map_err(|error| RoomError::Unable(error.to_string()))?;
+        self.muc.stored_room_counts.record(room, Some(&stored));
+        info!(%room, "room created by an operator");
+        Ok(())
+    }
+
+    async fn close_room_here(&self, room: &BareJid, reason: String) {
+        let closed = ClosedRoom::new(now_seconds(), Some(reason), None);
+        let step = match self.muc.replicas.get_mut(room.as_str()).as_deref_mut() {
+            Some(RoomReplica::Home(home)) => close_room(&mut home.state, &closed, rand::random()),
+            Some(RoomReplica::Backup(_)) | None => return,
+        };
+        self.carry_out_step(room, step, DeliveryToken::default()).await;
+        self.clear_room_data(room).await;
+        info!(%room, "room closed by an operator");
+    }
+
+    async fn set_affiliation_here(
+        &self,
+        room: &BareJid,
+        account: &BareJid,
+        new: Affiliation,
+    ) -> Result<(), RoomError> {
+        let (step, is_persistent) = match self.muc.replicas.get_mut(room.as_str()).as_deref_mut() {
+            Some(RoomReplica::Home(home)) => (
+                set_affiliation(&mut home.state, account, new, rand::random()),
+                home.state.stored.settings.is_persistent,
+            ),
+            Some(RoomReplica::Backup(_)) | None => return Err(RoomError::Missing),
+        };
+        let step = step.map_err(|error| {
+            RoomError::Conflict(error.text.unwrap_or("the room does not allow this").into())
+        })?;
+        self.carry_out_step(room, step, DeliveryToken::default()).await;
+        if is_persistent && self.stored_affiliation(room, account) != Some(new) {
+            // a room without occupants is only on the disk
+            let text = "the change may not be stored: check the disks, and repeat the command";
+            return Err(RoomError::Unable(text.into()));
+        }
+        info!(%room, %account, affiliation = new.word(), "affiliation changed by an operator");
+        Ok(())
+    }
+
+    /// The affiliation of an account with a persistent room, according to this node's disk. `None`:
+    /// the room is not on the disk, or cannot be read.
+    fn stored_affiliation(&self, room: &BareJid, account: &BareJid) -> Option<Affiliation> {
+        let row = self.modules.durable.get(Table::Rooms, room.as_str().as_bytes()).ok()??;
+        let stored = closed_room::persistent_room(without_field_times(&row))?;
+        let entry = stored.affiliations.get(account);
+        Some(entry.map_or(Affiliation::None, |entry| entry.affiliation))
+    }
+
+    /// Rooms in memory whose home node is this one.
+    fn rooms_in_memory(&self, request: &RoomPageRequest) -> RoomPagePart {
+        let mut rooms = BTreeMap::new();
+        for replica in &self.muc.replicas {
+            let RoomReplica::Home(home) = replica.value() else { continue };
+            let state = &home.state;
+            let is_requested = request.matches(state.jid.as_str(), state.jid.domain());
+            if is_requested && state.exists() {
+                rooms.insert(state.jid.to_string(), summary(state));
+                if rooms.len() > request.limit + 1 {
+                    rooms.pop_last();
+                }
+            }
+        }
+        first_page(rooms, request.limit)
+    }
+}
+
+impl RoomPageRequest {
+    fn matches(&self, room: &str, domain: &str) -> bool {
+        room >= self.from.as_str() && self.domain.as_deref().is_none_or(|wanted| wanted == domain)
+    }
+}
+
+/// Reads the persistent rooms from their rows on the disk. These rows do not contain the occupants.
+fn persistent_rooms(
+    durable: &DurableTables,
+    request: &RoomPageRequest,
+) -> Result<RoomPagePart, StoreError> {
+    let (mut rooms, mut from) = (BTreeMap::new(), Some(request.from.clone().into_bytes()));
+    while let Some(start) = from.take_if(|_| rooms.len() <= request.limit) {
+        let (rows, next) = durable.scan(Table::Rooms, &start, READ_ROWS)?;
+        for (key, row) in rows {
+            let jid = std::str::from_utf8(&key).ok().and_then(|key| BareJid::parse(key).ok());
+            let Some((jid, stored)) =
+                jid.zip(closed_room::persistent_room(without_field_times(&row)))
+            else {
+                continue;
+            };
+            if request.matches(jid.as_str(), jid.domain()) {
+                rooms.insert(jid.to_string(), summary(&RoomState::new(jid, stored)));
+            }
+        }
+        from = next;
+    }
+    Ok(first_page(rooms, request.limit))
+}
+
+fn summary(state: &RoomState) -> RoomSummary {
+    RoomSummary {
+        room: state.jid.to_string(),
+        name: state.title().to_owned(),
+        occupants: state.occupants().len(),
+        is_persistent: state.stored.settings.is_persistent,
+        is_public: state.stored.settings.is_public,
+    }
+}
+
+/// The first rooms, as many as fit into one page, and the address of the next room, if there is
+/// one.
+fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePart {
+    let (mut summaries, mut bytes) = (Vec::new(), 0);
+    for (room, summary) in rooms {
+        bytes += 2 * room.len() + summary.name.len();
+        if summaries.len() >= limit || bytes > PAGE_BYTES_MAX && !summaries.is_empty() {
+            return (summaries, Some(room));
+        }
+        summaries.push(summary);
+    }
+    (summaries, None)
+}
+
+/// Merges `parts` into one page. The first part has the rooms on this node's disk, and each of the
+/// others has the rooms in the memory of one home node. If a room is in both, the home node's entry
+/// is used, because only the home node knows the occupants. The merged page ends before the first
+/// room that did not fit into its part.
+fn merge_pages(parts: Vec<RoomPagePart>, limit: usize) -> RoomPagePart {
+    let end = parts.iter().filter_map(|(_, next)| next.clone()).min();
+    let summaries = parts.into_iter().flat_map(|(summaries, _)| summaries);
+    let is_before_end = |summary: &RoomSummary| end.as_ref().is_none_or(|end| summary.room < *end);
+    let summaries = summaries.filter(is_before_end).map(|summary| (summary.room.clone(), summary));
+    let rooms: BTreeMap<String, RoomSummary> = summaries.collect();
+    let (summaries, next) = first_page(rooms, limit);
+    (summaries, next.or(end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn summaries(names: &[&str], occupants: usize) -> Vec<RoomSummary> {
+        let summary = |name: &&str| RoomSummary {
+            room: (*name).to_owned(),
+            name: String::new(),
+            occupants,
+            is_persistent: true,
+            is_public: true,
+        };
+        names.iter().map(summary).collect()
+    }
+
+    #[test]
+    fn merged_page_ends_where_the_shortest_part_ends() {
+        let disk = (summaries(&["a", "c"], 0), Some("e".to_owned()));
+        let live = (summaries(&["b", "c", "d"], 2), Some("f".to_owned()));
+        let late = (summaries(&["e", "g"], 1), None);
+        let (page, next) = merge_pages(vec![disk.clone(), live.clone(), late.clone()], 9);
+        let listed: Vec<_> =
+            page.iter().map(|summary| (summary.room.as_str(), summary.occupants)).collect();
+        assert_eq!(listed, [("a", 0), ("b", 2), ("c", 2), ("d", 2)]);
+        assert_eq!(next.as_deref(), Some("e"));
+        let (page, next) = merge_pages(vec![disk, live, late], 2);
+        assert_eq!((page.len(), next.as_deref()), (2, Some("c")));
+        assert_eq!(merge_pages(vec![(summaries(&["a"], 0), None)], 1).1, None);
+    }
+}

@@ -1,0 +1,254 @@
+//! Hand-over of a room to its new home node, the node that makes all changes of the room. A node's
+//! replica of a room is the room itself or a backup copy.
+//!
+//! A large room is sent in parts. The old home node keeps the room until the new home node has
+//! confirmed the hand-over. As confirmation, the new home node sends a backup copy of the room to
+//! the old one, or tells it to delete the room.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use crate::cluster::node::NodeId;
+use crate::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest};
+use crate::features::muc::fork::Fork;
+use crate::features::muc::service::replica::{BackupReplica, RoomReplica, RoomSnapshot};
+use crate::features::muc::service::replica_message::{
+    MESSAGE_BYTES_MAX, ReplicaMessage, encode_with_fork,
+};
+use crate::features::muc::service::topic::{HAND_OVER, SNAPSHOT_PART};
+use crate::router::Router;
+use crate::util::supervision::spawn;
+use crate::xmpp::jid::BareJid;
+
+/// How long a node may take to send a room, or a part of it. If the node is lost, that is noticed
+/// sooner. Unmeasured default.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of times that a visible node is asked for a room if it does not answer.
+const TRIES_MAX: usize = 3;
+
+/// Pause before a visible node that has not answered is asked again. Unmeasured default: a
+/// connection is restored by then.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// How long a new home node may take to confirm that it has the room. After that, the old home node
+/// reminds the new one to fetch the room.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of reminders to a new home node to fetch a room. The number is limited because
+/// nodes of some versions do not confirm a room that they already had.
+const REMINDERS_MAX: usize = 5;
+
+/// How long the parts of a room can be fetched after this node has offered them. Unmeasured
+/// default, far longer than it takes to fetch a room.
+const OFFER_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Size of each part of a large room.
+const PART_BYTES: usize = 512 << 10;
+
+/// First byte of the answer to a [`HAND_OVER`] request if the replica is too large for one answer.
+/// This answer contains only an id and the size, and the requesting node fetches the replica in
+/// parts. Any other answer is an encoded `Option` and starts with 0 or 1. A node whose version
+/// cannot fetch parts fails to decode this answer, and treats it as no answer.
+const IN_PARTS: u8 = 2;
+
+/// A node's replica of a room, as the node sends it to the room's new home node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HandedOverReplica {
+    pub(super) snapshot: RoomSnapshot,
+    /// The room's home node, if the replica is only a backup copy. `None`: the replica counts as
+    /// the room itself, because no other node has confirmed yet that it has taken over the room.
+    pub(super) copy_of: Option<NodeId>,
+}
+
+/// An encoded room that another node is fetching in parts.
+#[derive(Debug)]
+pub(super) struct SnapshotOffer {
+    id: u64,
+    bytes: Bytes,
+}
+
+/// A request for the part of a room that begins at the byte `offset`. `id`: the id from the answer
+/// that has offered the room.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SnapshotPartRequest {
+    pub(super) room: Box<str>,
+    pub(super) id: u64,
+    pub(super) offset: u64,
+}
+
+/// A node did not answer a request for its replica of a room.
+#[derive(Debug)]
+pub(super) struct NoReplicaAnswer;
+
+impl Router {
+    /// Requests a node's replica of a room. Returns `Ok(None)` if the node has no replica.
+    pub(super) async fn request_room_replica(
+        &self,
+        name: &BareJid,
+        node: NodeId,
+    ) -> Result<Option<HandedOverReplica>, NoReplicaAnswer> {
+        for attempt in 0..TRIES_MAX {
+            if let Some(mut replica) = self.fetch_room_replica(name, node).await {
+                // the node handed over the room at the first request, but its answer was lost: its
+                // replica is the room itself, not a copy
+                if let Some(replica) = replica.as_mut().filter(|_| attempt > 0)
+                    && replica.copy_of == Some(self.me())
+                {
+                    replica.copy_of = None;
+                }
+                return Ok(replica);
+            }
+            if !self.modules.cluster.members().contains(node) {
+                return Err(NoReplicaAnswer);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        warn!(room = %name, %node, "node does not answer a request for its copy of a room");
+        Err(NoReplicaAnswer)
+    }
+
+    async fn fetch_room_replica(
+        &self,
+        name: &BareJid,
+        node: NodeId,
+    ) -> Option<Option<HandedOverReplica>> {
+        let body = Bytes::copy_from_slice(name.as_str().as_bytes());
+        let answer =
+            self.modules.cluster.request(node, HAND_OVER, body, ANSWER_TIME_MAX).await.ok()?;
+        let bytes = match answer.split_first() {
+            Some((&IN_PARTS, offer)) => {
+                let (id, length) = postcard::from_bytes(offer).ok()?;
+                self.fetch_snapshot_parts((name, node), id, length).await?
+            }
+            _ => answer,
+        };
+        let (mut replica, rest) =
+            postcard::take_from_bytes::<Option<HandedOverReplica>>(&bytes).ok()?;
+        if let Some(replica) = &mut replica {
+            replica.snapshot.state.fork = Fork::decode(rest);
+        }
+        Some(replica)
+    }
+
+    async fn fetch_snapshot_parts(
+        &self,
+        (name, node): (&BareJid, NodeId),
+        id: u64,
+        length: u64,
+    ) -> Option<Bytes> {
+        let length = usize::try_from(length).ok().filter(|length| *length <= MESSAGE_BYTES_MAX)?;
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            let request =
+                SnapshotPartRequest { room: name.as_str().into(), id, offset: bytes.len() as u64 };
+            let request = postcard::to_stdvec(&request).expect("it has only plain fields");
+            let part = self
+                .modules
+                .cluster
+                .request_repeatable(node, SNAPSHOT_PART, request.into(), ANSWER_TIME_MAX)
+                .await;
+            // an empty part: the offer has expired
+            let part = part.ok().filter(|part| !part.is_empty())?;
+            bytes.extend_from_slice(&part);
+        }
+        (bytes.len() == length).then(|| bytes.into())
+    }
+
+    /// Sends another node a part of a room that was offered to it. An empty answer means that the
+    /// offer has expired.
+    pub(crate) fn answer_snapshot_part_request(&self, node_request: NodeRequest) {
+        let Ok(request) = postcard::from_bytes::<SnapshotPartRequest>(&node_request.body) else {
+            return warn!("cannot decode a request for a part of a room");
+        };
+        let offer = self.muc.snapshot_offers.get(&request.room);
+        let part = offer.filter(|offer| offer.id == request.id).and_then(|offer| {
+            let start = usize::try_from(request.offset).ok()?;
+            let end = start.saturating_add(PART_BYTES).min(offer.bytes.len());
+            (start < end).then(|| offer.bytes.slice(start..end))
+        });
+        node_request.answer(part.unwrap_or_default());
+    }
+
+    /// Answers with this node's replica of a room, or with the size of the replica if it does not
+    /// fit into one answer.
+    pub(super) fn answer_with_replica(
+        &self,
+        name: &BareJid,
+        request: NodeRequest,
+        replica: &Option<HandedOverReplica>,
+    ) {
+        let bytes = encode_with_fork(
+            replica,
+            replica.as_ref().and_then(|replica| replica.snapshot.state.fork.as_ref()),
+        );
+        if bytes.len() <= NODE_REQUEST_BYTES_MAX {
+            return request.answer(bytes);
+        }
+        let Some(router) = self.this.upgrade() else { return };
+        let (id, length, room) =
+            (rand::random::<u64>(), bytes.len() as u64, Box::from(name.as_str()));
+        self.muc.snapshot_offers.insert(Box::clone(&room), SnapshotOffer { id, bytes });
+        spawn(async move {
+            sleep(OFFER_TIME_MAX).await;
+            router.muc.snapshot_offers.remove_if(&room, |_, offer| offer.id == id);
+        });
+        let offer = postcard::to_stdvec(&(id, length)).expect("two numbers");
+        request.answer([&[IN_PARTS][..], &offer].concat().into());
+    }
+
+    /// Hands a room over to its new home node, and returns the replica to send; `None`: this node
+    /// has none. This node keeps a copy of the room until the new home node has confirmed that it
+    /// has the room. Then this node becomes the backup node, or is told to delete the copy.
+    pub(super) fn hand_over_room(&self, name: &BareJid, to: NodeId) -> Option<HandedOverReplica> {
+        let mut replica = self.muc.replicas.get_mut(name.as_str())?;
+        let (snapshot, backup_node) = match &*replica {
+            RoomReplica::Home(home) => (home.snapshot(), home.backup_node),
+            RoomReplica::Backup(copy) => {
+                return Some(HandedOverReplica {
+                    snapshot: copy.snapshot(),
+                    copy_of: copy.copy_of(),
+                });
+            }
+        };
+        *replica = RoomReplica::Backup(BackupReplica::after_hand_over(snapshot.clone(), to));
+        drop(replica);
+        debug!(room = %name, node = %to, "handing a room over to its new home node");
+        if let Some(other) = backup_node.filter(|other| *other != to) {
+            self.send_replica_message(other, name, &ReplicaMessage::DeleteCopy);
+        }
+        self.await_confirmation(name.clone());
+        Some(HandedOverReplica { snapshot, copy_of: None })
+    }
+
+    fn await_confirmation(&self, name: BareJid) {
+        let this = self.this.clone();
+        spawn(async move {
+            for _ in 0..REMINDERS_MAX {
+                sleep(CONFIRM_TIME_MAX).await;
+                let Some(router) =
+                    this.upgrade().filter(|router| router.is_room_handover_unconfirmed(&name))
+                else {
+                    return;
+                };
+                debug!(room = %name, "the new home node has not confirmed a room; reminding it");
+                router.queue_room_check(name.clone(), None);
+            }
+            if let Some(router) = this.upgrade()
+                && let Some(RoomReplica::Backup(copy)) =
+                    router.muc.replicas.get_mut(name.as_str()).as_deref_mut()
+            {
+                copy.is_unconfirmed = false;
+            }
+        });
+    }
+
+    pub(super) fn is_room_handover_unconfirmed(&self, name: &BareJid) -> bool {
+        let replica = self.muc.replicas.get(name.as_str());
+        matches!(replica.as_deref(), Some(RoomReplica::Backup(copy)) if copy.is_unconfirmed)
+    }
+}

@@ -1,0 +1,467 @@
+//! Changes of a room's home node, the node that makes all changes of the room. A node's replica of
+//! a room is the room itself or a backup copy.
+//!
+//! The backup node takes over from a lost home node; a node that joins fetches the rooms whose home
+//! node it has become; and rooms that existed on both sides of a network split are merged.
+
+use std::cmp::Reverse;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use crate::cluster::members::ClusterMembers;
+use crate::cluster::node::{NodeId, NodeName};
+use crate::cluster::node_request::NodeRequest;
+use crate::features::muc::exit::remove_lost_sessions;
+use crate::features::muc::replica_merge::merge_replicas;
+use crate::features::muc::service::handover::HandedOverReplica;
+use crate::features::muc::service::replica::{HomeReplica, RoomReplica, RoomSnapshot};
+use crate::features::muc::service::replica_message::ReplicaMessage;
+use crate::features::muc::service::room_rows;
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::RoomStep;
+use crate::router::Router;
+use crate::router::im::presence;
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::session::{BoundSession, SessionRef};
+use crate::store::Table;
+use crate::util::supervision::{for_each_caught, spawn};
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::PresenceType;
+
+/// If a room has occupants on a node that this node does not see yet, the room is checked again
+/// after this pause. Unmeasured default.
+const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Pause before a node that did not answer a request for a room is asked again.
+const MERGE_RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// The replicas of a room on other nodes.
+#[derive(Debug, Default)]
+struct FoundReplicas {
+    /// The best replica first: the room itself before backup copies, and later states before
+    /// earlier ones.
+    replicas: Vec<HandedOverReplica>,
+    /// Nodes that have sent a replica.
+    senders: Vec<NodeId>,
+    /// A visible node has not answered the request for its replica, so it may have the room.
+    may_exist_elsewhere: bool,
+}
+
+/// Whether a lost node may still have a replica of the room, which it had on the other side of a
+/// network split.
+#[derive(Debug)]
+enum SeparatedNode {
+    /// No lost node has a replica of the room that must still be merged.
+    None,
+    /// The node that may have a replica of the room is still lost.
+    StillLost,
+    /// The node that was lost, and may have a replica of the room, is visible again.
+    Visible(NodeId),
+    /// The lost node will not return: its name was removed from the cluster, or belongs to this
+    /// node now.
+    Gone,
+}
+
+impl Router {
+    /// Checks all room replicas of this node after nodes have joined or gone.
+    pub fn check_rooms(&self, members: &Arc<ClusterMembers>) {
+        self.record_forks();
+        let previous = {
+            let mut known = self.muc.members.lock().unwrap_or_else(PoisonError::into_inner);
+            known.replace(Arc::clone(members))
+        };
+        self.muc.partial_messages.retain_nodes(members);
+        let rooms =
+            self.muc.replicas.iter().filter_map(|replica| BareJid::parse(replica.key()).ok());
+        let rooms: Vec<BareJid> = rooms.collect();
+        rooms.into_iter().for_each(|room| self.queue_room_check(room, None));
+        let has_lost_node = |previous: &ClusterMembers| {
+            previous.iter().any(|member| !members.contains(member.node.id))
+        };
+        if let Some(previous) = previous.filter(|previous| has_lost_node(previous)) {
+            self.probe_new_home_nodes(previous, Arc::clone(members));
+        }
+    }
+
+    /// Records for each room whether a lost node has a replica too: the room may still exist on
+    /// that node, on the other side of a network split.
+    fn record_forks(&self) {
+        for mut replica in self.muc.replicas.iter_mut() {
+            let (state, other) = match replica.value_mut() {
+                RoomReplica::Home(home) => (&mut home.state, home.backup_node),
+                RoomReplica::Backup(copy) => (&mut copy.state, Some(copy.home_node)),
+            };
+            if let Some(other) = other {
+                self.record_fork(state, other);
+            }
+        }
+    }
+
+    /// Checks whether the node `other`, which has a replica of a room, was lost. If so, records the
+    /// loss in the room's `state`, because the replica may have to be merged after a network split.
+    pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
+        if self.modules.cluster.members().contains(other) {
+            return;
+        }
+        let before = self.muc.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some(lost) = before.as_ref().and_then(|before| before.get(other)) {
+            state.begin_fork(lost.node.name.as_str());
+        }
+    }
+
+    /// For each room that has lost its home node, asks the new home node whether sessions of this
+    /// node are still occupants. If the room's backup node was lost as well, the sessions are no
+    /// longer occupants, and get an answer that says so. `before` and `now`: the visible nodes
+    /// before and after the loss.
+    fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
+        let Some(router) = self.this.upgrade() else { return };
+        tokio::task::spawn_blocking(move || {
+            for_each_caught(router.modules.sessions.all_local(), |session| {
+                router
+                    .probe_rooms(&session, |room| !now.contains(before.home_node(room.as_bytes())));
+            });
+        });
+    }
+
+    /// Announces a session that has resumed an earlier one to its chat rooms, which know only the
+    /// earlier session.
+    pub fn notify_rooms_of_resumption(&self, session: &BoundSession) {
+        self.probe_rooms(session, |_| true);
+    }
+
+    fn probe_rooms(&self, session: &BoundSession, is_selected: impl Fn(&str) -> bool) {
+        let directed: Vec<Jid> = {
+            let sent_presence = session.sent_presence();
+            let rooms = sent_presence.directed_to.iter().filter(|to| self.muc.serves(to.domain()));
+            rooms.filter(|to| is_selected(to.bare_str())).cloned().collect()
+        };
+        for to in directed {
+            let from = session.jid.as_jid().clone();
+            self.send_directed_presence(
+                session,
+                presence::empty_presence(PresenceType::Probe, from, Some(to)),
+            );
+        }
+    }
+
+    pub(super) fn queue_room_check(&self, room: BareJid, replica_node: Option<NodeId>) {
+        let Some(router) = self.this.upgrade() else { return };
+        let name = room.clone();
+        let queued = self.account_queues.push(room.as_str(), async move {
+            router.wait_for_lost_node_changes().await;
+            router.check_room(&name, replica_node).await;
+        });
+        if queued.is_err() {
+            warn!(%room, "a room's queue is full; its replicas are not checked");
+        }
+    }
+
+    /// Adapts this node's replica of a room to the current nodes of the cluster. If another node is
+    /// the room's home node, that node is told about the replica. Otherwise this node takes over
+    /// the room if necessary, merges it with other replicas, and removes lost sessions.
+    /// `replica_node`: another node that has reported a replica of the room.
+    async fn check_room(&self, name: &BareJid, replica_node: Option<NodeId>) {
+        let members = self.modules.cluster.members();
+        let (home, me) = (members.home_node(name.as_str().as_bytes()), self.me());
+        let copy_of = match self.muc.replicas.get(name.as_str()).as_deref() {
+            None if replica_node.is_none() => return,
+            None => None,
+            Some(RoomReplica::Backup(copy)) => Some(copy.home_node),
+            Some(RoomReplica::Home(_)) => Some(me),
+        };
+        if home != me {
+            // a copy need not be reported if its home node is visible: that node reports the room
+            // itself
+            let must_report = copy_of.is_some_and(|node| node == me || !members.contains(node))
+                || self.is_room_handover_unconfirmed(name);
+            if replica_node.is_none() && must_report {
+                self.send_replica_message(home, name, &ReplicaMessage::HasReplica);
+            }
+            return;
+        }
+        if copy_of != Some(me) {
+            self.become_room_home_node(name).await;
+        } else if let Some(other) = replica_node {
+            self.merge_room_with_node(name, other).await;
+        }
+        // a lost node that is visible again may have no replica left to report
+        match self.separated_node(name, &members) {
+            SeparatedNode::None | SeparatedNode::StillLost => {}
+            SeparatedNode::Gone => self.end_fork(name),
+            SeparatedNode::Visible(other) => self.merge_room_with_node(name, other).await,
+        }
+        self.apply_stored_row(name).await;
+        // a node that has just joined does not see all others at once
+        let has_awaited = AtomicBool::new(false);
+        let is_lost = |session_ref: SessionRef| {
+            let is_awaited = !members.contains(session_ref.owner)
+                && self.modules.cluster.is_pending_member(session_ref.owner);
+            has_awaited.fetch_or(is_awaited, Ordering::Relaxed);
+            !members.contains(session_ref.owner) && !is_awaited
+        };
+        let lost = match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+            Some(RoomReplica::Home(home)) => {
+                remove_lost_sessions(&mut home.state, is_lost, rand::random())
+            }
+            _ => return,
+        };
+        if has_awaited.into_inner() {
+            self.check_room_later(name, AWAITED_NODE_PAUSE, None);
+        }
+        if lost.is_replicated() || lost.has_room_ended {
+            self.carry_out_step(name, lost, DeliveryToken::default()).await;
+        }
+        self.replicate_room(name, None).await;
+    }
+
+    /// Checks this node's replica of a room again after a pause. `replica_node` is another node
+    /// that may have a replica. If that node is not visible after the pause, nothing is done.
+    pub(super) fn check_room_later(
+        &self,
+        name: &BareJid,
+        pause: Duration,
+        replica_node: Option<NodeId>,
+    ) {
+        let (this, name) = (self.this.clone(), name.clone());
+        spawn(async move {
+            sleep(pause).await;
+            if let Some(router) = this.upgrade()
+                && replica_node.is_none_or(|other| router.modules.cluster.members().contains(other))
+            {
+                router.queue_room_check(name, replica_node);
+            }
+        });
+    }
+
+    /// Makes this node the room's home node, with the latest state of the room that any node has.
+    pub(super) async fn become_room_home_node(&self, name: &BareJid) {
+        let members = self.modules.cluster.members();
+        let own = match self.muc.replicas.get(name.as_str()).as_deref() {
+            Some(RoomReplica::Home(_)) => return,
+            Some(RoomReplica::Backup(copy)) => {
+                Some(HandedOverReplica { snapshot: copy.snapshot(), copy_of: copy.copy_of() })
+            }
+            None => None,
+        };
+        let is_orphan = |replica: &HandedOverReplica| {
+            replica.copy_of.is_some_and(|home| !members.contains(home))
+        };
+        let FoundReplicas { replicas, senders, may_exist_elsewhere } = match own {
+            Some(own) if is_orphan(&own) => {
+                FoundReplicas { replicas: vec![own], ..FoundReplicas::default() }
+            }
+            own => self.find_room_replicas(name, &members, own).await,
+        };
+        let mut replicas = replicas.into_iter();
+        // a room that was removed just before its home node was lost does not exist
+        let first = replicas.next().filter(|replica| replica.snapshot.state.exists());
+        if let Some(HandedOverReplica { snapshot, copy_of }) = first {
+            let occupants = snapshot.state.occupants().len();
+            debug!(room = %name, occupants, was_lost = copy_of.is_some(), "became a room's home node");
+            let first_state = snapshot.state.clone();
+            self.resume_room(name, snapshot);
+            // Several sides of a network split may have had the room. Replicas that a node has only
+            // kept after handing the room over are not merged.
+            let is_side = |replica: &HandedOverReplica| {
+                let state = &replica.snapshot.state;
+                replica.copy_of.is_none() && (state.fork.is_some() || !first_state.includes(state))
+            };
+            for side in replicas.filter(is_side) {
+                self.merge_room_replica(name, side.snapshot).await;
+            }
+            self.replicate_room(name, None).await;
+            let backup_node = self.room_backup_node(name);
+            let others = senders.into_iter().filter(|sender| Some(*sender) != backup_node);
+            return others.for_each(|sender| {
+                self.send_replica_message(sender, name, &ReplicaMessage::DeleteCopy)
+            });
+        }
+        self.archive().take_over_room(name);
+        let row = self.modules.durable.get(Table::Rooms, name.as_str().as_bytes());
+        let row = row.unwrap_or_else(|error| {
+            warn!(%error, room = %name, "cannot read a room's row; the room starts with default settings");
+            None
+        });
+        let (closed, stored) = row.map(|row| room_rows::decode_row(&row)).unwrap_or_default();
+        let mut state = RoomState::new(name.clone(), stored.unwrap_or_default());
+        state.closed = closed;
+        let mut home = HomeReplica::new(state, 0);
+        home.may_exist_elsewhere = may_exist_elsewhere;
+        self.muc.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
+    }
+
+    /// Requests a room's replica from all other nodes, and sorts the results together with `own`,
+    /// the replica of this node. A backup copy is used only if the home node of the room has not
+    /// answered.
+    async fn find_room_replicas(
+        &self,
+        name: &BareJid,
+        members: &ClusterMembers,
+        own: Option<HandedOverReplica>,
+    ) -> FoundReplicas {
+        let requests = members.others().filter_map(|other| {
+            let (id, name, router) = (other.node.id, name.clone(), self.this.upgrade()?);
+            Some(spawn(async move {
+                let replica = router.request_room_replica(&name, id).await;
+                // a node that was lost in the meantime is not waited for
+                let is_silent = replica.is_err() && router.modules.cluster.members().contains(id);
+                if is_silent {
+                    // the silent node may have the room too
+                    router.check_room_later(&name, MERGE_RETRY_PAUSE, Some(id));
+                }
+                (id, replica.ok(), is_silent)
+            }))
+        });
+        let requests: Vec<_> = requests.collect();
+        let (mut replicas, mut answered, mut senders) =
+            (Vec::from_iter(own), Vec::new(), Vec::new());
+        let mut may_exist_elsewhere = false;
+        for answer in requests {
+            let Ok((node, replica, is_silent)) = answer.await else { continue };
+            may_exist_elsewhere |= is_silent;
+            if let Some(replica) = replica {
+                answered.push(node);
+                senders.extend(replica.is_some().then_some(node));
+                replicas.extend(replica);
+            }
+        }
+        replicas.retain(|replica| replica.copy_of.is_none_or(|home| !answered.contains(&home)));
+        replicas.sort_by_key(|replica| {
+            (
+                replica.copy_of.is_some(),
+                Reverse((replica.snapshot.epoch, replica.snapshot.state.steps)),
+            )
+        });
+        FoundReplicas { replicas, senders, may_exist_elsewhere }
+    }
+
+    /// Continues a room from a snapshot. Recent changes that may not have reached all occupants are
+    /// delivered again before anything new; occupants who have got them do not get them twice.
+    fn resume_room(&self, name: &BareJid, snapshot: RoomSnapshot) {
+        self.archive().take_over_room(name);
+        let mut home = HomeReplica::new(snapshot.state.rebuild_indexes(), snapshot.epoch + 1);
+        let delivery_tokens: Vec<_> =
+            snapshot.recent_steps.iter().map(|_| DeliveryToken::default().child()).collect();
+        for ((number, step), delivery_token) in snapshot.recent_steps.iter().zip(&delivery_tokens) {
+            home.record_step((*number, step), delivery_token);
+        }
+        self.muc.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
+        for ((number, step), delivery_token) in snapshot.recent_steps.iter().zip(delivery_tokens) {
+            self.deliver_numbered_room_step(name, (*number, step), &delivery_token);
+            delivery_token.forwarded();
+        }
+    }
+
+    /// Sends this node's replica of a room to another node, which is about to become the room's
+    /// home node.
+    pub(crate) fn answer_replica_request(&self, request: NodeRequest) {
+        let name = std::str::from_utf8(&request.body).ok();
+        let Some(name) = name.and_then(|name| BareJid::parse(name).ok()) else { return };
+        let replica = match self.muc.replicas.get(name.as_str()).as_deref() {
+            None => None,
+            Some(RoomReplica::Backup(copy)) => {
+                Some(HandedOverReplica { snapshot: copy.snapshot(), copy_of: copy.copy_of() })
+            }
+            // the stanzas that are already in the room's queue are handled before the hand-over
+            Some(RoomReplica::Home(_)) => return self.hand_over_in_room_queue(name, request),
+        };
+        self.answer_with_replica(&name, request, &replica);
+    }
+
+    fn hand_over_in_room_queue(&self, name: BareJid, request: NodeRequest) {
+        let Some(router) = self.this.upgrade() else { return };
+        let room = name.clone();
+        let queued = self.account_queues.push(name.as_str(), async move {
+            let replica = router.hand_over_room(&room, request.from);
+            router.answer_with_replica(&room, request, &replica);
+        });
+        if queued.is_err() {
+            warn!(room = %name, "a room's queue is full: it is not handed over");
+        }
+    }
+
+    /// Merges a room with the replica that another node had during a network split.
+    async fn merge_room_with_node(&self, name: &BareJid, other: NodeId) {
+        let Ok(replica) = self.request_room_replica(name, other).await else {
+            return self.check_room_later(name, MERGE_RETRY_PAUSE, Some(other));
+        };
+        match replica {
+            Some(HandedOverReplica { snapshot, copy_of: None }) => {
+                self.merge_room_replica(name, snapshot).await
+            }
+            replica => {
+                let separated = self.separated_node(name, &self.modules.cluster.members());
+                if matches!(separated, SeparatedNode::Visible(node) if node == other) {
+                    self.end_fork(name);
+                }
+                // the replica may be the backup copy that this node has sent
+                if replica.is_some() && self.room_backup_node(name) != Some(other) {
+                    self.send_replica_message(other, name, &ReplicaMessage::DeleteCopy);
+                }
+                return;
+            }
+        }
+        self.replicate_room(name, None).await;
+        // the other node deletes its replica only on request
+        if self.room_backup_node(name) != Some(other) {
+            self.send_replica_message(other, name, &ReplicaMessage::DeleteCopy);
+        }
+    }
+
+    /// Merges the occupants and settings of another replica into the room.
+    async fn merge_room_replica(&self, name: &BareJid, snapshot: RoomSnapshot) {
+        let step: RoomStep = match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+            Some(RoomReplica::Home(home)) => {
+                info!(room = %name, "merging a room after a network split");
+                home.epoch = home.epoch.max(snapshot.epoch) + 1;
+                // the backup node must get the new epoch
+                home.is_backup_outdated = true;
+                merge_replicas(&mut home.state, snapshot.state.rebuild_indexes(), rand::random())
+            }
+            _ => return,
+        };
+        self.carry_out_step(name, step, DeliveryToken::default()).await;
+    }
+
+    /// Finds the lost node whose replica of the room must still be merged, and whether that node is
+    /// visible again. If several such nodes were lost, the first one counts.
+    fn separated_node(&self, name: &BareJid, members: &ClusterMembers) -> SeparatedNode {
+        let lost: NodeName = {
+            let replica = self.muc.replicas.get(name.as_str());
+            let Some(RoomReplica::Home(home)) = replica.as_deref() else {
+                return SeparatedNode::None;
+            };
+            match home.state.lost_node().map(str::parse) {
+                Some(Ok(lost)) => lost,
+                _ => return SeparatedNode::None,
+            }
+        };
+        match members.named(&lost) {
+            Some(member) if member.node.id == self.me() => SeparatedNode::Gone,
+            Some(member) => SeparatedNode::Visible(member.node.id),
+            None if self.modules.cluster.is_removed(&lost) => SeparatedNode::Gone,
+            None => SeparatedNode::StillLost,
+        }
+    }
+
+    /// Records that no replica from the other side of a network split remains to be merged.
+    fn end_fork(&self, name: &BareJid) {
+        if let Some(RoomReplica::Home(home)) =
+            self.muc.replicas.get_mut(name.as_str()).as_deref_mut()
+        {
+            home.state.end_fork();
+            home.is_backup_outdated = true;
+        }
+    }
+
+    fn room_backup_node(&self, name: &BareJid) -> Option<NodeId> {
+        match self.muc.replicas.get(name.as_str()).as_deref() {
+            Some(RoomReplica::Home(home)) => home.backup_node,
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,570 @@
+//! Chat rooms on several nodes (XEP-0045). A stanza for a room is sent to the room's home node, and
+//! handled there in the room's queue. The result is copied to the backup node before any occupant
+//! gets it (`replication`). So if the home node dies, the backup node has the room with all its
+//! occupants (`home_change`). `src/features/muc` decides what happens in a room.
+//!
+//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
+//! node or a store has taken it over.
+
+pub mod admin;
+mod archive;
+mod handover;
+mod home_change;
+mod occupant_delivery;
+mod replica;
+mod replica_message;
+mod replication;
+mod room_rows;
+mod service;
+mod stored_room_counts;
+mod vcard;
+
+#[cfg(test)]
+mod wire_format;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use dashmap::DashMap;
+use tracing::{debug, warn};
+
+use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use crate::cluster::members::ClusterMembers;
+use crate::cluster::node::NodeId;
+use crate::features::muc::affiliation::Affiliation;
+use crate::features::muc::config::Config;
+use crate::features::muc::handler::{RoomContext, RoomInput};
+use crate::features::muc::service::archive::ArchiveReadLimits;
+use crate::features::muc::service::handover::SnapshotOffer;
+use crate::features::muc::service::replica::RoomReplica;
+use crate::features::muc::service::replica_message::{PartialReplicaMessages, ReplicaMessage};
+use crate::features::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
+use crate::features::muc::step::RoomStep;
+use crate::router::Router;
+use crate::router::account_queues::AccountQueueFull;
+use crate::router::archive::rooms::RoomArchiveState;
+use crate::router::dispatch::RouteContext;
+use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::sasl::hash::HashFunction;
+use crate::session_manager::cluster_secret::ClusterSecret;
+use crate::session_manager::dedup::DedupId;
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::session::{BoundSession, SessionRef};
+use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::supervision::spawn;
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, Domain, Jid};
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::stanza::Stanza;
+
+/// The numbers by which nodes recognise requests about chat rooms.
+pub(crate) mod topic {
+    /// Request for the receiving node's replica of a room. The room's new home node sends it.
+    pub(crate) const HAND_OVER: u8 = 40;
+    /// Request for the receiving node's public rooms of one domain.
+    pub(crate) const LIST_PUBLIC: u8 = 41;
+    /// Request for one part of a room that is too large to be handed over in one answer.
+    pub(crate) const SNAPSHOT_PART: u8 = 42;
+    /// Request for a page of the receiving node's rooms, public or not.
+    pub(crate) const LIST_ALL: u8 = 43;
+    /// Request to create, change or close a room whose home node is the receiving node.
+    pub(crate) const ADMIN_COMMAND: u8 = crate::admin::actions::rooms::TOPIC;
+}
+
+/// Maximum number of times that a stanza is sent from node to node in search of the room's home
+/// node. The last node handles it itself. Unmeasured default: while nodes join and leave, they may
+/// disagree about a room's home node.
+const HOPS_MAX: u8 = 6;
+
+/// Pause before unavailable presence is sent again to a room whose queue was full. Unmeasured
+/// default.
+const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Maximum number of entries in [`Muc::routes`]. Above this limit, the entries of rooms to which no
+/// stanza is on its way are removed.
+const ROUTES_MAX: usize = 10_000;
+
+/// The room replicas of this node, and the routes to rooms on other nodes.
+#[derive(Debug)]
+pub struct Muc {
+    config: Config,
+    domains: BTreeSet<Box<str>>,
+    /// The server's administrators, who may create a room again after it was closed.
+    admins: BTreeSet<BareJid>,
+    secret: Arc<ClusterSecret>,
+    replicas: DashMap<Box<str>, RoomReplica>,
+    /// For each room, the node to which its stanzas are sent, and an `Arc` that is cloned for each
+    /// stanza on its way. While there are such stanzas, later ones are sent to the same node, even
+    /// if the room has got another home node. So they arrive in order.
+    routes: DashMap<Box<str>, (NodeId, Arc<()>)>,
+    /// The nodes that were visible when `check_rooms` last ran; `None`: it has not run yet.
+    members: Mutex<Option<Arc<ClusterMembers>>>,
+    archive_read_limits: ArchiveReadLimits,
+    /// Messages of other nodes about rooms that have not arrived completely yet.
+    partial_messages: PartialReplicaMessages,
+    /// Rooms that other nodes are fetching in parts, by room address.
+    snapshot_offers: DashMap<Box<str>, SnapshotOffer>,
+    stored_room_counts: StoredRoomCounts,
+    /// Rate-limits the warning that no more rooms can be created.
+    rooms_max_warning: Mutex<LogRateLimiter>,
+}
+
+/// What this node keeps while a stanza is on its way to a room's home node: the stanza's delivery
+/// token, and its clone of the `Arc` in [`Muc::routes`], if it has one. As long as the clone
+/// exists, later stanzas take the same route.
+#[derive(Debug)]
+struct RoomEnvelopeToken(
+    DeliveryToken,
+    #[expect(dead_code, reason = "it is counted")] Option<Arc<()>>,
+);
+
+impl EnvelopeObserver for RoomEnvelopeToken {
+    fn on_copied(&self) {
+        self.0.note_replicated();
+    }
+
+    fn on_processed(self: Arc<Self>) {
+        if let Some(inner) = Arc::into_inner(self) {
+            inner.0.forwarded();
+        }
+    }
+}
+
+impl Muc {
+    /// Number of rooms whose home node is this one.
+    pub(crate) fn home_room_count(&self) -> usize {
+        self.replicas
+            .iter()
+            .filter(|replica| matches!(replica.value(), RoomReplica::Home(_)))
+            .count()
+    }
+
+    /// Creates the chat room service for `domains`. `admins` are the administrators of the whole
+    /// server.
+    pub fn new(
+        config: Config,
+        domains: &[Domain],
+        admins: BTreeSet<BareJid>,
+        secret: Arc<ClusterSecret>,
+    ) -> Self {
+        let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
+        let (replicas, routes) = (DashMap::new(), DashMap::new());
+        let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());
+        let (partial_messages, snapshot_offers) =
+            (PartialReplicaMessages::default(), DashMap::new());
+        Self {
+            config,
+            domains,
+            admins,
+            secret,
+            replicas,
+            routes,
+            members,
+            archive_read_limits,
+            partial_messages,
+            snapshot_offers,
+            stored_room_counts: StoredRoomCounts::default(),
+            rooms_max_warning: Mutex::default(),
+        }
+    }
+
+    /// Whether a domain has chat rooms.
+    pub fn serves(&self, domain: &str) -> bool {
+        self.domains.contains(domain)
+    }
+
+    /// The node that a stanza for this room is sent to: `home`, unless earlier stanzas are on their
+    /// way to another node. The returned `Arc` must be kept until the stanza has been handled.
+    fn route_to(&self, room: &str, home: NodeId) -> (NodeId, Arc<()>) {
+        if self.routes.len() > ROUTES_MAX {
+            self.routes.retain(|_, (_, route_guard)| Arc::strong_count(route_guard) > 1);
+        }
+        let mut route = self.routes.entry(room.into()).or_insert_with(|| (home, Arc::new(())));
+        if Arc::strong_count(&route.1) == 1 {
+            route.0 = home;
+        }
+        route.clone()
+    }
+}
+
+impl Router {
+    /// Delivers directed presence. If the recipient is a chat room, the room is told which session
+    /// has sent the stanza.
+    pub(crate) fn send_directed_presence(&self, session: &BoundSession, stanza: Stanza) {
+        let is_for_room = stanza.to.as_ref().is_some_and(|to| self.muc.serves(to.domain()));
+        match is_for_room {
+            true => {
+                let session_ref = SessionRef { owner: self.me(), number: session.number };
+                self.route_to_muc(stanza, Some(session_ref), RouteContext::default());
+            }
+            false => self.route_with(stanza, RouteContext::default()),
+        }
+    }
+
+    /// Handles a stanza for a room, an occupant or the service itself. `session_ref` is the session
+    /// that has sent the stanza, if it is directed presence from a client of this server.
+    pub(crate) fn route_to_muc(
+        &self,
+        stanza: Stanza,
+        session_ref: Option<SessionRef>,
+        mut context: RouteContext,
+    ) {
+        let Some(room) = stanza.to.as_ref().map(Jid::bare) else { return context.token.returned() };
+        if room.local().is_none() {
+            self.handle_service_stanza(stanza);
+            return context.token.delivered();
+        }
+        if context.dedup_id == 0 {
+            context.dedup_id = match context.token.dedup_id() {
+                0 => rand::random::<u64>().max(1),
+                known => known,
+            };
+        }
+        // a former home node handles stanzas until the room is handed over
+        let home = match self.has_home_replica(&room) {
+            true => self.me(),
+            false => self.modules.cluster.members().home_node(room.as_str().as_bytes()),
+        };
+        // a returned stanza is sent directly to the current home node, before later stanzas
+        let (to, route_guard) = match context.is_repeated {
+            true => (home, None),
+            false => {
+                let (to, route_guard) = self.muc.route_to(room.as_str(), home);
+                (to, Some(route_guard))
+            }
+        };
+        if to == self.me() || context.hops >= HOPS_MAX {
+            return self.queue_in_room(
+                &room,
+                RoomInput { stanza, session_ref, dedup_id: context.dedup_id },
+                context,
+                route_guard,
+            );
+        }
+        self.send_to_room_node(
+            to,
+            RoomInput { stanza, session_ref, dedup_id: context.dedup_id },
+            context,
+            route_guard,
+        );
+    }
+
+    fn send_to_room_node(
+        &self,
+        to: NodeId,
+        input: RoomInput,
+        context: RouteContext,
+        route_guard: Option<Arc<()>>,
+    ) {
+        let header = EnvelopeHeader {
+            command: EnvelopeCommand::Room(input.session_ref),
+            hops: context.hops + 1,
+            dedup_id: context.dedup_id,
+        };
+        let envelope_token = EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard));
+        self.modules.cluster.deliver_with_token(
+            to,
+            header.pack(&input.stanza.write()),
+            envelope_token,
+        );
+    }
+
+    /// Sends a stanza for a room again, because another node has not accepted it. It goes to the
+    /// room's current home node.
+    pub(crate) fn handle_returned_room_stanza(
+        &self,
+        header: &EnvelopeHeader,
+        stanza: Stanza,
+        envelope_token: EnvelopeToken,
+    ) {
+        let EnvelopeCommand::Room(session_ref) = header.command else { return };
+        // the route guard is dropped: later stanzas may take another route, because this one is
+        // sent before them
+        let token = envelope_token
+            .into_inner::<RoomEnvelopeToken>()
+            .map(|inner| inner.0)
+            .unwrap_or_default();
+        let context = RouteContext {
+            hops: header.hops.saturating_sub(1),
+            dedup_id: header.dedup_id,
+            token,
+            is_repeated: true,
+            ..RouteContext::default()
+        };
+        self.route_to_muc(stanza, session_ref, context);
+    }
+
+    /// Adds a stanza to the room's queue, in which it is handled after earlier ones. If the queue
+    /// is full, the stanza is returned to its sender. Only unavailable presence is queued again
+    /// later, because the client would not repeat it.
+    fn queue_in_room(
+        &self,
+        room: &BareJid,
+        input: RoomInput,
+        context: RouteContext,
+        route_guard: Option<Arc<()>>,
+    ) {
+        let Some(router) = self.this.upgrade() else { return };
+        let name = room.clone();
+        let context = match input.stanza.kind {
+            Kind::Message(_) => RouteContext {
+                token: context.token.with_queue_duty(self.recovery(), &input.stanza),
+                ..context
+            },
+            _ => context,
+        };
+        let queued = self.account_queues.push_with(
+            room.as_str(),
+            (input, context),
+            |(input, context)| async move {
+                // the home node need not wait: it has the latest state of the room
+                if !router.has_home_replica(&name) {
+                    router.wait_for_lost_node_changes().await;
+                }
+                router.handle_in_room(&name, input, context).await;
+                drop(route_guard);
+            },
+        );
+        if let Err(AccountQueueFull((RoomInput { stanza, session_ref, dedup_id }, context))) =
+            queued
+        {
+            debug!(%room, "a room's queue is full");
+            match stanza.kind {
+                Kind::Presence(PresenceType::Unavailable) => {
+                    self.retry_leave(stanza, session_ref, dedup_id);
+                    context.token.forwarded();
+                }
+                _ => self.return_to_sender(
+                    &stanza,
+                    context,
+                    StanzaCondition::ResourceConstraint.into(),
+                ),
+            }
+        }
+    }
+
+    /// Sends unavailable presence to a room again after a pause, because the room's queue was full
+    /// and the client will not repeat it. There are never more such repetitions than occupants.
+    fn retry_leave(&self, stanza: Stanza, session_ref: Option<SessionRef>, dedup_id: DedupId) {
+        let Some(router) = self.this.upgrade() else { return };
+        spawn(async move {
+            tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
+            router.route_to_muc(
+                stanza,
+                session_ref,
+                RouteContext { dedup_id, ..RouteContext::default() },
+            );
+        });
+    }
+
+    /// Handles a stanza in a room on this node, or sends it to the room's current home node.
+    async fn handle_in_room(&self, name: &BareJid, input: RoomInput, context: RouteContext) {
+        if !self.has_home_replica(name) {
+            let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
+            if home != self.me() && context.hops < HOPS_MAX {
+                return self.send_to_room_node(home, input, context, None);
+            }
+            self.become_room_home_node(name).await;
+        }
+        self.apply_stored_row(name).await;
+        // the other side of a network split may have closed the room; then this node sets the room
+        // up again
+        if !self.has_home_replica(name) {
+            self.become_room_home_node(name).await;
+            self.apply_stored_row(name).await;
+        }
+        let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
+        let mut creation_error = None;
+        if is_entering && !self.room_exists_here(name) {
+            creation_error = self.room_creation_error(name, &input.stanza);
+            self.clear_room_data(name).await;
+        }
+        let secret = if is_entering { self.occupant_id_key() } else { Vec::new() };
+        let (config, now) = (&self.muc.config, SystemTime::now());
+        let from = input.stanza.from.as_ref().map(Jid::bare);
+        let is_admin = is_entering && from.is_some_and(|from| self.muc.admins.contains(&from));
+        let archive = RoomArchiveState::Unavailable;
+        let archived_message = self.find_retracted_message(name, &input.stanza).await;
+        let vcard = self.vcard_for(name, &input.stanza);
+        let room_context = RoomContext {
+            config,
+            secret: &secret,
+            now,
+            creation_error,
+            is_admin,
+            archive,
+            stored_archive_choice: None,
+            archived_message: archived_message.as_ref(),
+            vcard: vcard.as_ref(),
+        };
+        let Some(step) = self.compute_room_step(name, &input, room_context) else {
+            warn!(room = %name, "stanza for a room dropped: the room was removed in the meantime");
+            return context.token.returned();
+        };
+        let step = match (&step.vcard_change, step.archive_choice) {
+            (Some(vcard), _) => self.change_vcard(name, &input, vcard).await,
+            (None, Some(is_on)) => {
+                self.change_archive_choice(name, &input, room_context, is_on).await
+            }
+            (None, None) => Ok(step),
+        };
+        let step = step.unwrap_or_else(|error| {
+            self.bounce(&input.stanza, error);
+            RoomStep::default()
+        });
+        let (archive_access, has_ended) =
+            (step.archive_access, step.has_room_ended && step.is_replicated());
+        self.carry_out_step(name, step, context.token).await;
+        // A room that is empty only because nodes were lost may still exist on the other side of a
+        // network split. The archive on that side is deleted when another room gets the same name,
+        // or when it expires.
+        if has_ended {
+            self.clear_room_data(name).await;
+        }
+        if let Some(visibility) = archive_access {
+            self.answer_archive_request(name.clone(), input.stanza, visibility);
+        }
+    }
+
+    /// Carries out a step, which is what one event changes in a room: stores it, copies it to the
+    /// backup node, and notifies the occupants.
+    async fn carry_out_step(&self, name: &BareJid, step: RoomStep, token: DeliveryToken) {
+        self.store_room_row(name, &step).await;
+        if let Some((id, tombstone)) = &step.tombstone {
+            self.store_tombstone(name, *id, tombstone).await;
+        }
+        let (is_replicated, is_archived) =
+            (step.is_replicated(), step.archived_message().is_some());
+        // If this node dies, a request without an answer is sent again. A message that is archived
+        // is acknowledged when it is on disk.
+        let delivery_token =
+            if !is_replicated || is_archived { token.share() } else { DeliveryToken::default() }
+                .child();
+        if is_replicated {
+            self.replicate_room_step(name, &step, &delivery_token).await;
+        }
+        self.deliver_room_step(name, &step, &delivery_token);
+        token.delivered();
+        delivery_token.forwarded();
+        if is_archived {
+            self.wait_for_disks(name).await;
+        }
+        if step.has_room_ended || self.is_room_completely_stored(name) {
+            self.unload_room(name);
+        }
+    }
+
+    /// Removes a room from memory, because it has ended or is completely on disk.
+    fn unload_room(&self, name: &BareJid) {
+        if let Some((_, RoomReplica::Home(home))) = self.muc.replicas.remove(name.as_str())
+            && let Some(backup_node) = home.backup_node
+        {
+            self.send_replica_message(backup_node, name, &ReplicaMessage::DeleteCopy);
+        }
+    }
+
+    /// Why the sender of `stanza` may not create the room `name`; `None`: the sender may.
+    fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
+        let from = stanza.from.as_ref()?;
+        let config = &self.muc.config;
+        if !self.modules.serves(from.domain()) && !config.creation_by_others {
+            return Some(StanzaCondition::NotAllowed.into());
+        }
+        let limit_error = |text| {
+            StanzaError::from(StanzaCondition::ResourceConstraint)
+                .with_type(ErrorType::Wait)
+                .with_text(text)
+        };
+        if self.may_room_exist_elsewhere(name) {
+            return Some(limit_error(
+                "the room cannot be created now: a cluster node does not answer; try again in a minute",
+            ));
+        }
+        let RoomCount { total, owned } = self.count_rooms(&from.bare());
+        if total >= config.rooms_max {
+            let mut warning =
+                self.muc.rooms_max_warning.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(refused) = warning.record_event() {
+                warn!(
+                    rooms = total,
+                    refused,
+                    "no more chat rooms can be created on this node: close some, or raise muc.rooms_max"
+                );
+            }
+            return Some(limit_error("there are too many rooms"));
+        }
+        (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
+    }
+
+    /// Counts the rooms in memory whose home node is this one, and the rooms that `account` owns.
+    /// The latter include persistent rooms that are only on disk. A room that a whole domain owns
+    /// counts for none of its accounts. Otherwise the owner of one room could prevent all accounts
+    /// of a domain from creating rooms.
+    fn count_rooms(&self, account: &BareJid) -> RoomCount {
+        self.update_stored_room_counts();
+        let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
+        for replica in &self.muc.replicas {
+            if let RoomReplica::Home(home) = replica.value()
+                && home.state.exists()
+            {
+                let stored = &home.state.stored;
+                let count =
+                    if stored.settings.is_persistent { &mut persistent } else { &mut temporary };
+                let entry = stored.affiliations.get(account);
+                let is_owner = entry.is_some_and(|entry| entry.affiliation == Affiliation::Owner);
+                count.total += 1;
+                count.owned += usize::from(is_owner);
+            }
+        }
+        // the count of stored rooms includes those in memory, but is incomplete right after a start
+        let stored = self.muc.stored_room_counts.count(account);
+        RoomCount {
+            total: temporary.total + persistent.total,
+            owned: temporary.owned + persistent.owned.max(stored.owned),
+        }
+    }
+
+    /// The key for computing occupant ids (XEP-0421). It is derived from the cluster's secret, so
+    /// it is the same on all nodes.
+    fn occupant_id_key(&self) -> Vec<u8> {
+        HashFunction::Sha256.hmac(&*self.muc.secret.secret(), b"urn:xmpp:occupant-id:0")
+    }
+
+    /// Whether this node has the room itself, not only a backup copy. A former home node has the
+    /// room until it is handed over to the new one.
+    fn has_home_replica(&self, name: &BareJid) -> bool {
+        matches!(self.muc.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_)))
+    }
+
+    /// Whether a room has neither occupants nor history, so that everything about it is on disk.
+    fn is_room_completely_stored(&self, name: &BareJid) -> bool {
+        let replica = self.muc.replicas.get(name.as_str());
+        matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.is_idle())
+    }
+
+    /// Whether another node may have the room, because it did not answer when this node took over
+    /// the room.
+    fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
+        let replica = self.muc.replicas.get(name.as_str());
+        matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.may_exist_elsewhere)
+    }
+
+    fn room_exists_here(&self, name: &BareJid) -> bool {
+        let replica = self.muc.replicas.get(name.as_str());
+        matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.exists())
+    }
+
+    /// Number of rooms on this node whose home node is another one by now. They must be handed over
+    /// before this node may stop.
+    pub(crate) fn rooms_to_hand_over(&self) -> usize {
+        let (members, me) = (self.modules.cluster.members(), self.me());
+        let is_elsewhere = |name: &str| members.home_node(name.as_bytes()) != me;
+        let replicas = self.muc.replicas.iter();
+        replicas
+            .filter(|replica| {
+                matches!(replica.value(), RoomReplica::Home(_)) && is_elsewhere(replica.key())
+            })
+            .count()
+    }
+}

@@ -1,0 +1,450 @@
+//! Delivery of the stanzas that a room sends. A node gets all stanzas for its sessions in one
+//! envelope, if they fit. Recipients without a session in this cluster are reached by normal
+//! routing.
+//!
+//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
+//! node or a store has taken it over.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tracing::{trace, warn};
+
+use crate::cluster::core_events::ReturnReason;
+use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use crate::cluster::node::NodeId;
+use crate::features::muc::room_parts::OccupantSession;
+use crate::features::muc::service::replica::RoomReplica;
+use crate::features::muc::stanzas::{self, without_recipient};
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{RoomOutput, RoomRecipients, RoomStep};
+use crate::net::outbox::OutboxItem;
+use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::HookVerdict;
+use crate::router::{Router, session_ref};
+use crate::session_manager::dedup::DedupId;
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::session::{
+    BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
+};
+use crate::xmpp::circular::Circular;
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::stanza::Stanza;
+
+/// Approximate maximum size of an envelope; further stanzas go into the next envelope. Only a
+/// single larger stanza exceeds it, up to 1 MiB. Nodes can send each other up to 2 MiB at once.
+const ENVELOPE_BYTES: usize = 256 << 10;
+
+/// Maximum number of recipients that an envelope lists for one stanza. If there are more, the
+/// stanza is included again, with the next recipients. A session number takes up to ten bytes, so
+/// the list takes at most 40 KiB.
+const RECIPIENTS_MAX: usize = 4_096;
+const RECIPIENT_BYTES: usize = 10;
+
+/// When the stanzas that one event causes exceed this size, the full envelopes are sent before
+/// further stanzas are collected. This limits the memory for large rooms. Unmeasured default: the
+/// size of eight envelopes.
+const COLLECTED_BYTES_MAX: usize = 2 << 20;
+
+/// A stanza without `to`, and the sessions of one node that get it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OccupantStanza {
+    pub(super) recipients: Vec<SessionNumber>,
+    pub(super) stanza: Bytes,
+}
+
+/// The delivery token of an envelope with stanzas from a room.
+#[derive(Debug)]
+struct OccupantEnvelopeToken(DeliveryToken);
+
+impl EnvelopeObserver for OccupantEnvelopeToken {
+    fn on_processed(self: Arc<Self>) {
+        if let Some(inner) = Arc::into_inner(self) {
+            inner.0.forwarded();
+        }
+    }
+}
+
+/// Stanzas from a room that are collected before they are sent, in their order.
+#[derive(Default)]
+struct OccupantDeliveries {
+    /// Stanzas for sessions in this cluster, by the session's node.
+    by_node: BTreeMap<NodeId, NodeEnvelopes>,
+    /// Stanzas for recipients without a session in this cluster.
+    elsewhere: Vec<(Jid, Bytes)>,
+    /// Total size of the stanzas that were collected since envelopes were last sent.
+    bytes: usize,
+}
+
+/// The stanzas of one event for one node, divided into envelopes. Each home node of the room must
+/// divide them in the same way: a new home node sends recent envelopes again, and these must have
+/// the same deduplication ids.
+#[derive(Default)]
+struct NodeEnvelopes {
+    full: Vec<Vec<OccupantStanza>>,
+    filling: Vec<OccupantStanza>,
+    filling_bytes: usize,
+    /// Number of envelopes with stanzas of this event that were already sent to the node. It is
+    /// added to the event's deduplication id to get that of the next envelope.
+    sent_count: u64,
+}
+
+impl OccupantStanza {
+    /// Upper bound of the encoded size.
+    fn bytes(&self) -> usize {
+        self.stanza.len() + (self.recipients.len() + 1) * RECIPIENT_BYTES
+    }
+}
+
+impl NodeEnvelopes {
+    fn push(&mut self, stanza: OccupantStanza) {
+        let bytes = stanza.bytes();
+        if !self.filling.is_empty() && self.filling_bytes + bytes > ENVELOPE_BYTES {
+            self.full.push(std::mem::take(&mut self.filling));
+            self.filling_bytes = 0;
+        }
+        self.filling_bytes += bytes;
+        self.filling.push(stanza);
+    }
+
+    /// Removes and returns the full envelopes. If `is_last` is set, the last envelope is included
+    /// even if it is not full. Each envelope has its own deduplication id, counted up from
+    /// `dedup_id`.
+    fn take_envelopes(
+        &mut self,
+        is_last: bool,
+        dedup_id: DedupId,
+    ) -> Vec<(DedupId, Vec<OccupantStanza>)> {
+        let mut envelopes = std::mem::take(&mut self.full);
+        if is_last && !self.filling.is_empty() {
+            envelopes.push(std::mem::take(&mut self.filling));
+        }
+        let first = dedup_id.wrapping_add(self.sent_count);
+        self.sent_count += envelopes.len() as u64;
+        (0..).map(|offset| first.wrapping_add(offset)).zip(envelopes).collect()
+    }
+}
+
+impl Router {
+    /// Delivers the stanzas that the room's latest event (`step`) has caused.
+    pub(super) fn deliver_room_step(
+        &self,
+        name: &BareJid,
+        step: &RoomStep,
+        delivery_token: &DeliveryToken,
+    ) {
+        let number = match self.muc.replicas.get(name.as_str()).as_deref() {
+            Some(RoomReplica::Home(home)) if step.is_replicated() => home.state.steps,
+            Some(RoomReplica::Home(home)) => home.state.steps + 1,
+            _ => return,
+        };
+        self.deliver_numbered_room_step(name, (number, step), delivery_token);
+    }
+
+    /// Delivers the stanzas that an event (`step`) has caused. The event need not be the latest: a
+    /// new home node delivers recent ones again. `number` is the number by which the room's
+    /// replicas identify the event.
+    pub(super) fn deliver_numbered_room_step(
+        &self,
+        name: &BareJid,
+        (number, step): (u64, &RoomStep),
+        delivery_token: &DeliveryToken,
+    ) {
+        if !matches!(self.muc.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_))) {
+            return;
+        }
+        if let Some(message) = step.archived_message() {
+            self.archive().archive_room_message(
+                name,
+                step.dedup_id,
+                message,
+                delivery_token.share(),
+            );
+        }
+        let mut deliveries = OccupantDeliveries::default();
+        for output in &step.outputs {
+            match self.muc.replicas.get(name.as_str()).as_deref() {
+                Some(RoomReplica::Home(home)) => {
+                    self.collect_deliveries(&home.state, number, output, &mut deliveries);
+                }
+                _ => return,
+            }
+            if deliveries.bytes > COLLECTED_BYTES_MAX {
+                self.send_to_occupants(&mut deliveries, false, step.dedup_id, delivery_token);
+            }
+        }
+        self.send_to_occupants(&mut deliveries, true, step.dedup_id, delivery_token);
+        if let Some(message) = &step.private_message {
+            self.archive_room_message(message);
+        }
+    }
+
+    /// Sends an occupant the answer to a request. If the requester is an account of this server and
+    /// its session has ended, the answer is dropped.
+    pub(super) fn answer_occupant(&self, request: &Stanza, stanzas: Vec<Stanza>) {
+        let Some(recipient) = &request.from else { return };
+        let mut deliveries = OccupantDeliveries::default();
+        for stanza in stanzas {
+            self.add_recipients(
+                [(recipient, None)].into_iter(),
+                &without_recipient(&stanza),
+                &mut deliveries,
+            );
+        }
+        if self.modules.serves(recipient.domain()) {
+            deliveries.elsewhere.clear();
+        }
+        self.send_to_occupants(&mut deliveries, true, rand::random(), &DeliveryToken::default());
+    }
+
+    /// Sends the full envelopes; if `is_last` is set, also those that are not full.
+    fn send_to_occupants(
+        &self,
+        deliveries: &mut OccupantDeliveries,
+        is_last: bool,
+        dedup_id: DedupId,
+        delivery_token: &DeliveryToken,
+    ) {
+        deliveries.bytes = 0;
+        for (node, envelopes) in &mut deliveries.by_node {
+            for (dedup_id, stanzas) in envelopes.take_envelopes(is_last, dedup_id) {
+                self.send_occupant_envelope(*node, &stanzas, dedup_id, delivery_token);
+            }
+        }
+        for (to, stanza) in std::mem::take(&mut deliveries.elsewhere) {
+            match Stanza::parse_bytes(stanza) {
+                Ok(stanza) => self.route(Stanza { to: Some(to), ..stanza }),
+                Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
+            }
+        }
+    }
+
+    fn collect_deliveries(
+        &self,
+        state: &RoomState,
+        number: u64,
+        output: &RoomOutput,
+        deliveries: &mut OccupantDeliveries,
+    ) {
+        match output {
+            RoomOutput::Stanza(RoomRecipients::Addresses(recipients), stanza) => {
+                let recipients = recipients.iter().map(|recipient| (recipient, None));
+                self.add_recipients(recipients, stanza, deliveries);
+            }
+            RoomOutput::Stanza(recipients, stanza) => {
+                self.collect_for_occupants(
+                    state.recipients(recipients, number),
+                    stanza,
+                    deliveries,
+                );
+            }
+            RoomOutput::ArchivedMessage(message) => {
+                self.collect_for_occupants(
+                    state.recipients(&RoomRecipients::All, number),
+                    &message.message,
+                    deliveries,
+                );
+            }
+            RoomOutput::Welcome { jid, codes, id, history } => {
+                for stanza in state.welcome_stanzas((jid, number), codes, id.as_deref(), *history) {
+                    self.add_recipients([(jid, None)].into_iter(), &stanza, deliveries);
+                }
+            }
+            RoomOutput::Closed { occupants, payload } => {
+                for occupant in occupants {
+                    let stanza = stanzas::closing_presence(occupant, payload);
+                    let recipients = occupant.jids.iter().map(|jid| (jid, None));
+                    self.add_recipients(recipients, &stanza, deliveries);
+                }
+            }
+        }
+    }
+
+    fn collect_for_occupants(
+        &self,
+        recipients: Vec<&OccupantSession>,
+        stanza: &Bytes,
+        deliveries: &mut OccupantDeliveries,
+    ) {
+        let before = deliveries.elsewhere.len();
+        self.add_recipients(
+            recipients.into_iter().map(|recipient| (&recipient.jid, recipient.session_ref)),
+            stanza,
+            deliveries,
+        );
+        // nothing is routed to addresses of this server that have no session: their sessions have
+        // ended, and leave the room separately
+        let others = deliveries.elsewhere.split_off(before).into_iter();
+        deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
+    }
+
+    /// Adds a stanza to the envelopes of the nodes where its recipients have sessions, and to
+    /// `elsewhere` for recipients without a session in this cluster. Each recipient comes with the
+    /// session that the room knows, if any. It is used if this node sees no session: when a client
+    /// resumes its session at another node, this node may learn of the end of the old session
+    /// before it learns of the new one. The old session's node then forwards the stanza.
+    fn add_recipients<'a>(
+        &self,
+        recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,
+        stanza: &Bytes,
+        deliveries: &mut OccupantDeliveries,
+    ) {
+        let mut nodes: BTreeMap<NodeId, Vec<SessionNumber>> = BTreeMap::new();
+        for (recipient, known_session) in recipients {
+            let entries =
+                match recipient.resource().is_some() && self.modules.serves(recipient.domain()) {
+                    true => self.modules.sessions.of(recipient.bare_str()),
+                    false => Default::default(),
+                };
+            let entry = entries.iter().find(|entry| *entry.row.jid == *recipient.as_str());
+            match entry.map(session_ref).or(known_session) {
+                Some(SessionRef { owner, number }) => nodes.entry(owner).or_default().push(number),
+                None => {
+                    deliveries.bytes += RECIPIENT_BYTES;
+                    deliveries.elsewhere.push((recipient.clone(), stanza.clone()));
+                }
+            }
+        }
+        for (node, recipients) in nodes {
+            let envelopes = deliveries.by_node.entry(node).or_default();
+            for recipients in recipients.chunks(RECIPIENTS_MAX) {
+                let occupant_stanza =
+                    OccupantStanza { recipients: recipients.to_vec(), stanza: stanza.clone() };
+                deliveries.bytes += occupant_stanza.bytes();
+                envelopes.push(occupant_stanza);
+            }
+        }
+    }
+
+    fn send_occupant_envelope(
+        &self,
+        node: NodeId,
+        stanzas: &[OccupantStanza],
+        dedup_id: DedupId,
+        delivery_token: &DeliveryToken,
+    ) {
+        if node == self.me() {
+            return self.write_to_occupants(stanzas, dedup_id);
+        }
+        let body = postcard::to_stdvec(stanzas).expect("it has only fields that postcard knows");
+        let header = EnvelopeHeader { command: EnvelopeCommand::Occupants, hops: 1, dedup_id };
+        let envelope_token = EnvelopeToken::of(OccupantEnvelopeToken(delivery_token.share()));
+        self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
+    }
+
+    /// Handles an envelope with a room's stanzas that the node `by` has not accepted. If the queue
+    /// to that node was full, or the envelope is too large, the envelope is dropped, and the node's
+    /// sessions miss the stanzas. Otherwise it is sent again if the node is still visible.
+    pub(crate) fn handle_returned_occupant_envelope(
+        &self,
+        (by, reason): (NodeId, ReturnReason),
+        envelope: Bytes,
+        envelope_token: EnvelopeToken,
+    ) {
+        let is_refused = matches!(reason, ReturnReason::Full | ReturnReason::TooLarge);
+        if !is_refused && self.modules.cluster.members().contains(by) {
+            return self.modules.cluster.deliver_with_token(by, envelope, envelope_token);
+        }
+        if is_refused {
+            warn!(node = %by, ?reason, "a node has refused stanzas from a room; its sessions miss them");
+        }
+        // no session is left to get the stanzas, or the node has refused them
+        envelope_token.complete();
+    }
+
+    /// Delivers an envelope from a room on another node to sessions of this node.
+    pub(crate) fn receive_occupant_envelope(&self, body: &Bytes, dedup_id: DedupId) {
+        match postcard::from_bytes::<Vec<OccupantStanza>>(body) {
+            Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id),
+            Err(error) => warn!(%error, "cannot decode stanzas from a room"),
+        }
+    }
+
+    /// Writes stanzas from a room to sessions of this node, or forwards them if the sessions were
+    /// resumed. Skips sessions that have got the stanzas before, which they recognise by
+    /// `dedup_id`.
+    fn write_to_occupants(&self, stanzas: &[OccupantStanza], dedup_id: DedupId) {
+        let mut sessions: HashMap<SessionNumber, Option<Arc<BoundSession>>> = HashMap::new();
+        for OccupantStanza { recipients, stanza } in stanzas {
+            let Ok(mut stanza) = Stanza::parse_bytes(stanza.clone()) else {
+                warn!("cannot parse a stanza from a room");
+                continue;
+            };
+            let circular = Circular::new(&stanza);
+            for number in recipients {
+                let session = sessions.entry(*number).or_insert_with(|| {
+                    let session = self.modules.sessions.local(*number);
+                    let session = session.or_else(|| self.former_session(*number));
+                    session.filter(|session| !session.dedup_window().contains(dedup_id))
+                });
+                // a session that has ended and was not resumed leaves the room separately
+                let Some(session) = session else { continue };
+                stanza.to = Some(session.jid.as_jid().clone());
+                if self.local_router.filter_arriving(&stanza) != HookVerdict::Pass {
+                    trace!("stanza from a room dropped: the recipient blocks it");
+                    continue;
+                }
+                update_joined_rooms(session, &stanza);
+                self.write_to_occupant(session, circular.to(session.jid.as_jid()), dedup_id);
+            }
+        }
+        // The deduplication id is recorded only after all stanzas were written. If writing fails,
+        // the envelope is delivered again, and must not be taken for a duplicate.
+        sessions.into_values().flatten().for_each(|session| {
+            session.dedup_window().insert(dedup_id);
+        });
+    }
+
+    /// Writes a stanza from a room to a session of this node. If the session has ended because its
+    /// client has resumed it, here or on another node, the new session gets the stanza: the room's
+    /// home node did not know of that session yet.
+    fn write_to_occupant(&self, session: &BoundSession, bytes: Bytes, dedup_id: DedupId) {
+        let number = session.number;
+        match self.modules.sessions.write(number, bytes, DeliveryToken::default(), 0) {
+            Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
+            Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
+                self.report_messages_of_session(session, &[message]);
+            }
+            Err(SessionWriteError::SessionEnded(OutboxItem { bytes, token })) => {
+                // by this id, the new session recognises the stanza if the room has got another
+                // home node, which sends it again
+                let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
+                match self.forward_to_successor(number, item) {
+                    Ok(()) => {}
+                    // too many stanzas wait for the new session
+                    Err(item) if self.former_session(number).is_some() => {
+                        self.reroute_in_task(vec![item]);
+                    }
+                    Err(item) => item.token.returned(),
+                }
+            }
+            Err(SessionWriteError::Overflow(items)) => self.reroute_in_task(items),
+        }
+    }
+}
+
+/// Records that a session has entered or left a room, if `stanza` is the room's presence that says
+/// so. The session must leave its rooms when it ends.
+fn update_joined_rooms(session: &BoundSession, stanza: &Stanza) {
+    let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
+    let is_own = || memchr::memmem::find(&stanza.payload, b"code='110'").is_some();
+    match kind {
+        PresenceType::Available if is_own() => {
+            let mut sent_presence = session.sent_presence();
+            if sent_presence.directed_to.len() < DIRECTED_MAX {
+                sent_presence.directed_to.insert(from.clone());
+            }
+        }
+        PresenceType::Unavailable if is_own() => {
+            session.sent_presence().directed_to.remove(from);
+        }
+        // the room has refused the session
+        PresenceType::Error => {
+            session.sent_presence().directed_to.remove(from);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,260 @@
+//! The replica of a chat room on one node: the room itself on its home node, a copy on its backup
+//! node.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::node::NodeId;
+use crate::features::muc::room_parts::StoredRoom;
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::RoomStep;
+use crate::session_manager::delivery_token::{DeliveryToken, TokenWatch};
+use crate::store::row::RowTimestamp;
+
+/// Maximum number of recent changes of a room ([`RoomStep`]) that are recorded because they may not
+/// have reached all occupants. If there are more, the oldest count as delivered. Unmeasured
+/// default: as many as a busy room has in some seconds.
+const RECENT_STEPS_MAX: usize = 512;
+
+/// Maximum total size of the recent changes ([`RoomStep`]) that are handed over with a room. If
+/// they are larger, only the latest are included.
+const RECENT_STEPS_BYTES_MAX: usize = 4 << 20;
+
+/// Time after which the backup node assumes that a change of a room ([`RoomStep`]) has reached all
+/// occupants. A node that has not accepted it by then is lost, or will be soon. Unmeasured default,
+/// far longer than the delivery takes.
+const RECENT_STEP_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The replica of a room on this node.
+#[derive(Debug)]
+pub(super) enum RoomReplica {
+    /// This node is the room's home node.
+    Home(HomeReplica),
+    /// This node is the room's backup node, and another one is the home node.
+    Backup(BackupReplica),
+}
+
+/// A room on its home node.
+#[derive(Debug)]
+pub(super) struct HomeReplica {
+    pub(super) state: RoomState,
+    /// Increases whenever the room gets another home node or is merged with another replica. The
+    /// replica with the highest epoch is the valid one.
+    pub(super) epoch: u64,
+    /// The backup node, which has a copy of the room.
+    pub(super) backup_node: Option<NodeId>,
+    /// The backup copy has an earlier `epoch`, or an old record of a network split (`features::muc::fork`).
+    /// So the next update of the copy contains the whole room.
+    pub(super) is_backup_outdated: bool,
+    /// Another node may have the room, because it did not answer when this node took over the room.
+    pub(super) may_exist_elsewhere: bool,
+    /// The room's row on disk, as this node has last read or written it.
+    pub(super) row: KnownRoomRow,
+    /// How often the room's row had been written when this node last read it; `None`: it has not
+    /// read the row. If the row has been written since, it is read again.
+    pub(super) row_changes: Option<u64>,
+    /// Recent changes of the room that have not reached all occupants.
+    recent_steps: VecDeque<UndeliveredStep>,
+}
+
+/// The copy of a room on its backup node.
+#[derive(Debug)]
+pub(super) struct BackupReplica {
+    pub(super) state: RoomState,
+    pub(super) epoch: u64,
+    /// The room's home node, which sends all changes of the room.
+    pub(super) home_node: NodeId,
+    /// This node was the room's home node, and `home_node` has not confirmed yet that it has the
+    /// room.
+    pub(super) is_unconfirmed: bool,
+    recent_steps: VecDeque<(u64, Instant, RoomStep)>,
+}
+
+/// The content of a room's row when this node last read or wrote it.
+#[derive(Debug, Default)]
+pub(super) struct KnownRoomRow {
+    /// The content; `None`: this node has neither read nor written the row.
+    pub(super) content: Option<StoredRoom>,
+    /// Timestamp of the latest version of the row that has been applied to the room; `None`: none
+    /// has been applied.
+    stamp: Option<RowTimestamp>,
+}
+
+impl KnownRoomRow {
+    /// Whether the version of the row with this timestamp, or a later one, has been applied to the
+    /// room.
+    pub(super) fn is_applied(&self, stamp: RowTimestamp) -> bool {
+        self.stamp.is_some_and(|known| known >= stamp)
+    }
+
+    /// Records the version of the row that this node has read from its disk. Returns `None` if this
+    /// version or a later one was applied already: an old version can reappear after a disk fault.
+    /// Otherwise returns `Some` with the content that this node knew before, if it knew any.
+    pub(super) fn update_from_disk(
+        &mut self,
+        stamp: RowTimestamp,
+        room: &StoredRoom,
+    ) -> Option<Option<StoredRoom>> {
+        if self.is_applied(stamp) {
+            return None;
+        }
+        self.stamp = Some(stamp);
+        Some(self.content.replace(room.clone()))
+    }
+
+    /// Records that this node has written `room`. `stored` is the row that is on this node's disk
+    /// afterwards. It differs from `room` if the disk has failed, or if another node has written
+    /// the row too.
+    pub(super) fn record_written(
+        &mut self,
+        room: StoredRoom,
+        stored: Option<(RowTimestamp, StoredRoom)>,
+    ) {
+        if let Some((stamp, _)) = stored.filter(|(_, stored)| *stored == room) {
+            self.stamp = Some(stamp);
+        }
+        self.content = Some(room);
+    }
+}
+
+#[derive(Debug)]
+struct UndeliveredStep {
+    number: u64,
+    step: RoomStep,
+    delivery: TokenWatch,
+}
+
+/// A whole room, as it is sent from node to node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RoomSnapshot {
+    pub(super) epoch: u64,
+    pub(super) state: RoomState,
+    /// Recent changes of the room that may not have reached all occupants, with their numbers.
+    pub(super) recent_steps: Vec<(u64, RoomStep)>,
+}
+
+impl HomeReplica {
+    /// A room that is set up here, or was handed over to this node.
+    pub(super) fn new(state: RoomState, epoch: u64) -> Self {
+        let (row, row_changes, recent_steps) = (KnownRoomRow::default(), None, VecDeque::new());
+        let (is_backup_outdated, may_exist_elsewhere) = (false, false);
+        Self {
+            state,
+            epoch,
+            backup_node: None,
+            is_backup_outdated,
+            may_exist_elsewhere,
+            row,
+            row_changes,
+            recent_steps,
+        }
+    }
+
+    /// Records a change of the room (`step`) that is being delivered to the occupants. All
+    /// envelopes with this change share `delivery_token`: when it has ended, all occupants have got
+    /// the change.
+    pub(super) fn record_step(
+        &mut self,
+        (number, step): (u64, &RoomStep),
+        delivery_token: &DeliveryToken,
+    ) {
+        while self.recent_steps.front().is_some_and(|undelivered| undelivered.delivery.has_ended())
+            || self.recent_steps.len() >= RECENT_STEPS_MAX
+        {
+            self.recent_steps.pop_front();
+        }
+        self.recent_steps.push_back(UndeliveredStep {
+            number,
+            step: step.clone(),
+            delivery: delivery_token.watch(),
+        });
+    }
+
+    /// Whether the room should wait for the disks before it handles further stanzas: at least half
+    /// of [`RECENT_STEPS_MAX`] changes have not reached the occupants or the disks yet.
+    pub(super) fn is_behind(&self) -> bool {
+        self.recent_steps.len() >= RECENT_STEPS_MAX / 2
+    }
+
+    /// The number up to which all changes of the room have reached all occupants.
+    pub(super) fn delivered_up_to(&self) -> u64 {
+        self.recent_steps
+            .front()
+            .map_or(self.state.steps, |undelivered| undelivered.number.saturating_sub(1))
+    }
+
+    pub(super) fn snapshot(&self) -> RoomSnapshot {
+        let recent = self.recent_steps.iter().filter(|recent| !recent.delivery.has_ended());
+        let recent_steps = latest_that_fit(recent.map(|recent| (recent.number, &recent.step)));
+        RoomSnapshot { epoch: self.epoch, state: self.state.clone(), recent_steps }
+    }
+}
+
+/// The latest of a room's recent changes (`steps`), with a total size up to
+/// `RECENT_STEPS_BYTES_MAX`.
+fn latest_that_fit<'a>(
+    steps: impl DoubleEndedIterator<Item = (u64, &'a RoomStep)>,
+) -> Vec<(u64, RoomStep)> {
+    let mut bytes_left = RECENT_STEPS_BYTES_MAX;
+    let fits = |(_, step): &(u64, &RoomStep)| {
+        let rest = bytes_left.checked_sub(step.bytes());
+        bytes_left = rest.unwrap_or(0);
+        rest.is_some()
+    };
+    let mut steps: Vec<(u64, RoomStep)> =
+        steps.rev().take_while(fits).map(|(number, step)| (number, step.clone())).collect();
+    steps.reverse();
+    steps
+}
+
+impl BackupReplica {
+    /// The copy that remains after a room was handed over to `home_node`.
+    pub(super) fn after_hand_over(snapshot: RoomSnapshot, home_node: NodeId) -> Self {
+        Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
+    }
+
+    /// The node that has the room itself. `None`: that is uncertain, because the new home node has
+    /// not confirmed the hand-over.
+    pub(super) fn copy_of(&self) -> Option<NodeId> {
+        (!self.is_unconfirmed).then_some(self.home_node)
+    }
+
+    pub(super) fn new(snapshot: RoomSnapshot, home_node: NodeId) -> Self {
+        let now = Instant::now();
+        let recent_steps =
+            snapshot.recent_steps.into_iter().map(|(number, step)| (number, now, step)).collect();
+        let (state, epoch) = (snapshot.state.rebuild_indexes(), snapshot.epoch);
+        Self { state, epoch, home_node, is_unconfirmed: false, recent_steps }
+    }
+
+    /// Applies the room's next change (`step`), which has the number `number`. Forgets the changes
+    /// up to `delivered_up_to`, which have reached all occupants. Returns `false`, and changes
+    /// nothing, if an earlier change is missing.
+    pub(super) fn apply_step(
+        &mut self,
+        (number, delivered_up_to): (u64, u64),
+        step: RoomStep,
+    ) -> bool {
+        if number != self.state.steps + 1 {
+            return false;
+        }
+        self.state.apply_step(&step);
+        while self.recent_steps.front().is_some_and(|(recent, _, _)| *recent <= delivered_up_to)
+            || self.recent_steps.len() >= RECENT_STEPS_MAX
+        {
+            self.recent_steps.pop_front();
+        }
+        self.recent_steps.push_back((number, Instant::now(), step));
+        true
+    }
+
+    /// The state of the copy, with the room's recent changes.
+    pub(super) fn snapshot(&self) -> RoomSnapshot {
+        let recent =
+            self.recent_steps.iter().filter(|(_, at, _)| at.elapsed() < RECENT_STEP_TIME_MAX);
+        let recent_steps = latest_that_fit(recent.map(|(number, _, step)| (*number, step)));
+        RoomSnapshot { epoch: self.epoch, state: self.state.clone(), recent_steps }
+    }
+}

@@ -1,0 +1,218 @@
+//! The chat room service itself, at its domain (XEP-0045 §6.1 to §6.3): its features and the list
+//! of rooms.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tracing::{debug, warn};
+
+use crate::cluster::node_request::NodeRequest;
+use crate::features::muc::closed_room::ClosedRoom;
+use crate::features::muc::disco;
+use crate::features::muc::room_parts::StoredRoom;
+use crate::features::muc::service::replica::RoomReplica;
+use crate::features::muc::service::topic::LIST_PUBLIC;
+use crate::features::muc::state::RoomState;
+use crate::router::Router;
+use crate::store::Table;
+use crate::store::change::DurableChange;
+use crate::store::fields::without_field_times;
+use crate::util::supervision::spawn;
+use crate::util::unix_time::now_seconds;
+use crate::xml::element::Element;
+use crate::xmpp::error::StanzaCondition;
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS, PING};
+use crate::xmpp::stanza::Stanza;
+
+/// Maximum number of rooms in the list that a client gets; further rooms are left out. Unmeasured
+/// default: more than a user reads.
+const LISTED_MAX: usize = 1_000;
+
+/// Maximum size, as XML, of the list of rooms that a client gets. The list must fit into an answer
+/// between nodes, and into a stanza. Unmeasured default: enough for 1,000 rooms with long names.
+const LISTED_BYTES_MAX: usize = 512 << 10;
+
+/// Number of rows that are read from the disk at a time.
+const READ_ROWS: usize = 256;
+
+/// How long another node may take to list its rooms. After that, the client gets the list without
+/// them. Unmeasured default.
+const LIST_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Addresses and names of rooms.
+pub(super) type RoomNames = BTreeMap<BareJid, Box<str>>;
+
+impl Router {
+    /// Handles a stanza for the service itself.
+    pub(super) fn handle_service_stanza(&self, stanza: Stanza) {
+        let child = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
+        let has_node = || {
+            let query = Element::parse(&stanza.payload, CLIENT);
+            query.is_ok_and(|query| query.attribute("node").is_some_and(|node| !node.is_empty()))
+        };
+        let payload = match (stanza.kind, &*child) {
+            // the service ignores presence
+            (Kind::Presence(_), _) => return,
+            (Kind::Iq(IqType::Get), DISCO_INFO | DISCO_ITEMS) if has_node() => {
+                return self.bounce(&stanza, StanzaCondition::ItemNotFound.into());
+            }
+            (Kind::Iq(IqType::Get), DISCO_INFO) => disco::service_info().to_bytes(CLIENT),
+            (Kind::Iq(IqType::Get), DISCO_ITEMS) => return self.answer_disco_items(stanza),
+            (Kind::Iq(IqType::Get), PING) => Bytes::new(),
+            _ => return self.bounce(&stanza, StanzaCondition::ServiceUnavailable.into()),
+        };
+        if let Some(result) = stanza.result(payload) {
+            self.route_with(result, Default::default());
+        }
+    }
+
+    /// Answers with the public rooms of all nodes.
+    fn answer_disco_items(&self, stanza: Stanza) {
+        let (Some(router), Some(to)) = (self.this.upgrade(), stanza.to.clone()) else { return };
+        spawn(async move {
+            let domain = Bytes::copy_from_slice(to.domain().as_bytes());
+            let members = router.modules.cluster.members();
+            let requests = members.others().map(|other| {
+                let (id, cluster) = (other.node.id, Arc::clone(&router.modules.cluster));
+                let domain = domain.clone();
+                spawn(async move { cluster.request(id, LIST_PUBLIC, domain, LIST_TIME_MAX).await })
+            });
+            let requests: Vec<_> = requests.collect();
+            let mut names = router.public_rooms_here(to.domain());
+            names.extend(router.public_rooms_on_disk(to.domain()));
+            for answer in requests {
+                if let Ok(Ok(answer)) = answer.await
+                    && let Ok(more) = postcard::from_bytes::<RoomNames>(&answer)
+                {
+                    names.extend(more);
+                }
+            }
+            let list = disco::room_items(limit_room_list(names.into_iter())).to_bytes(CLIENT);
+            if let Some(result) = stanza.result(list) {
+                router.route_with(result, Default::default());
+            }
+        });
+    }
+
+    /// Answers another node with the public rooms that are in this node's memory and whose home
+    /// node is this one.
+    pub(crate) fn answer_public_rooms_request(&self, request: NodeRequest) {
+        let names = self.public_rooms_here(&String::from_utf8_lossy(&request.body));
+        let answer = postcard::to_stdvec(&names).expect("names can be written");
+        request.answer(answer.into());
+    }
+
+    fn public_rooms_here(&self, domain: &str) -> RoomNames {
+        let is_listed =
+            |state: &RoomState| state.stored.settings.is_public && state.jid.domain() == domain;
+        let name = |state: &RoomState| (state.jid.clone(), state.title().into());
+        let replicas = self.muc.replicas.iter();
+        let rooms = replicas.filter_map(|replica| match replica.value() {
+            RoomReplica::Home(home) => is_listed(&home.state).then(|| name(&home.state)),
+            RoomReplica::Backup(_) => None,
+        });
+        limit_room_list(first_rooms(rooms).into_iter()).collect()
+    }
+
+    /// Public persistent rooms on disk, which may have no occupants.
+    fn public_rooms_on_disk(&self, domain: &str) -> RoomNames {
+        let (mut names, mut from) = (RoomNames::new(), Vec::new());
+        while names.len() < LISTED_MAX {
+            let (rows, next) = match self.modules.durable.scan(Table::Rooms, &from, READ_ROWS) {
+                Ok(page) => page,
+                Err(error) => {
+                    warn!(%error, "cannot read the rows of rooms");
+                    break;
+                }
+            };
+            let now = now_seconds();
+            let expired = rows
+                .iter()
+                .filter(|(_, row)| ClosedRoom::is_expired_row(without_field_times(row), now));
+            self.remove_expired_closed_rooms(expired.map(|(key, _)| key.clone()).collect());
+            names.extend(rows.into_iter().filter_map(|(key, row)| {
+                let jid = Jid::parse(std::str::from_utf8(&key).ok()?).ok()?.bare();
+                let state = RoomState::new(jid, StoredRoom::decode(&row)?);
+                let is_listed = state.stored.settings.is_public && state.jid.domain() == domain;
+                is_listed.then(|| (state.jid.clone(), state.title().into()))
+            }));
+            match next {
+                Some(next) => from = next,
+                None => break,
+            }
+        }
+        names
+    }
+
+    /// Deletes the rows of rooms that were closed long ago, each in its room's queue, because the
+    /// room may be created again at this moment.
+    fn remove_expired_closed_rooms(&self, keys: Vec<Vec<u8>>) {
+        let (members, me) = (self.modules.cluster.members(), self.me());
+        for key in keys.into_iter().filter(|key| members.home_node(key) == me) {
+            let (durable, room) =
+                (Arc::clone(&self.modules.durable), String::from_utf8_lossy(&key).into_owned());
+            // if the queue is full, the row is deleted with the next list
+            let _ = self.account_queues.push(&room, async move {
+                let row = durable.get(Table::Rooms, &key).ok().flatten();
+                let now = now_seconds();
+                if row.is_none_or(|row| !ClosedRoom::is_expired_row(without_field_times(&row), now))
+                {
+                    return;
+                }
+                if let Err(error) = durable.change([DurableChange::remove(Table::Rooms, key)]).await
+                {
+                    debug!(%error, "cannot delete the row of a room that was closed long ago");
+                }
+            });
+        }
+    }
+}
+
+/// Sorts rooms by address, and keeps the first [`LISTED_MAX`].
+fn first_rooms(rooms: impl Iterator<Item = (BareJid, Box<str>)>) -> RoomNames {
+    let mut first = RoomNames::new();
+    for (room, name) in rooms {
+        first.insert(room, name);
+        if first.len() > LISTED_MAX {
+            first.pop_last();
+        }
+    }
+    first
+}
+
+/// Keeps the first rooms, as many as [`LISTED_MAX`] and [`LISTED_BYTES_MAX`] permit.
+fn limit_room_list(
+    rooms: impl Iterator<Item = (BareJid, Box<str>)>,
+) -> impl Iterator<Item = (BareJid, Box<str>)> {
+    const MARKUP_BYTES: usize = 32;
+    let mut bytes_left = LISTED_BYTES_MAX;
+    // an escaped character takes six bytes at most
+    let escaped_len =
+        |text: &str| text.len() + 5 * text.matches(['&', '<', '>', '\'', '"']).count();
+    let fits = move |(jid, name): &(BareJid, Box<str>)| {
+        let rest =
+            bytes_left.checked_sub(escaped_len(jid.as_str()) + escaped_len(name) + MARKUP_BYTES);
+        bytes_left = rest.unwrap_or(0);
+        rest.is_some()
+    };
+    rooms.take(LISTED_MAX).take_while(fits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn room_list_has_the_first_rooms_by_address() {
+        let address = |number: usize| {
+            BareJid::parse(&format!("room{number:04}@conference.im")).expect("an address")
+        };
+        let rooms = (0..LISTED_MAX + 100).rev().map(|number| (address(number), "".into()));
+        let listed: Vec<BareJid> = first_rooms(rooms).into_keys().collect();
+        assert_eq!(listed, (0..LISTED_MAX).map(address).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,251 @@
+//! Counts the persistent rooms whose home node is this one, by owner. The home node of a room makes
+//! all changes of the room. A room that has neither occupants nor a history is only on disk.
+
+use std::collections::HashMap;
+use std::collections::hash_map::{Entry, RandomState};
+use std::hash::BuildHasher;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing::warn;
+
+use crate::cluster::members::ClusterMembers;
+use crate::features::muc::closed_room::persistent_room;
+use crate::features::muc::room_parts::StoredRoom;
+use crate::router::Router;
+use crate::store::Table;
+use crate::store::fields::without_field_times;
+use crate::util::supervision::spawn;
+use crate::xmpp::jid::BareJid;
+
+/// How long the result of a count is used. If it is older when a room is created, all rows are
+/// counted again, because operators may have imported or restored rooms. Unmeasured default.
+const COUNT_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Rows that are read at a time.
+const READ_ROWS: usize = 256;
+
+/// How many rooms there are in total, and how many of them one account owns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct RoomCount {
+    pub(super) total: usize,
+    pub(super) owned: usize,
+}
+
+/// The number of persistent rooms whose home node is this one.
+#[derive(Debug, Default)]
+pub(super) struct StoredRoomCounts {
+    /// Computes hashes of the addresses of rooms and owners. Only the hashes are kept, because a
+    /// room may have thousands of owners.
+    hasher: RandomState,
+    state: Mutex<CountState>,
+}
+
+#[derive(Debug, Default)]
+struct CountState {
+    owners: RoomOwners,
+    /// When the last count of all rows began, and the nodes of the cluster at that time, which
+    /// determine the home node of each room.
+    counted: Option<(Instant, Arc<ClusterMembers>)>,
+    /// Changes of rooms' owners since the running count began. The result of the count may lack
+    /// them. `None`: no count is running.
+    changes: Option<Vec<OwnersChange>>,
+}
+
+#[derive(Debug, Default)]
+struct RoomOwners {
+    by_room: HashMap<u64, Vec<u64>>,
+    /// The number of rooms of each owner.
+    room_counts: HashMap<u64, usize>,
+}
+
+/// The new owners of a room, as hashes of the addresses; `None`: the room is not persistent any
+/// more.
+#[derive(Debug, Clone)]
+struct OwnersChange {
+    room: u64,
+    owners: Option<Vec<u64>>,
+}
+
+impl RoomOwners {
+    fn apply(&mut self, OwnersChange { room, owners }: OwnersChange) {
+        for owner in owners.iter().flatten() {
+            *self.room_counts.entry(*owner).or_default() += 1;
+        }
+        let before = match owners {
+            Some(owners) => self.by_room.insert(room, owners),
+            None => self.by_room.remove(&room),
+        };
+        for owner in before.into_iter().flatten() {
+            if let Entry::Occupied(mut count) = self.room_counts.entry(owner) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
+        }
+    }
+}
+
+impl StoredRoomCounts {
+    /// The number of all persistent rooms, and of those that `account` owns.
+    pub(super) fn count(&self, account: &BareJid) -> RoomCount {
+        let account = self.hash(account.as_str().as_bytes());
+        let state = self.lock();
+        let owned = state.owners.room_counts.get(&account).copied().unwrap_or(0);
+        RoomCount { total: state.owners.by_room.len(), owned }
+    }
+
+    /// Records the present content of a room's row; `None`: the room is not persistent any more.
+    /// Must be called after the row was written.
+    pub(super) fn record(&self, room: &BareJid, stored: Option<&StoredRoom>) {
+        let change = self.owners_change(room.as_str().as_bytes(), stored);
+        let mut state = self.lock();
+        if let Some(changes) = &mut state.changes {
+            changes.push(change.clone());
+        }
+        state.owners.apply(change);
+    }
+
+    /// Begins a count of all rows, if the last one is old or the nodes have changed. The caller
+    /// must call [`Self::finish_count`]. `false`: no count is due, or one has not ended yet.
+    fn begin_count(&self, members: &Arc<ClusterMembers>) -> bool {
+        let mut state = self.lock();
+        let is_valid = state.counted.as_ref().is_some_and(|(begin, counted)| {
+            begin.elapsed() < COUNT_TIME_MAX && Arc::ptr_eq(counted, members)
+        });
+        if is_valid || state.changes.is_some() {
+            return false;
+        }
+        state.counted = Some((Instant::now(), Arc::clone(members)));
+        state.changes = Some(Vec::new());
+        true
+    }
+
+    /// Replaces the numbers by the result of a count; `None`: it has failed.
+    fn finish_count(&self, counted: Option<RoomOwners>) {
+        let mut state = self.lock();
+        let changes = state.changes.take().unwrap_or_default();
+        if let Some(mut owners) = counted {
+            changes.into_iter().for_each(|change| owners.apply(change));
+            state.owners = owners;
+        }
+    }
+
+    fn owners_change(&self, room: &[u8], stored: Option<&StoredRoom>) -> OwnersChange {
+        let hash_owners = |stored: &StoredRoom| -> Vec<u64> {
+            stored.owners().map(|owner| self.hash(owner.as_str().as_bytes())).collect()
+        };
+        OwnersChange { room: self.hash(room), owners: stored.map(hash_owners) }
+    }
+
+    fn hash(&self, address: &[u8]) -> u64 {
+        self.hasher.hash_one(address)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CountState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Router {
+    /// Counts the persistent rooms again in the background, if that is due.
+    pub(super) fn update_stored_room_counts(&self) {
+        let members = self.modules.cluster.members();
+        let Some(router) = self.this.upgrade() else { return };
+        if !self.muc.stored_room_counts.begin_count(&members) {
+            return;
+        }
+        spawn(async move {
+            let reader = Arc::clone(&router);
+            let read = move || reader.read_room_owners(&members);
+            // a panic has been logged
+            let counted = tokio::task::spawn_blocking(read).await.ok().flatten();
+            router.muc.stored_room_counts.finish_count(counted);
+        });
+    }
+
+    /// Reads the owners of all persistent rooms whose home node is this one. `None`: the rows
+    /// cannot be read.
+    fn read_room_owners(&self, members: &ClusterMembers) -> Option<RoomOwners> {
+        let (mut owners, mut from) = (RoomOwners::default(), Vec::new());
+        loop {
+            let (rows, next) = match self.modules.durable.scan(Table::Rooms, &from, READ_ROWS) {
+                Ok(page) => page,
+                Err(error) => {
+                    warn!(%error, "cannot count the persistent rooms");
+                    return None;
+                }
+            };
+            for (room, row) in rows {
+                if members.home_node(&room) == members.me()
+                    && let Some(stored) = persistent_room(without_field_times(&row))
+                {
+                    let counts = &self.muc.stored_room_counts;
+                    owners.apply(counts.owners_change(&room, Some(&stored)));
+                }
+            }
+            match next {
+                Some(next) => from = next,
+                None => return Some(owners),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::members::ClusterMember;
+    use crate::cluster::node::{ClusterNode, NodeId, NodeState};
+    use crate::features::muc::affiliation::Affiliation;
+    use crate::features::muc::room_parts::AffiliationEntry;
+
+    fn address(text: &str) -> BareJid {
+        BareJid::parse(text).expect("an address")
+    }
+
+    fn owned_by(owners: &[&str]) -> StoredRoom {
+        let entry = |(owner, affiliation): (&str, Affiliation)| {
+            (address(owner), AffiliationEntry { affiliation, nick: "".into(), reason: "".into() })
+        };
+        let owners = owners.iter().map(|owner| (*owner, Affiliation::Owner));
+        let affiliations = owners.chain([("member@im", Affiliation::Member)]).map(entry).collect();
+        StoredRoom { affiliations, ..StoredRoom::default() }
+    }
+
+    #[test]
+    fn stored_rooms_are_counted_by_owner() {
+        let counts = StoredRoomCounts::default();
+        let check = |expected: [(&str, usize, usize); 3]| {
+            for (account, total, owned) in expected {
+                assert_eq!(
+                    counts.count(&address(account)),
+                    RoomCount { total, owned },
+                    "{account}"
+                );
+            }
+        };
+        let [one, two, three] = ["one@muc", "two@muc", "three@muc"].map(address);
+        counts.record(&one, Some(&owned_by(&["ann@im", "bob@im"])));
+        counts.record(&two, Some(&owned_by(&["bob@im"])));
+        counts.record(&two, Some(&owned_by(&["ann@im"])));
+        check([("ann@im", 2, 2), ("bob@im", 2, 1), ("member@im", 2, 0)]);
+
+        let node = ClusterNode { id: NodeId::new(1, 0), name: "a".parse().expect("a name") };
+        let me = ClusterMember { node, state: NodeState::Serving, arrival: 0 };
+        let members = Arc::new(ClusterMembers::new(me, []));
+        assert!(counts.begin_count(&members) && !counts.begin_count(&members));
+        // the count has read these rows before the changes that follow
+        let mut counted = RoomOwners::default();
+        for (room, owner) in [(&one, "ann@im"), (&three, "bob@im")] {
+            let stored = owned_by(&[owner]);
+            counted.apply(counts.owners_change(room.as_str().as_bytes(), Some(&stored)));
+        }
+        counts.record(&one, None);
+        counts.record(&two, Some(&owned_by(&["bob@im"])));
+        counts.finish_count(Some(counted));
+        check([("ann@im", 2, 0), ("bob@im", 2, 2), ("member@im", 2, 0)]);
+        assert!(!counts.begin_count(&members), "the last count is valid");
+    }
+}

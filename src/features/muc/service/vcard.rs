@@ -1,0 +1,72 @@
+//! The stored vCards of rooms. `features::muc::vcard` decides who may change them.
+
+use bytes::Bytes;
+use tracing::warn;
+
+use crate::features::muc::handler::RoomInput;
+use crate::features::muc::service::replica::RoomReplica;
+use crate::features::muc::step::RoomStep;
+use crate::features::muc::vcard::{announce_vcard, needs_vcard};
+use crate::router::Router;
+use crate::store::Table;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::stanza::Stanza;
+
+impl Router {
+    /// The vCard of a room, if the room needs it to handle this stanza.
+    pub(super) fn vcard_for(&self, name: &BareJid, stanza: &Stanza) -> Option<Bytes> {
+        if !needs_vcard(stanza) {
+            return None;
+        }
+        self.read_vcard(name)
+    }
+
+    fn read_vcard(&self, name: &BareJid) -> Option<Bytes> {
+        let stored = self.modules.durable.get(Table::Vcard, name.as_str().as_bytes());
+        stored.unwrap_or_else(|error| {
+            warn!(%error, room = %name, "cannot read the vCard of a room");
+            None
+        })
+    }
+
+    /// Stores the vCard that a room's owner has sent in `request`, or removes the old one if
+    /// `vcard` is empty. Returns what the room then sends.
+    ///
+    /// # Errors
+    /// The answer to the owner if the vCard could not be stored.
+    pub(super) async fn change_vcard(
+        &self,
+        name: &BareJid,
+        request: &RoomInput,
+        vcard: &Bytes,
+    ) -> Result<RoomStep, StanzaError> {
+        self.store_vcard(name, vcard).await?;
+        match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+            Some(RoomReplica::Home(home)) => Ok(announce_vcard(&mut home.state, request, vcard)),
+            Some(RoomReplica::Backup(_)) | None => Err(StanzaCondition::ItemNotFound.into()),
+        }
+    }
+
+    async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
+        let change = match vcard.is_empty() {
+            true => DurableChange::remove(Table::Vcard, name.as_str()),
+            false => DurableChange::put(Table::Vcard, name.as_str(), vcard.clone()),
+        };
+        let result = self.modules.durable.change([change]).await;
+        result
+            .map(drop)
+            .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
+    }
+
+    /// Deletes the archive and the vCard of a room that was removed, or of a former room with this
+    /// name. The row in the table of rooms stays.
+    pub(super) async fn clear_room_data(&self, name: &BareJid) {
+        self.clear_archive(name).await;
+        if self.read_vcard(name).is_some() {
+            // after a failure, the vCard is deleted when a new room gets this name
+            let _ = self.store_vcard(name, &Bytes::new()).await;
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! The approximate encoded size of a room, updated with each change, so that no stanza has to wait
+//! while the sizes of thousands of occupants are added up.
+
+use crate::features::muc::affiliation::Affiliation;
+use crate::features::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::features::muc::room_parts::{
+    AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
+};
+use crate::features::muc::settings::RoomSettings;
+use crate::xmpp::jid::BareJid;
+
+/// Estimated size of the numbers, lengths and flags in a small structure, such as an affiliation.
+pub(super) const ENTRY_BYTES: usize = 8;
+
+/// The approximate encoded sizes in bytes of the parts of a room.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Sizes {
+    /// Configuration, affiliations and subject, which are one row on disk if the room is
+    /// persistent.
+    pub(super) row: usize,
+    pub(super) occupants: usize,
+    pub(super) history: usize,
+}
+
+impl Sizes {
+    pub(super) fn total(self) -> usize {
+        self.row + self.occupants + self.history
+    }
+}
+
+pub(super) fn occupant_bytes(occupant: &Occupant) -> usize {
+    let session_bytes = |session: &OccupantSession| {
+        session.jid.as_str().len() + session.presence.len() + 5 * ENTRY_BYTES
+    };
+    let sessions: usize = occupant.sessions.iter().map(session_bytes).sum();
+    // the nickname is stored twice, because it is also the key of the occupant
+    let nick = occupant.address.resource().len();
+    occupant.address.as_str().len()
+        + nick
+        + occupant.account.as_str().len()
+        + occupant.id.len()
+        + sessions
+}
+
+pub(super) fn affiliation_bytes(jid: &BareJid, entry: &AffiliationEntry) -> usize {
+    jid.as_str().len() + entry.nick.len() + entry.reason.len() + ENTRY_BYTES
+}
+
+pub(super) fn settings_bytes(settings: &RoomSettings) -> usize {
+    let RoomSettings { name, description, password, .. } = settings;
+    name.len() + description.len() + password.len() + 3 * ENTRY_BYTES
+}
+
+pub(super) fn history_message_bytes(past: &HistoryMessage) -> usize {
+    past.message.len() + 2 * ENTRY_BYTES
+}
+
+pub(super) fn row_bytes(room: &StoredRoom) -> usize {
+    let affiliations = room.affiliations.iter().map(|(jid, entry)| affiliation_bytes(jid, entry));
+    settings_bytes(&room.settings) + affiliations.sum::<usize>() + room.subject.len()
+}
+
+/// The accounts whose affiliations must be removed so that the room fits into its row
+/// ([`MERGED_ROW_BYTES_MAX`]); empty: it fits. Owners are kept first, then admins, outcasts and
+/// members, each group in the order of addresses. This protects owners and admins if another admin
+/// has added many entries on one side of a network split. All nodes that merge the same changes
+/// remove the same affiliations, and a repeated merge changes nothing.
+pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
+    // the estimated size is never less than the exact one
+    if row_bytes(room) <= MERGED_ROW_BYTES_MAX || room.encode().len() <= MERGED_ROW_BYTES_MAX {
+        return Vec::new();
+    }
+    let mut entries: Vec<_> = room.affiliations.iter().collect();
+    entries.sort_by_key(|(_, entry)| match entry.affiliation {
+        Affiliation::Owner => 0,
+        Affiliation::Admin => 1,
+        Affiliation::Outcast => 2,
+        Affiliation::Member | Affiliation::None => 3,
+    });
+    let other_bytes = settings_bytes(&room.settings) + room.subject.len();
+    let mut bytes_left = MERGED_ROW_BYTES_MAX.saturating_sub(other_bytes);
+    entries.retain(|(jid, entry)| {
+        let rest = bytes_left.checked_sub(affiliation_bytes(jid, entry));
+        bytes_left = rest.unwrap_or(bytes_left);
+        rest.is_none()
+    });
+    entries.into_iter().map(|(jid, _)| jid.clone()).collect()
+}
+
+impl StoredRoom {
+    /// Removes the affiliations for which the room's row has no space.
+    #[must_use]
+    pub fn without_excess_affiliations(mut self) -> Self {
+        for account in excess_affiliations(&self) {
+            self.affiliations.remove(&account);
+        }
+        self
+    }
+}

@@ -1,0 +1,336 @@
+//! The state of a room: occupants, affiliations, configuration and history. It exists on the room's
+//! home node and on its backup node.
+//!
+//! This module makes no decisions. The state changes only by [`RoomChange`]s, so a node that
+//! applies all of them has the same state.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::closed_room::ClosedRoom;
+use crate::features::muc::fork::{Fork, PreviousValues};
+use crate::features::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
+use crate::features::muc::room_parts::{
+    AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
+};
+use crate::features::muc::settings::Whois;
+use crate::features::muc::sizes::{self, Sizes};
+use crate::features::muc::step::{RoomChange, RoomRecipients, RoomStep};
+use crate::session_manager::dedup::DedupId;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, Jid};
+
+/// Maximum number of deduplication ids that a room remembers. By them it recognises stanzas that
+/// arrive again after the loss of a node. Above this number, the oldest id is forgotten. Unmeasured
+/// default: as many as a busy room handles in one second.
+const DEDUP_IDS_MAX: usize = 512;
+
+/// The complete state of a room.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoomState {
+    /// The room's address.
+    pub jid: BareJid,
+    /// How many replicated steps ([`RoomStep::is_replicated`]) the room has made. The latest of
+    /// them is identified by this number.
+    pub steps: u64,
+    /// Configuration, affiliations and subject: what is on disk if the room is persistent.
+    pub stored: StoredRoom,
+    /// When the room began to wait for its first configuration, in seconds since 1970; `None`: it
+    /// is configured. While the room waits, only its owner may enter (XEP-0045 §10.1).
+    pub locked_since: Option<u64>,
+    /// The latest messages, the oldest first.
+    pub history: VecDeque<HistoryMessage>,
+    /// The deduplication ids of the latest stanzas that have changed the room or were sent to all
+    /// occupants, the oldest first.
+    dedup_ids: VecDeque<DedupId>,
+    occupants: BTreeMap<Box<str>, Occupant>,
+    /// The nickname under which each session is in the room, by the session's real address.
+    #[serde(skip)]
+    nicks: HashMap<Jid, Box<str>>,
+    /// The sizes of the stored data, the occupants and the history, updated with each change.
+    #[serde(skip)]
+    sizes: Sizes,
+    /// The record of an earlier room with this address that its owner has closed.
+    #[serde(skip)]
+    pub closed: Option<ClosedRoom>,
+    /// The state that the room had when a node with a copy of it was lost. `None`: no such copy
+    /// remains to be merged after a network split.
+    #[serde(skip)]
+    pub fork: Option<Fork>,
+    /// The values that settings, affiliations and subject had when another node last had a complete
+    /// copy of the room. Contains only those that have changed since then.
+    #[serde(skip)]
+    pub(super) unreplicated: PreviousValues,
+}
+
+impl RoomState {
+    /// Creates a room without occupants.
+    pub fn new(jid: BareJid, stored: StoredRoom) -> Self {
+        let sizes = Sizes { row: sizes::row_bytes(&stored), ..Sizes::default() };
+        Self {
+            jid,
+            steps: 0,
+            stored,
+            locked_since: None,
+            history: VecDeque::new(),
+            dedup_ids: VecDeque::new(),
+            occupants: BTreeMap::new(),
+            nicks: HashMap::new(),
+            sizes,
+            closed: None,
+            fork: None,
+            unreplicated: PreviousValues::default(),
+        }
+    }
+
+    /// Completes a state that another node has sent: computes `nicks` and `sizes`, which are not
+    /// sent between nodes.
+    pub fn rebuild_indexes(mut self) -> Self {
+        let nicks = self.occupants.iter().flat_map(|(nick, occupant)| {
+            occupant.sessions.iter().map(|session| (session.jid.clone(), nick.clone()))
+        });
+        self.nicks = nicks.collect();
+        self.sizes = Sizes {
+            row: sizes::row_bytes(&self.stored),
+            occupants: self.occupants.values().map(sizes::occupant_bytes).sum(),
+            history: self.history.iter().map(sizes::history_message_bytes).sum(),
+        };
+        self
+    }
+
+    /// The approximate sizes of the stored data, the occupants and the history.
+    pub(super) fn sizes(&self) -> Sizes {
+        self.sizes
+    }
+
+    /// Checks that the room stays within its size limits after these changes.
+    ///
+    /// # Errors
+    /// `resource-constraint`. Changes that make a room smaller are always allowed.
+    pub(super) fn check_size_limits(&self, changes: &[RoomChange]) -> Result<(), StanzaError> {
+        let full =
+            |text| Err(StanzaError::from(StanzaCondition::ResourceConstraint).with_text(text));
+        let (mut row, mut row_less, mut other, mut other_less) = (0, 0, 0, 0);
+        for change in changes {
+            match change {
+                RoomChange::Occupant(occupant) => {
+                    other += sizes::occupant_bytes(occupant);
+                    other_less += self
+                        .occupant_by_nick(occupant.address.resource())
+                        .map_or(0, sizes::occupant_bytes);
+                }
+                RoomChange::Affiliation(jid, new) => {
+                    row += new.as_ref().map_or(0, |new| sizes::affiliation_bytes(jid, new));
+                    let old = self.stored.affiliations.get(jid);
+                    row_less += old.map_or(0, |old| sizes::affiliation_bytes(jid, old));
+                }
+                RoomChange::Settings(new) => {
+                    row += sizes::settings_bytes(new);
+                    row_less += sizes::settings_bytes(&self.stored.settings);
+                }
+                RoomChange::Subject(new) => {
+                    row += new.len();
+                    row_less += self.stored.subject.len();
+                }
+                RoomChange::Left(_) | RoomChange::Locked(_) | RoomChange::HistoryMessage { .. } => {
+                }
+            }
+        }
+        if row > row_less && self.sizes().row + row > ROW_BYTES_MAX + row_less {
+            return full("the room is full: its affiliations, settings and subject have 448 KiB");
+        }
+        let (more, less) = (row + other, row_less + other_less);
+        if more > less && self.sizes().total() + more > ROOM_BYTES_MAX + less {
+            return full("the room is full: all that is in it has 4 MiB");
+        }
+        Ok(())
+    }
+
+    /// Whether the room exists: it has occupants or is persistent.
+    pub fn exists(&self) -> bool {
+        self.stored.settings.is_persistent || !self.occupants.is_empty()
+    }
+
+    /// Whether the room has neither occupants nor history. Then `stored` contains its whole state.
+    pub fn is_idle(&self) -> bool {
+        self.occupants.is_empty() && self.history.is_empty()
+    }
+
+    /// The occupants, ordered by nickname.
+    pub fn occupants(&self) -> impl ExactSizeIterator<Item = &Occupant> {
+        self.occupants.values()
+    }
+
+    /// The occupant with this nickname.
+    pub fn occupant_by_nick(&self, nick: &str) -> Option<&Occupant> {
+        self.occupants.get(nick)
+    }
+
+    /// The occupant to whom a session with this real address belongs.
+    pub fn occupant_by_jid(&self, jid: &Jid) -> Option<&Occupant> {
+        self.occupants.get(self.nicks.get(jid)?)
+    }
+
+    /// The affiliation of an account. An entry for a domain applies to all its accounts (§9.2).
+    pub fn affiliation(&self, account: &BareJid) -> Affiliation {
+        let of = |jid: &BareJid| self.stored.affiliations.get(jid).map(|entry| entry.affiliation);
+        let domain = || of(&BareJid::parse(account.domain()).ok()?);
+        of(account).or_else(domain).unwrap_or(Affiliation::None)
+    }
+
+    /// Whether `occupant` may see the real addresses of the others.
+    pub fn may_see_addresses(&self, occupant: &Occupant) -> bool {
+        self.stored.settings.whois == Whois::Anyone || occupant.role == Role::Moderator
+    }
+
+    /// Whether the room has recently handled the stanza with this deduplication id.
+    pub fn has_processed(&self, dedup_id: DedupId) -> bool {
+        self.dedup_ids.contains(&dedup_id)
+    }
+
+    /// Whether this copy of a room contains all changes of the copy `other`: it has handled the
+    /// last stanza that `other` has handled.
+    pub fn includes(&self, other: &Self) -> bool {
+        other.dedup_ids.back().is_none_or(|last| self.has_processed(*last))
+    }
+
+    /// The sessions of occupants that get a stanza for `recipients`. `step`: the number of the
+    /// [`RoomStep`] that sends the stanza. Empty for [`RoomRecipients::Addresses`]: the caller
+    /// sends the stanza to those addresses itself.
+    pub fn recipients<'a>(
+        &'a self,
+        recipients: &'a RoomRecipients,
+        step: u64,
+    ) -> Vec<&'a OccupantSession> {
+        let sessions_of = |is_selected: &dyn Fn(&Occupant) -> bool| {
+            let occupants = self.occupants.values().filter(|occupant| is_selected(occupant));
+            let sessions = occupants.flat_map(|occupant| &occupant.sessions);
+            sessions.filter(|session| session.entry_step < step).collect()
+        };
+        match recipients {
+            RoomRecipients::All => sessions_of(&|_| true),
+            RoomRecipients::SeeingAddresses { except } => sessions_of(&|occupant| {
+                occupant.address.resource() != &**except && self.may_see_addresses(occupant)
+            }),
+            RoomRecipients::NotSeeingAddresses { except } => sessions_of(&|occupant| {
+                occupant.address.resource() != &**except && !self.may_see_addresses(occupant)
+            }),
+            RoomRecipients::Addresses(_) => Vec::new(),
+        }
+    }
+
+    /// Applies a [`RoomStep`] that the room's home node has sent to this node, which has the backup
+    /// copy.
+    pub fn apply_step(&mut self, step: &RoomStep) {
+        step.changes.iter().for_each(|change| self.apply(change));
+        self.mark_replicated();
+        self.record_step(step.dedup_id);
+    }
+
+    /// Counts a [`RoomStep`] whose changes were applied, and remembers its deduplication id.
+    pub(super) fn record_step(&mut self, dedup_id: DedupId) {
+        self.steps += 1;
+        self.dedup_ids.push_back(dedup_id);
+        if self.dedup_ids.len() > DEDUP_IDS_MAX {
+            self.dedup_ids.pop_front();
+        }
+    }
+
+    pub(super) fn apply(&mut self, change: &RoomChange) {
+        self.record_previous(change);
+        match change.clone() {
+            RoomChange::Occupant(occupant) => {
+                let nick: Box<str> = occupant.address.resource().into();
+                self.remove_occupant(&nick);
+                let sessions = occupant.sessions.iter();
+                self.nicks.extend(sessions.map(|session| (session.jid.clone(), nick.clone())));
+                self.sizes.occupants += sizes::occupant_bytes(&occupant);
+                self.occupants.insert(nick, occupant);
+            }
+            RoomChange::Left(nick) => self.remove_occupant(&nick),
+            RoomChange::Affiliation(account, entry) => {
+                let size = |entry: &AffiliationEntry| sizes::affiliation_bytes(&account, entry);
+                self.sizes.row += entry.as_ref().map_or(0, size);
+                let before = match entry {
+                    Some(entry) => self.stored.affiliations.insert(account.clone(), entry),
+                    None => self.stored.affiliations.remove(&account),
+                };
+                self.sizes.row -= before.as_ref().map_or(0, size);
+            }
+            RoomChange::Settings(settings) => {
+                self.sizes.row += sizes::settings_bytes(&settings);
+                self.sizes.row -= sizes::settings_bytes(&self.stored.settings);
+                self.stored.settings = settings;
+            }
+            RoomChange::Locked(since) => self.locked_since = since,
+            RoomChange::Subject(message) => {
+                self.sizes.row += message.len();
+                self.sizes.row -= self.stored.subject.len();
+                self.stored.subject = message;
+            }
+            RoomChange::HistoryMessage { message, removed } => {
+                let removed = self.history.len().min(removed as usize);
+                let removed: usize = self
+                    .history
+                    .drain(..removed)
+                    .map(|message| sizes::history_message_bytes(&message))
+                    .sum();
+                self.sizes.history -= removed;
+                self.sizes.history += sizes::history_message_bytes(&message);
+                self.history.push_back(message);
+            }
+        }
+    }
+
+    /// Records that the node `lost`, which has a copy of the room, cannot be reached. Remembers the
+    /// state of that copy, which is needed to merge it after a network split. Does nothing if the
+    /// copy of another lost node still has to be merged.
+    pub fn begin_fork(&mut self, lost: &str) {
+        if self.fork.is_none() {
+            self.fork = Some(Fork { lost_node: lost.into(), previous: self.unreplicated.clone() });
+        }
+    }
+
+    /// The name of the lost node whose copy of the room still has to be merged; `None`: there is no
+    /// such copy.
+    pub fn lost_node(&self) -> Option<&str> {
+        self.fork.as_ref().map(|fork| &*fork.lost_node)
+    }
+
+    /// Forgets the lost node and the state of its copy, because there is nothing to merge: the node
+    /// has no copy of its own any more, or will never return.
+    pub fn end_fork(&mut self) {
+        self.fork = None;
+    }
+
+    /// Forgets the former values in `unreplicated`: another node has a complete copy of the room,
+    /// or the room needs no copy.
+    pub fn mark_replicated(&mut self) {
+        self.unreplicated = PreviousValues::default();
+    }
+
+    /// The stored state that both sides of a network split had in common before the split; `None`:
+    /// there was no split, or the state is unknown.
+    pub fn merge_base(&self) -> Option<StoredRoom> {
+        self.fork.as_ref().and_then(|fork| fork.previous.restore(&self.stored))
+    }
+
+    /// Remembers the value that `change` replaces, because a copy of the room on another node may
+    /// still have it. A later merge needs this value.
+    pub(super) fn record_previous(&mut self, change: &RoomChange) {
+        self.unreplicated.record(&self.stored, change);
+        if let Some(fork) = &mut self.fork {
+            fork.previous.record(&self.stored, change);
+        }
+    }
+
+    fn remove_occupant(&mut self, nick: &str) {
+        let Some(before) = self.occupants.remove(nick) else { return };
+        self.sizes.occupants -= sizes::occupant_bytes(&before);
+        for session in before.sessions {
+            self.nicks.remove(&session.jid);
+        }
+    }
+}

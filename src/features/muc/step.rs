@@ -1,0 +1,225 @@
+//! A step is what follows from one event in a room, usually a stanza: changes of the room's state,
+//! and stanzas to send. The backup node gets a replicated step ([`RoomStep::is_replicated`]) before
+//! the step's stanzas are sent, so these types are part of the protocol between nodes.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::features::muc::closed_room::ClosedRoom;
+use crate::features::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
+use crate::features::muc::settings::RoomSettings;
+use crate::features::muc::sizes;
+use crate::router::archive::id::ArchiveId;
+use crate::router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
+use crate::session_manager::dedup::DedupId;
+use crate::xmpp::jid::{BareJid, FullJid, Jid};
+use crate::xmpp::stanza::Stanza;
+
+/// A change of a room's state. Part of the protocol between nodes: append new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RoomChange {
+    /// An occupant has entered or changed.
+    Occupant(Occupant),
+    /// The occupant with this nickname has left.
+    Left(Box<str>),
+    /// An account's affiliation has changed; `None`: it was removed.
+    Affiliation(BareJid, Option<AffiliationEntry>),
+    /// The configuration has changed.
+    Settings(RoomSettings),
+    /// The room has begun to wait for its first configuration at this time, in seconds since 1970;
+    /// `None`: it was configured.
+    Locked(Option<u64>),
+    /// The subject has changed. Contains the message that has set it, in the form of
+    /// [`StoredRoom::subject`].
+    Subject(Bytes),
+    /// A message was added to the history, and the oldest ones were removed.
+    HistoryMessage {
+        /// The message that was added to the room's history.
+        message: HistoryMessage,
+        /// The number of messages that were removed from the room's history.
+        removed: u32,
+    },
+}
+
+/// The receivers of a stanza. Part of the protocol between nodes: append new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RoomRecipients {
+    /// All occupants who were in the room before the event that has caused the stanza.
+    All,
+    /// The occupants who may see real addresses, except the one with the nickname `except`.
+    SeeingAddresses {
+        /// The nickname of the one occupant to whom the stanza is not sent; empty: there is no
+        /// exception.
+        except: Box<str>,
+    },
+    /// The occupants who may not see real addresses, except the one with the nickname `except`.
+    NotSeeingAddresses {
+        /// The nickname of the one occupant to whom the stanza is not sent; empty: there is no
+        /// exception.
+        except: Box<str>,
+    },
+    /// The sessions or accounts with these real addresses, in the room or not.
+    Addresses(Vec<Jid>),
+}
+
+/// How much of the history an entering occupant requests (§7.2.14). A field that is `None` sets no
+/// limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryRequest {
+    /// The maximum number of messages.
+    pub messages_max: Option<u32>,
+    /// The maximum number of characters in all requested messages together.
+    pub characters_max: Option<u32>,
+    /// The time of the oldest requested message, in seconds since 1970.
+    pub since: Option<u64>,
+}
+
+/// One or more stanzas to send. Part of the protocol between nodes: append new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RoomOutput {
+    /// A stanza that is serialised without `to`, which is set for each recipient.
+    Stanza(RoomRecipients, Bytes),
+    /// Everything that an entering session receives: the presence of the other occupants, its own
+    /// presence, the history and the subject.
+    Welcome {
+        /// The real address of the session that enters the room.
+        jid: Jid,
+        /// The status codes of the entering session's own presence, in addition to 110.
+        codes: Vec<u16>,
+        /// The id of the presence stanza with which the session has entered the room.
+        id: Option<Box<str>>,
+        /// The part of the room's history that the entering session has requested.
+        history: HistoryRequest,
+    },
+    /// A message to all occupants, which is also archived.
+    ArchivedMessage(ArchivedRoomMessage),
+    /// The room is closed: each occupant gets unavailable presence from its own address in the
+    /// room. Nodes of older versions do not know this variant, and lose their copy of the room.
+    /// That does no harm, because the room has ended.
+    Closed {
+        /// The occupants of the closed room.
+        occupants: Vec<RemovedOccupant>,
+        /// The payload of the unavailable presence that each occupant of the closed room gets.
+        payload: Bytes,
+    },
+}
+
+/// An occupant of a room that is being closed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedOccupant {
+    /// The occupant's address in the room.
+    pub address: FullJid,
+    /// The occupant id (XEP-0421).
+    pub id: Box<str>,
+    /// The real addresses of the occupant's sessions.
+    pub jids: Vec<Jid>,
+}
+
+/// What happens to the room's row in the table of rooms after a [`RoomStep`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RoomRowAction {
+    /// The row does not change.
+    #[default]
+    Keep,
+    /// The row must be written.
+    Write,
+    /// The row must be removed.
+    Remove,
+}
+
+/// What follows from one event in a room, usually a stanza that the room has handled.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoomStep {
+    /// The deduplication id of the stanza that has caused the step. The ids of the envelopes to the
+    /// occupants' nodes are derived from it, so that no session gets a stanza twice.
+    pub dedup_id: DedupId,
+    /// The changes of the room's state, in order.
+    pub changes: Vec<RoomChange>,
+    /// The stanzas to send, in order.
+    pub outputs: Vec<RoomOutput>,
+    /// The room has ended: it has no occupants, and is not persistent.
+    #[serde(skip)]
+    pub has_room_ended: bool,
+    /// What happens to the room's row in the table of rooms.
+    #[serde(skip)]
+    pub row_action: RoomRowAction,
+    /// When the room's row is written to the table of rooms, only the fields that differ from
+    /// `row_before` are written. `None`: the new row is compared with the row that this node has
+    /// last read or written.
+    #[serde(skip)]
+    pub row_before: Option<StoredRoom>,
+    /// Set if the owner asks to turn the archive on (`true`) or off (`false`). The step has no
+    /// other effect. The router stores the choice, and then lets the room handle the same stanza
+    /// again.
+    #[serde(skip)]
+    pub archive_choice: Option<bool>,
+    /// Set if the sender has requested the archive and may read it. Tells whether the sender sees
+    /// the authors' real addresses or only their nicknames.
+    #[serde(skip)]
+    pub archive_access: Option<SenderVisibility>,
+    /// A private message between occupants, which the router adds to the archive of the recipient's
+    /// account. Its `to` is the real address of the recipient.
+    #[serde(skip)]
+    pub private_message: Option<Stanza>,
+    /// Set if a moderator has retracted an archived message: the message's id in the archive, and
+    /// the tombstone that replaces it.
+    #[serde(skip)]
+    pub tombstone: Option<(ArchiveId, Bytes)>,
+    /// Set if the owner asks to change the room's vCard: the new vCard, or nothing to remove it.
+    /// The step has no other effect. The router stores the vCard, and then calls
+    /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
+    #[serde(skip)]
+    pub vcard_change: Option<Bytes>,
+    /// Set if the owner has closed a persistent room: the record that is stored in its place. Later
+    /// attempts to enter the room are answered from this record.
+    #[serde(skip)]
+    pub closed: Option<ClosedRoom>,
+}
+
+impl RoomStep {
+    /// Whether the step changes the room's state or sends a stanza to all occupants. Only such
+    /// steps are numbered and sent to the backup node; answers and private messages are not.
+    pub fn is_replicated(&self) -> bool {
+        let is_for_all = |output: &RoomOutput| {
+            !matches!(output, RoomOutput::Stanza(RoomRecipients::Addresses(_), _))
+        };
+        !self.changes.is_empty() || self.outputs.iter().any(is_for_all)
+    }
+
+    /// The message that this step adds to the room's archive; `None`: it adds none.
+    pub fn archived_message(&self) -> Option<&ArchivedRoomMessage> {
+        self.outputs.iter().find_map(|output| match output {
+            RoomOutput::ArchivedMessage(message) => Some(message),
+            RoomOutput::Stanza(..) | RoomOutput::Welcome { .. } | RoomOutput::Closed { .. } => None,
+        })
+    }
+
+    /// The approximate size of the encoded step in bytes.
+    pub fn bytes(&self) -> usize {
+        const ENTRY_BYTES: usize = 96;
+        let output_bytes = |output: &RoomOutput| match output {
+            RoomOutput::Stanza(RoomRecipients::Addresses(jids), stanza) => {
+                stanza.len() + jids.len() * ENTRY_BYTES
+            }
+            RoomOutput::Stanza(_, stanza) => stanza.len(),
+            RoomOutput::ArchivedMessage(message) => message.message.len(),
+            RoomOutput::Welcome { .. } => ENTRY_BYTES,
+            RoomOutput::Closed { occupants, payload } => {
+                payload.len() + occupants.len() * 2 * ENTRY_BYTES
+            }
+        };
+        let change_bytes = |change: &RoomChange| match change {
+            RoomChange::Occupant(occupant) => sizes::occupant_bytes(occupant),
+            RoomChange::Subject(message) => message.len(),
+            RoomChange::HistoryMessage { message, .. } => message.message.len(),
+            RoomChange::Settings(settings) => sizes::settings_bytes(settings),
+            RoomChange::Affiliation(account, entry) => {
+                entry.as_ref().map_or(0, |entry| sizes::affiliation_bytes(account, entry))
+            }
+            RoomChange::Left(_) | RoomChange::Locked(_) => 0,
+        };
+        let outputs = self.outputs.iter().map(|output| output_bytes(output) + ENTRY_BYTES);
+        let changes = self.changes.iter().map(|change| change_bytes(change) + ENTRY_BYTES);
+        outputs.sum::<usize>() + changes.sum::<usize>()
+    }
+}

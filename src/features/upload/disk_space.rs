@@ -1,0 +1,122 @@
+//! Free disk space that is reserved for accounts and messages. A node with less free space accepts
+//! no files.
+
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
+use tokio::task::spawn_blocking;
+use tracing::warn;
+
+use crate::features::upload::files::PartialFile;
+use crate::util::log_rate_limiter::LogRateLimiter;
+
+/// Checks and reserves free space on the disk of this node.
+#[derive(Debug)]
+pub struct DiskSpace {
+    folder: PathBuf,
+    free_bytes_min: u64,
+    notice: Mutex<LogRateLimiter>,
+}
+
+/// How a file comes to this node. A copy may use more of the disk than an upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileOrigin {
+    /// A file that a client uploads. If it is refused, the client still has it.
+    Upload,
+    /// A copy of a file that another node has accepted. The copy may use half of the reserved
+    /// space, because users want to download the file.
+    Copy,
+}
+
+impl DiskSpace {
+    /// Creates the check for the disk that contains `folder`. `free_bytes_min`: number of bytes
+    /// that must stay free; 0: there is no limit.
+    pub fn new(folder: PathBuf, free_bytes_min: u64) -> Arc<Self> {
+        Arc::new(Self { folder, free_bytes_min, notice: Mutex::default() })
+    }
+
+    /// Whether a file of this size, in bytes, would leave enough free space. A copy may leave less
+    /// than an upload ([`FileOrigin`]).
+    pub async fn has_space_for(self: &Arc<Self>, bytes: u64, kind: FileOrigin) -> bool {
+        let disk_space = Arc::clone(self);
+        spawn_blocking(move || disk_space.check(bytes, kind))
+            .await
+            .is_ok_and(|checked| checked.is_ok())
+    }
+
+    /// Allocates the space for a whole file before it is written, so that concurrent uploads cannot
+    /// take more space than there is.
+    ///
+    /// # Errors
+    /// `StorageFull` if there is not enough space.
+    pub(super) async fn reserve(
+        self: &Arc<Self>,
+        partial: PartialFile,
+        bytes: u64,
+        kind: FileOrigin,
+    ) -> io::Result<PartialFile> {
+        let disk_space = Arc::clone(self);
+        let reserved = spawn_blocking(move || {
+            disk_space.check(bytes, kind)?;
+            match fallocate(partial.file(), FallocateFlags::KEEP_SIZE, 0, bytes) {
+                // other uploads may have allocated space at the same time
+                Ok(()) => disk_space.check(0, kind)?,
+                Err(error @ Errno::NOSPC) => return Err(error.into()),
+                // not every file system can allocate space in advance; if the disk has failed,
+                // writing the file reports an error
+                Err(_) => {}
+            }
+            Ok(partial)
+        });
+        reserved.await?
+    }
+
+    fn check(&self, bytes: u64, kind: FileOrigin) -> io::Result<()> {
+        let free_bytes_min = match kind {
+            FileOrigin::Upload => self.free_bytes_min,
+            FileOrigin::Copy => self.free_bytes_min / 2,
+        };
+        if free_bytes_min == 0 {
+            return Ok(());
+        }
+        let disk = statvfs(&self.folder)?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if free >= free_bytes_min.saturating_add(bytes) {
+            return Ok(());
+        }
+        let mut notice = self.notice.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(refused) = notice.record_event() {
+            warn!(
+                folder = %self.folder.display(),
+                free_megabytes = free >> 20,
+                refused,
+                "files are refused: the disk would have less free than [upload] free_bytes_min"
+            );
+        }
+        Err(ErrorKind::StorageFull.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_leaves_reserved_space_free_and_a_copy_half_of_it() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let disk = statvfs(folder.path()).expect("a disk");
+        let size = disk.f_blocks * disk.f_frsize;
+        let check = |free_bytes_min: u64, bytes: u64| {
+            let disk_space = DiskSpace::new(folder.path().into(), free_bytes_min);
+            [FileOrigin::Upload, FileOrigin::Copy].map(|kind| disk_space.check(bytes, kind).is_ok())
+        };
+        assert_eq!(check(0, u64::MAX), [true, true], "there is no limit");
+        assert_eq!(check(1, 1), [true, true]);
+        assert_eq!(check(2, size), [false, false]);
+        assert!(!check(size + 1, 0)[0]);
+        assert_eq!(check(u64::MAX, 0), [false, false]);
+    }
+}

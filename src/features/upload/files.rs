@@ -1,0 +1,408 @@
+//! The uploaded files on this node's disk. File names begin with the time at which the slot was
+//! granted. Incomplete files have other names, in a folder that is emptied at start.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::fs::{File, OpenOptions};
+use tokio::io::AsyncWriteExt;
+use tokio::task::spawn_blocking;
+use tracing::{info, warn};
+
+use crate::features::upload::retention::Retention;
+use crate::features::upload::slot::{FileId, FilePurpose};
+use crate::util::unix_time::now_seconds;
+
+/// The folder of incomplete files.
+const PARTIAL_FOLDER: &str = "half";
+
+/// Maximum number of unfinished uploads of one slot; further ones are refused.
+const UPLOADS_PER_SLOT_MAX: u32 = 2;
+
+/// Files of profiles may always use `bytes_max / PROFILE_SHARE` bytes, even if the files of
+/// messages need more space. `bytes_max` is the limit for all files.
+const PROFILE_SHARE: u64 = 4;
+
+#[derive(Debug)]
+pub(super) struct UploadFiles {
+    folder: PathBuf,
+    retention: Retention,
+    bytes_max: u64,
+    /// Total size of all complete files, in bytes. Locked while files are removed, so that only one
+    /// task at a time removes files.
+    bytes: Mutex<u64>,
+}
+
+/// A file that is being written. Dropping it removes the incomplete file.
+#[derive(Debug)]
+pub struct PartialFile {
+    file: File,
+    path: PathBuf,
+    final_path: PathBuf,
+    /// Number of bytes written.
+    pub bytes: u64,
+}
+
+impl PartialFile {
+    pub(super) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Appends bytes.
+    ///
+    /// # Errors
+    /// Disk errors; also those of earlier writes.
+    pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.bytes += bytes.len() as u64;
+        self.file.write_all(bytes).await
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        // if this fails, the file is removed at the next start
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+impl UploadFiles {
+    /// Opens `folder`, or creates it, and removes incomplete and expired files. `bytes_max` limits
+    /// the total size of the files.
+    pub(super) fn new(folder: PathBuf, retention: Retention, bytes_max: u64) -> io::Result<Self> {
+        match fs::remove_dir_all(folder.join(PARTIAL_FOLDER)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => fs::create_dir_all(folder.join(PARTIAL_FOLDER))?,
+        }
+        // an earlier version may have created the folder readable for all users
+        if let Err(error) = fs::set_permissions(&folder, Permissions::from_mode(0o700)) {
+            warn!(%error, folder = %folder.display(), "cannot restrict the folder's permissions: other users of this machine may read uploaded files");
+        }
+        let files = Self { folder, retention, bytes_max, bytes: Mutex::default() };
+        files.remove_expired()?;
+        Ok(files)
+    }
+
+    fn path(&self, file: FileId) -> PathBuf {
+        self.folder.join(file.file_name())
+    }
+
+    /// Opens a file, if this node has it.
+    pub(super) async fn open(&self, file: FileId) -> Option<File> {
+        match File::open(self.path(file)).await {
+            Ok(file) => Some(file),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => {
+                warn!(%error, "cannot read an uploaded file");
+                None
+            }
+        }
+    }
+
+    /// Starts writing a copy of another node's file.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if this node has the file; disk errors.
+    pub(super) async fn begin(&self, file: FileId) -> io::Result<PartialFile> {
+        let final_path = self.path(file);
+        if tokio::fs::try_exists(&final_path).await? {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
+        self.create_partial(final_path, &format!("{:032x}", rand::random::<u128>())).await
+    }
+
+    /// Starts writing a file that a client uploads. The client may start a second upload for the
+    /// same slot while the first one hangs. A third one is refused with `StorageFull`, because each
+    /// upload reserves disk space. Other errors are as for [`UploadFiles::begin`].
+    pub(super) async fn begin_upload(&self, file: FileId) -> io::Result<PartialFile> {
+        let final_path = self.path(file);
+        if tokio::fs::try_exists(&final_path).await? {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
+        for attempt in 0..UPLOADS_PER_SLOT_MAX {
+            let partial = self
+                .create_partial(final_path.clone(), &format!("{}.{attempt}", file.file_name()))
+                .await;
+            match partial {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                partial => return partial,
+            }
+        }
+        Err(ErrorKind::StorageFull.into())
+    }
+
+    async fn create_partial(&self, final_path: PathBuf, name: &str) -> io::Result<PartialFile> {
+        let path = self.folder.join(PARTIAL_FOLDER).join(name);
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await?;
+        Ok(PartialFile { file, path, final_path, bytes: 0 })
+    }
+
+    /// Syncs a complete file to the disk, then gives it its final name.
+    ///
+    /// # Errors
+    /// As [`UploadFiles::begin`]: if two tasks write the same file, the second one fails.
+    /// `StorageFull` if the limit for all files leaves no room for this one.
+    pub(super) async fn finish(self: &Arc<Self>, mut partial: PartialFile) -> io::Result<()> {
+        partial.file.flush().await?;
+        partial.file.sync_all().await?;
+        let files = Arc::clone(self);
+        let linked = spawn_blocking(move || {
+            fs::hard_link(&partial.path, &partial.final_path)?;
+            // a file that stayed would prevent another upload to the same slot
+            files.keep(&partial).inspect_err(|_| remove(&partial.final_path))
+        });
+        linked.await?
+    }
+
+    /// Makes room for a file that has its final name, and syncs this name to the disk.
+    fn keep(&self, file: &PartialFile) -> io::Result<()> {
+        let bytes = {
+            let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+            *bytes += file.bytes;
+            *bytes
+        };
+        if bytes > self.bytes_max {
+            self.remove_expired()?;
+            if !fs::exists(&file.final_path)? {
+                return Err(ErrorKind::StorageFull.into());
+            }
+        }
+        fs::File::open(&self.folder)?.sync_all()
+    }
+
+    /// Removes a complete file whose upload has failed, for example because no other node could
+    /// store a copy.
+    pub(super) async fn remove(&self, file: FileId) {
+        if let Err(error) = tokio::fs::remove_file(self.path(file)).await {
+            warn!(%error, "cannot remove an uploaded file");
+        }
+    }
+
+    /// Removes expired files. If the other files exceed the limit for their total size, removes the
+    /// oldest of them too.
+    ///
+    /// # Errors
+    /// The folder cannot be read.
+    pub(super) fn remove_expired(&self) -> io::Result<()> {
+        let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut message_files, mut profile_files, now) = (Vec::new(), Vec::new(), now_seconds());
+        for entry in fs::read_dir(&self.folder)? {
+            let entry = entry?;
+            let file = entry.file_name().to_str().and_then(FileId::from_file_name);
+            // the file may have been removed meanwhile
+            let (Some(file), Ok(metadata)) = (file, entry.metadata()) else { continue };
+            if self.retention.expires_at(file) < now {
+                remove(&entry.path());
+                continue;
+            }
+            let files = match file.purpose() {
+                FilePurpose::Message => &mut message_files,
+                FilePurpose::Profile => &mut profile_files,
+            };
+            files.push((file.granted_at(), metadata.len(), entry.path()));
+        }
+        // neither kind of files displaces all files of the other
+        let message_bytes: u64 = message_files.iter().map(|(_, size, _)| size).sum();
+        let profile_bytes_max =
+            (self.bytes_max / PROFILE_SHARE).max(self.bytes_max.saturating_sub(message_bytes));
+        let profile_bytes = remove_oldest(profile_files, profile_bytes_max);
+        *bytes = profile_bytes + remove_oldest(message_files, self.bytes_max - profile_bytes);
+        Ok(())
+    }
+}
+
+/// Removes the oldest files until the others fit into `bytes_max`, and returns the total size of
+/// the others. `files`: for each file, the time at which its slot was granted, its size and its
+/// path. A file that alone is larger than `bytes_max` is removed, but no other file is removed
+/// because of it.
+fn remove_oldest(mut files: Vec<(u64, u64, PathBuf)>, bytes_max: u64) -> u64 {
+    files.sort_unstable_by(|left, right| right.cmp(left));
+    let (mut kept_bytes, mut removed_count, mut is_full) = (0, 0, false);
+    for (_, size, path) in files {
+        is_full |= size <= bytes_max && kept_bytes + size > bytes_max;
+        if size <= bytes_max && !is_full {
+            kept_bytes += size;
+            continue;
+        }
+        removed_count += 1;
+        remove(&path);
+    }
+    if removed_count > 0 {
+        info!(
+            files = removed_count,
+            "removed the oldest uploaded files: [upload] bytes_max was exceeded"
+        );
+    }
+    kept_bytes
+}
+
+/// Removes a file, unless another task has removed it already.
+fn remove(path: &Path) {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            warn!(%error, "cannot remove an uploaded file");
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::features::upload::slot;
+
+    const RETENTION: Retention = Retention { message_seconds: 1_000, profile_seconds: 9_000 };
+
+    fn id(granted_at: u64, nonce: u32) -> FileId {
+        slot::open(b"", &slot::seal(b"", granted_at, 1, "", nonce)).expect("a slot").file
+    }
+
+    async fn write(files: &Arc<UploadFiles>, file: FileId, bytes: &[u8]) -> io::Result<()> {
+        let mut partial = files.begin(file).await?;
+        partial.write(bytes).await?;
+        files.finish(partial).await
+    }
+
+    fn count(folder: &Path) -> usize {
+        fs::read_dir(folder).expect("a folder").count()
+    }
+
+    #[tokio::test]
+    async fn oldest_uploads_are_removed_above_the_limit() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = UploadFiles::new(folder.path().into(), RETENTION, 10);
+        let files = Arc::new(files.expect("writable"));
+        let now = now_seconds();
+        let [old, young, last] = [id(now - 10, 1), id(now, 1), id(now, 2)];
+        write(&files, young, b"12345").await.expect("written");
+        write(&files, old, b"12345").await.expect("written");
+        assert!(files.open(old).await.is_some());
+        write(&files, last, b"1").await.expect("written");
+        assert!(files.open(old).await.is_none());
+        assert!(files.open(young).await.is_some() && files.open(last).await.is_some());
+        write(&files, id(now - 2_000, 1), b"1").await.expect("written");
+        files.remove_expired().expect("readable");
+        // two files, and the folder of incomplete ones
+        assert_eq!(count(folder.path()), 3);
+    }
+
+    #[tokio::test]
+    async fn files_of_profiles_stay_longer() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = UploadFiles::new(folder.path().into(), RETENTION, 20).expect("writable");
+        let (files, now) = (Arc::new(files), now_seconds());
+        let [expired, old, young] =
+            [10_000, 8_000, 0].map(|age| id(FilePurpose::Profile.stamp(now - age), 1));
+        for file in [expired, old, young] {
+            write(&files, file, b"1234").await.expect("written");
+        }
+        files.remove_expired().expect("readable");
+        assert!(files.open(expired).await.is_none() && files.open(old).await.is_some());
+        // files of chats take up the rest
+        let [first, last] = [10, 0].map(|age| id(now - age, 2));
+        write(&files, first, b"12345678").await.expect("written");
+        write(&files, last, b"12345678").await.expect("written");
+        assert!(files.open(old).await.is_none() && files.open(young).await.is_some());
+        assert!(files.open(first).await.is_some() && files.open(last).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn small_upload_does_not_outlive_a_later_one() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = UploadFiles::new(folder.path().into(), RETENTION, 10);
+        let files = Arc::new(files.expect("writable"));
+        let [first, second, third] = [20, 10, 0].map(|age| id(now_seconds() - age, 1));
+        write(&files, first, b"1").await.expect("written");
+        write(&files, second, b"12345").await.expect("written");
+        write(&files, third, b"123456").await.expect("written");
+        assert!(files.open(first).await.is_none() && files.open(second).await.is_none());
+        assert!(files.open(third).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn upload_without_room_fails_and_displaces_no_others() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = UploadFiles::new(folder.path().into(), RETENTION, 20);
+        let (files, now) = (Arc::new(files.expect("writable")), now_seconds());
+        let [profile, message] = [id(FilePurpose::Profile.stamp(now), 1), id(now - 1, 2)];
+        write(&files, profile, b"12345").await.expect("written");
+        write(&files, message, b"1").await.expect("written");
+        let error = write(&files, id(now, 3), &[0; 16]).await.expect_err("15 bytes are left");
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+        assert!(files.open(profile).await.is_some() && files.open(message).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn upload_that_failed_can_be_repeated() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let open = |name: &str, bytes_max| {
+            let files = UploadFiles::new(folder.path().join(name), RETENTION, bytes_max);
+            Arc::new(files.expect("writable"))
+        };
+        let (files, file) = (open("files", 10), id(now_seconds(), 1));
+        // without its folder, the first cannot remove other files, and the second cannot sync
+        for bytes_max in [0, 10] {
+            let broken = open("broken", bytes_max);
+            fs::remove_dir_all(&broken.folder).expect("ours");
+            let mut partial = files.begin(file).await.expect("the slot is free");
+            partial.write(b"1").await.expect("written");
+            let error = broken.finish(partial).await.expect_err("there is no folder");
+            assert_eq!(error.kind(), ErrorKind::NotFound);
+        }
+        write(&files, file, b"1").await.expect("written");
+    }
+
+    #[tokio::test]
+    async fn uploaded_files_are_private_to_the_server() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let folder = folder.path().join("uploads");
+        // as an earlier version left it
+        fs::create_dir(&folder).expect("writable");
+        fs::set_permissions(&folder, Permissions::from_mode(0o755)).expect("ours");
+        let files = UploadFiles::new(folder.clone(), RETENTION, 10).expect("writable");
+        let file = id(now_seconds(), 1);
+        let files = Arc::new(files);
+        write(&files, file, b"1").await.expect("written");
+        let mode = |path: &Path| fs::metadata(path).expect("there").permissions().mode() & 0o777;
+        assert_eq!((mode(&folder), mode(&files.path(file))), (0o700, 0o600));
+    }
+
+    #[tokio::test]
+    async fn slot_has_at_most_two_uploads_at_a_time() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = UploadFiles::new(folder.path().into(), RETENTION, 10);
+        let (files, file) = (files.expect("writable"), id(now_seconds(), 1));
+        let first = files.begin_upload(file).await.expect("the first");
+        let _second = files.begin_upload(file).await.expect("the second");
+        let third = files.begin_upload(file).await.expect_err("one too many");
+        assert_eq!(third.kind(), ErrorKind::StorageFull);
+        drop(first);
+        assert!(files.begin_upload(file).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn partial_upload_is_not_served() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let open = || UploadFiles::new(folder.path().into(), RETENTION, 10);
+        let files = Arc::new(open().expect("writable"));
+        let file = id(now_seconds(), 1);
+        let mut partial = files.begin(file).await.expect("a partial file");
+        partial.write(b"1").await.expect("written");
+        assert!(files.open(file).await.is_none());
+        // another task was faster
+        write(&files, file, b"2").await.expect("written");
+        let error = files.finish(partial).await.expect_err("it is there");
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists);
+        let error = files.begin(file).await.expect_err("it is there");
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists);
+        assert_eq!(count(&folder.path().join(PARTIAL_FOLDER)), 0);
+        // as a killed node leaves it
+        std::mem::forget(files.begin(id(now_seconds(), 2)).await.expect("a partial file"));
+        assert_eq!(count(&folder.path().join(PARTIAL_FOLDER)), 1);
+        open().expect("readable");
+        assert_eq!(count(&folder.path().join(PARTIAL_FOLDER)), 0);
+        assert_eq!(count(folder.path()), 2);
+    }
+}

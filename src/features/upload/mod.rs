@@ -1,0 +1,304 @@
+//! File upload (XEP-0363): who may upload, where files are stored, and which nodes have them. The
+//! HTTP part is in `c2s::web::files`.
+//!
+//! A file is stored by the node that received it and by one more, before the client is told that
+//! the upload succeeded. Any other node fetches the file when a client requests it. The home node
+//! of an account (the node where changes of the account are made) grants its upload slots.
+
+mod account_files;
+pub mod config;
+mod daily_uploads;
+pub mod disk_space;
+pub mod files;
+pub mod node_requests;
+mod retention;
+pub mod slot;
+pub mod slot_requests;
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::fs::File;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::spawn_blocking;
+use tracing::warn;
+
+use crate::cluster::handle::Cluster;
+use crate::features::upload::account_files::{AccountFile, AccountFiles, check_quota};
+use crate::features::upload::config::Config;
+use crate::features::upload::daily_uploads::DailyUploads;
+use crate::features::upload::disk_space::{DiskSpace, FileOrigin};
+use crate::features::upload::files::{PartialFile, UploadFiles};
+use crate::features::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
+use crate::features::upload::retention::Retention;
+use crate::features::upload::slot::{FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
+use crate::session_manager::cluster_secret::ClusterSecret;
+use crate::store::{DurableTables, owner_of};
+use crate::units::Size;
+use crate::util::unix_time::now_seconds;
+
+/// Maximum number of uploads and downloads at a time; further ones are refused. Each has a few
+/// buffers of 32 KiB. One IP address may have only a few transfers (`[c2s.per_address]`), and a
+/// transfer that makes no progress is ended.
+const TRANSFERS_MAX: usize = 2_000;
+
+/// Maximum number of files that are fetched from other nodes at a time; further ones wait.
+/// Unmeasured default.
+const FETCHES_MAX: usize = 8;
+
+/// Maximum total size of the files in an account's profile. Unmeasured default: enough for some
+/// avatars, each in several formats.
+const PROFILE_BYTES_MAX: u64 = 16 << 20;
+
+/// How often expired files are removed.
+const TIDY_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Range of ages, in seconds, in which the record of a slot is removed if no node has a file for
+/// it. Even the slowest upload has ended by then. Every run of [`Uploads::remove_expired_files`] in
+/// this range checks the slot again, in case a node did not answer.
+const UNUSED_AFTER: Range<u64> =
+    UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
+
+/// Accepts, stores and serves uploaded files on this node.
+#[derive(Debug)]
+pub struct Uploads {
+    config: Config,
+    retention: Retention,
+    /// Maximum total size of the stored files of one account, in bytes.
+    account_bytes_max: u64,
+    cluster: Arc<Cluster>,
+    cluster_secret: Arc<ClusterSecret>,
+    files: Arc<UploadFiles>,
+    /// Checks and reserves free space on the disk.
+    pub disk_space: Arc<DiskSpace>,
+    daily_uploads: Mutex<DailyUploads>,
+    account_files: AccountFiles,
+    /// Slots of an account are granted one after the other, because each slot counts towards the
+    /// limits for the next. Accounts share these locks by hash.
+    grant_locks: [tokio::sync::Mutex<()>; 32],
+    transfer_permits: Arc<Semaphore>,
+    fetch_permits: Semaphore,
+}
+
+/// Why a file is not accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum PutError {
+    /// This node or another one already has a file for the slot.
+    #[error("there is a file already")]
+    Used,
+    /// Other nodes are reachable, but cannot store a copy.
+    #[error("no other node can store a copy")]
+    NoCopy,
+    /// The disk of this node is too full.
+    #[error("the disk has no room for files")]
+    DiskFull,
+    /// Writing the file failed.
+    #[error("the file cannot be written")]
+    Disk(#[source] io::Error),
+}
+
+impl From<io::Error> for PutError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::AlreadyExists => Self::Used,
+            // an error without a code comes from this program, not from the operating system
+            ErrorKind::StorageFull if error.raw_os_error().is_none() => Self::DiskFull,
+            _ => Self::Disk(error),
+        }
+    }
+}
+
+impl Uploads {
+    /// Opens the files in `folder`. `account_bytes_max` limits the total size of one account's
+    /// files. If it is 0, the limit is a quarter of `[upload] bytes_max`, or the limit for a day if
+    /// that is more.
+    ///
+    /// # Errors
+    /// The folder cannot be used.
+    pub fn new(
+        (config, account_bytes_max): (&Config, u64),
+        folder: PathBuf,
+        (cluster, durable): (Arc<Cluster>, Arc<DurableTables>),
+        cluster_secret: Arc<ClusterSecret>,
+    ) -> io::Result<Arc<Self>> {
+        let bytes = |size: Size| size.bytes() as u64;
+        let account_bytes_max = match account_bytes_max {
+            // a quarter, so that one account cannot displace the files of all others
+            0 => bytes(config.account_bytes_per_day_max).max(bytes(config.bytes_max) / 4),
+            bytes_max => bytes_max,
+        };
+        let disk_space = DiskSpace::new(folder.clone(), config.free_bytes_min.map_or(0, bytes));
+        let retention = Retention::new(config);
+        let files = UploadFiles::new(folder, retention, config.bytes_max.bytes() as u64)?;
+        Ok(Arc::new(Self {
+            config: config.clone(),
+            retention,
+            account_bytes_max,
+            cluster,
+            cluster_secret,
+            files: Arc::new(files),
+            disk_space,
+            daily_uploads: Mutex::default(),
+            account_files: AccountFiles::new(durable),
+            grant_locks: Default::default(),
+            transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            fetch_permits: Semaphore::new(FETCHES_MAX),
+        }))
+    }
+
+    /// Removes expired files regularly; never returns.
+    pub async fn remove_expired_files(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(TIDY_INTERVAL).await;
+            let files = Arc::clone(&self.files);
+            if let Ok(Err(error)) = spawn_blocking(move || files.remove_expired()).await {
+                warn!(%error, "cannot remove expired uploaded files");
+            }
+            self.remove_stale_records().await;
+        }
+    }
+
+    /// Permit for an upload or a download; `None`: the maximum number is in progress.
+    pub fn try_acquire_transfer(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.transfer_permits).try_acquire_owned().ok()
+    }
+
+    /// The slot in the token of a URL. `None`: the token is invalid, or the file has expired.
+    pub fn slot(&self, token: &str) -> Option<UploadSlot> {
+        let slot = slot::open(&*self.cluster_secret.secret(), token)?;
+        (self.seconds_left(&slot) > 0).then_some(slot)
+    }
+
+    /// Seconds until the file expires; 0: it has expired.
+    pub fn seconds_left(&self, slot: &UploadSlot) -> u64 {
+        self.retention.expires_at(slot.file).saturating_sub(now_seconds())
+    }
+
+    /// Whether the slot can still be used for an upload.
+    pub fn is_open(&self, slot: &UploadSlot) -> bool {
+        slot.is_open(now_seconds())
+    }
+
+    /// Starts receiving a file from a client, and reserves disk space for it.
+    ///
+    /// # Errors
+    /// [`PutError`]: why the file is not accepted.
+    pub async fn begin(&self, slot: &UploadSlot) -> Result<PartialFile, PutError> {
+        let partial = self.files.begin_upload(slot.file).await?;
+        Ok(self.disk_space.reserve(partial, slot.size, FileOrigin::Upload).await?)
+    }
+
+    /// Stores a complete file, and a copy on another node if one is reachable.
+    ///
+    /// # Errors
+    /// [`PutError`]: why the file is not accepted. The file is then removed.
+    pub async fn finish(&self, partial: PartialFile, slot: &UploadSlot) -> Result<(), PutError> {
+        self.files.finish(partial).await?;
+        let result = self.store_remote_copy(slot).await;
+        if result.is_err() {
+            self.files.remove(slot.file).await;
+        }
+        result
+    }
+
+    /// Opens the file of a slot, fetching it from another node if needed. `None`: no node could
+    /// provide it.
+    pub async fn open_file(&self, slot: &UploadSlot) -> Option<File> {
+        if let Some(file) = self.files.open(slot.file).await {
+            return Some(file);
+        }
+        let _permit = self.fetch_permits.acquire().await.ok()?;
+        for node in self.copy_nodes(slot.file) {
+            // another task may have fetched the file meanwhile
+            if let Some(file) = self.files.open(slot.file).await {
+                return Some(file);
+            }
+            let _ = self.fetch(node, slot.file, slot.size).await;
+        }
+        self.files.open(slot.file).await
+    }
+
+    /// Grants a slot if the account's limits allow it. Normally runs on the account's home node
+    /// (the node that makes all changes of the account), which counts the account's files.
+    async fn grant_slot(
+        &self,
+        request: &UploadSlotRequest,
+        purpose: FilePurpose,
+    ) -> UploadSlotGrant {
+        let UploadSlotRequest { account, size, media_type } = request;
+        let mut hasher = DefaultHasher::new();
+        account.hash(&mut hasher);
+        let index = usize::try_from(hasher.finish() % self.grant_locks.len() as u64).unwrap_or(0);
+        let _guard = match self.grant_locks.get(index) {
+            Some(lock) => Some(lock.lock().await),
+            None => None,
+        };
+        let now = now_seconds();
+        let files = self.account_files.of(account);
+        check_quota(&files, (*size, self.account_bytes_max), self.retention, now)
+            .map_err(|expires_at| expires_at + 1)?;
+        let is_kept_profile = |entry: &&AccountFile| {
+            entry.file.purpose() == FilePurpose::Profile
+                && self.retention.expires_at(entry.file) > now
+        };
+        let profile_bytes: u64 =
+            files.iter().filter(is_kept_profile).map(|entry| entry.bytes).sum();
+        // a file beyond the limit is kept for as long as others, so a new avatar is never refused
+        let purpose = match profile_bytes.saturating_add(*size) <= PROFILE_BYTES_MAX {
+            true => purpose,
+            false => FilePurpose::Message,
+        };
+        {
+            let bytes_max = self.config.account_bytes_per_day_max.bytes() as u64;
+            let mut daily_uploads =
+                self.daily_uploads.lock().unwrap_or_else(PoisonError::into_inner);
+            daily_uploads.count_upload(account, *size, bytes_max, now)?;
+        }
+        let secret = *self.cluster_secret.secret();
+        let (stamp, media_type) = (purpose.stamp(now), slot::valid_media_type(media_type));
+        let token = slot::seal(&secret, stamp, *size, media_type, rand::random());
+        if let Some(slot) = slot::open(&secret, &token)
+            && let Err(error) = self.account_files.add(account, slot.file, *size).await
+        {
+            warn!(%error, "cannot record an uploaded file: it does not count towards its account's limit");
+        }
+        Ok(token)
+    }
+
+    /// Removes the records of expired files and of slots that were never used. Each node does this
+    /// for the accounts whose home node it is (the node that makes all changes of an account).
+    async fn remove_stale_records(self: &Arc<Self>) {
+        let (now, retention) = (now_seconds(), self.retention);
+        let is_expired = move |entry: &AccountFile| retention.expires_at(entry.file) < now;
+        let uploads = Arc::clone(self);
+        let find_due = move || {
+            let (members, me) = (uploads.cluster.members(), uploads.cluster.me().id);
+            let is_due = |entry: &AccountFile| {
+                let age = now.saturating_sub(entry.file.granted_at());
+                is_expired(entry) || UNUSED_AFTER.contains(&age)
+            };
+            uploads
+                .account_files
+                .find_all(|key, entry| is_due(entry) && members.home_node(owner_of(key)) == me)
+        };
+        let files = match spawn_blocking(find_due).await {
+            Ok(Ok(files)) => files,
+            // the panic was logged already
+            Err(_) => return,
+            Ok(Err(error)) => return warn!(%error, "cannot read the records of uploaded files"),
+        };
+        let mut keys = Vec::new();
+        for (key, file) in files {
+            if is_expired(&file) || self.is_missing_everywhere(file).await {
+                keys.push(key);
+            }
+        }
+        if let Err(error) = self.account_files.remove(&keys).await {
+            warn!(%error, "cannot remove the records of deleted files: they still count towards their accounts' limits");
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Requests between nodes about files: for a slot, for a part of a file, and to store a copy. Files
+//! are transferred in parts, one after the other, so that stanzas can be sent between two parts.
+
+use std::io::{self, ErrorKind, SeekFrom};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tracing::{debug, warn};
+
+use crate::cluster::handle::Cluster;
+use crate::cluster::home_node::rendezvous_hash;
+use crate::cluster::node::{NodeId, NodeState};
+use crate::cluster::node_request::NodeRequest;
+use crate::features::upload::account_files::AccountFile;
+use crate::features::upload::disk_space::FileOrigin;
+use crate::features::upload::slot::{FileId, FilePurpose, UploadSlot};
+use crate::features::upload::{PutError, Uploads};
+use crate::util::supervision::spawn;
+
+/// Topics of the requests about files: numbers that tell the other node what is requested.
+mod topic {
+    /// Request for a slot.
+    pub(super) const GRANT: u8 = 60;
+    /// Request for the part of a file that begins at an offset.
+    pub(super) const PART: u8 = 61;
+    /// Request to store a copy of a file, by fetching it from the requesting node.
+    pub(super) const COPY: u8 = 62;
+    /// Request for the slot of a file that belongs to a profile.
+    pub(super) const GRANT_PROFILE: u8 = 63;
+}
+
+/// Maximum size of the part of a file in one answer. Unmeasured default: it delays stanzas by two
+/// milliseconds on a gigabit link.
+const PART_BYTES: u64 = 256 << 10;
+
+/// Time limit for the answer to a request. Unmeasured default.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Assumed minimum rate, in bytes per second, at which another node fetches a file. The time limit
+/// for storing a copy is computed from this rate. Unmeasured default, far below the speed of links
+/// between nodes.
+const FETCH_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+
+/// Maximum number of nodes that are asked, one after the other, to store a copy. Few, because a
+/// node that does not answer delays the upload by the full time limit. Nodes of older versions
+/// never answer. Unmeasured default.
+const COPY_NODES_ASKED_MAX: usize = 3;
+
+/// Request of a client for a slot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadSlotRequest {
+    /// The client's account.
+    pub account: Box<str>,
+    /// Size of the file.
+    pub size: u64,
+    /// The media type that the client gave.
+    pub media_type: Box<str>,
+}
+
+/// Answer to a request for a slot. `Ok`: the token in the URL, which identifies the slot on all
+/// nodes. `Err`: the time at which the account may ask again, in seconds since 1970.
+pub type UploadSlotGrant = Result<String, u64>;
+
+/// Answer of a node that was asked to store a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum FileCopyResult {
+    /// The copy is stored.
+    Stored,
+    /// The node already had a file for this slot.
+    AlreadyStored,
+    /// Storing the copy failed.
+    Failed,
+}
+
+/// Requests a slot from the account's home node, which counts the account's files. If that node is
+/// gone or of an older version, this node decides. `None`: no node answered.
+pub async fn request_slot(
+    cluster: &Arc<Cluster>,
+    request: &UploadSlotRequest,
+    purpose: FilePurpose,
+) -> Option<UploadSlotGrant> {
+    let topic = match purpose {
+        FilePurpose::Message => topic::GRANT,
+        FilePurpose::Profile => topic::GRANT_PROFILE,
+    };
+    let home = cluster.members().home_node(request.account.as_bytes());
+    match send_request(cluster, home, topic, request, ANSWER_TIME_MAX).await {
+        None => send_request(cluster, cluster.me().id, topic, request, ANSWER_TIME_MAX).await,
+        granted => granted,
+    }
+}
+
+async fn send_request<T: for<'a> Deserialize<'a>>(
+    cluster: &Arc<Cluster>,
+    node: NodeId,
+    topic: u8,
+    request: &impl Serialize,
+    timeout: Duration,
+) -> Option<T> {
+    let answer = cluster.request(node, topic, encode(request), timeout).await;
+    postcard::from_bytes(&answer.ok()?).ok()
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(value).expect("postcard can serialize all its fields").into()
+}
+
+impl Uploads {
+    /// The other nodes, in the order in which they are asked for a file, or asked to store a copy
+    /// of it. All nodes compute the same order.
+    pub(super) fn copy_nodes(&self, file: FileId) -> Vec<NodeId> {
+        let (members, name) = (self.cluster.members(), file.file_name());
+        let mut others: Vec<(bool, u64, NodeId)> = members
+            .others()
+            .map(|member| {
+                let is_serving = member.state == NodeState::Serving;
+                (is_serving, rendezvous_hash(name.as_bytes(), &member.node.name), member.node.id)
+            })
+            .collect();
+        others.sort_unstable_by(|left, right| right.cmp(left));
+        others.into_iter().map(|(_, _, node)| node).collect()
+    }
+
+    /// Asks another node to store a copy. All nodes ask the same node first. That node therefore
+    /// notices if files for the same slot were uploaded to several nodes.
+    pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
+        let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
+        let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));
+        let is_alone = others.is_empty();
+        let mut has_failed = false;
+        for node in others.into_iter().take(COPY_NODES_ASKED_MAX) {
+            match send_request(&self.cluster, node, topic::COPY, &request, timeout).await {
+                Some(FileCopyResult::Stored) => return Ok(()),
+                Some(FileCopyResult::AlreadyStored) => return Err(PutError::Used),
+                Some(FileCopyResult::Failed) => has_failed = true,
+                None => debug!(%node, "a node did not answer whether it stores a copy of a file"),
+            }
+        }
+        if has_failed {
+            return Err(PutError::NoCopy);
+        }
+        if !is_alone {
+            warn!(
+                "no other node could be reached to store a copy of an uploaded file: only this node has it"
+            );
+        }
+        Ok(())
+    }
+
+    /// Fetches a file from another node.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if this node has the file; otherwise the other node did not send all of it,
+    /// or the disk failed.
+    pub(super) async fn fetch(&self, from: NodeId, file: FileId, size: u64) -> io::Result<()> {
+        let mut part = self.fetch_part(from, file, 0).await?;
+        let partial = self.files.begin(file).await?;
+        let mut partial = self.disk_space.reserve(partial, size, FileOrigin::Copy).await?;
+        loop {
+            partial.write(&part).await?;
+            if partial.bytes >= size {
+                break;
+            }
+            part = self.fetch_part(from, file, partial.bytes).await?;
+        }
+        if partial.bytes > size {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        self.files.finish(partial).await
+    }
+
+    async fn fetch_part(&self, from: NodeId, file: FileId, offset: u64) -> io::Result<Bytes> {
+        let request = (file, offset);
+        let part = send_request(&self.cluster, from, topic::PART, &request, ANSWER_TIME_MAX).await;
+        let part: Option<Bytes> = part.flatten();
+        part.filter(|part| !part.is_empty()).ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    /// Reads the part of a file that begins at `offset`; it is empty at the end of the file.
+    /// `None`: this node cannot read the file, or does not have it.
+    async fn read_part(&self, file: FileId, offset: u64) -> Option<Bytes> {
+        let mut file = self.files.open(file).await?;
+        file.seek(SeekFrom::Start(offset)).await.ok()?;
+        let mut part = Vec::new();
+        file.take(PART_BYTES).read_to_end(&mut part).await.ok()?;
+        Some(part.into())
+    }
+
+    /// Whether all nodes have answered that they do not have the file. `false` also if a node does
+    /// not answer.
+    pub(super) async fn is_missing_everywhere(
+        &self,
+        AccountFile { file, bytes }: AccountFile,
+    ) -> bool {
+        if self.files.open(file).await.is_some() {
+            return false;
+        }
+        for node in self.copy_nodes(file) {
+            // request the part after the last byte, which is empty if the node has the file
+            let part: Option<Option<Bytes>> =
+                send_request(&self.cluster, node, topic::PART, &(file, bytes), ANSWER_TIME_MAX)
+                    .await;
+            if part != Some(None) {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn store_copy(&self, from: NodeId, file: FileId, size: u64) -> FileCopyResult {
+        let Ok(_permit) = self.fetch_permits.acquire().await else { return FileCopyResult::Failed };
+        match self.fetch(from, file, size).await {
+            Ok(()) => FileCopyResult::Stored,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => FileCopyResult::AlreadyStored,
+            Err(error) => {
+                warn!(node = %from, %error, "cannot store a copy of another node's file");
+                FileCopyResult::Failed
+            }
+        }
+    }
+
+    /// Answers the request of another node. Returns the request if it is not about files.
+    pub fn answer(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
+        let uploads = Arc::clone(self);
+        match request.topic {
+            topic::GRANT | topic::GRANT_PROFILE => {
+                let Ok(slot_request) = postcard::from_bytes(&request.body) else { return None };
+                let purpose = match request.topic {
+                    topic::GRANT_PROFILE => FilePurpose::Profile,
+                    _ => FilePurpose::Message,
+                };
+                spawn(async move {
+                    request.answer(encode(&uploads.grant_slot(&slot_request, purpose).await));
+                });
+            }
+            topic::PART => drop(spawn(async move {
+                let Ok((file, offset)) = postcard::from_bytes(&request.body) else { return };
+                request.answer(encode(&uploads.read_part(file, offset).await));
+            })),
+            topic::COPY => drop(spawn(async move {
+                let Ok((file, size)) = postcard::from_bytes(&request.body) else { return };
+                let result = uploads.store_copy(request.from, file, size).await;
+                request.answer(encode(&result));
+            })),
+            _ => return Some(request),
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::features::upload::slot;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn upload_requests_keep_their_wire_format() {
+        fn check<T>(wire_format: &mut WireFormatTest, name: &str, value: &T)
+        where
+            T: Serialize + for<'a> Deserialize<'a> + std::fmt::Debug,
+        {
+            let write = |value: &T| encode(value).to_vec();
+            wire_format.check_codec(name, value, write, |bytes| postcard::from_bytes(bytes).ok());
+        }
+        let mut wire_format = WireFormatTest::load("upload", "questions");
+        let request = UploadSlotRequest {
+            account: "romeo@example.org".into(),
+            size: 300,
+            media_type: "image/png".into(),
+        };
+        check(&mut wire_format, "grant", &request);
+        check(&mut wire_format, "granted", &UploadSlotGrant::Ok("token".into()));
+        check(&mut wire_format, "later", &UploadSlotGrant::Err(300));
+        let slot = slot::open(b"", &slot::seal(b"", 300, 1, "a/b", 7)).expect("a slot");
+        check(&mut wire_format, "part or keep", &(slot.file, 300_u64));
+        check(&mut wire_format, "a part", &Some(Bytes::from_static(b"part")));
+        check(&mut wire_format, "no part", &None::<Bytes>);
+        check(
+            &mut wire_format,
+            "kept",
+            &[FileCopyResult::Stored, FileCopyResult::AlreadyStored, FileCopyResult::Failed],
+        );
+        wire_format
+            .check_encoding("topics: grant, part, keep", &[topic::GRANT, topic::PART, topic::COPY]);
+        wire_format.check_encoding("topic: grant for a profile", &[topic::GRANT_PROFILE]);
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,30 @@
+//! How long files are kept. A file of a chat is downloaded soon after it was sent, but an avatar is
+//! shown for as long as its owner uses it.
+
+use crate::features::upload::config::Config;
+use crate::features::upload::slot::{FileId, FilePurpose};
+
+/// For how many seconds files are kept.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retention {
+    pub(super) message_seconds: u64,
+    pub(super) profile_seconds: u64,
+}
+
+impl Retention {
+    pub(super) fn new(config: &Config) -> Self {
+        let message_seconds = config.keep.get().as_secs();
+        let profile_seconds = config.profile_keep.map_or(0, |keep| keep.get().as_secs());
+        // no file of a profile is deleted earlier than one of a chat
+        Self { message_seconds, profile_seconds: profile_seconds.max(message_seconds) }
+    }
+
+    /// Until when a file is kept, in seconds since 1970.
+    pub(super) fn expires_at(&self, file: FileId) -> u64 {
+        file.granted_at()
+            + match file.purpose() {
+                FilePurpose::Message => self.message_seconds,
+                FilePurpose::Profile => self.profile_seconds,
+            }
+    }
+}

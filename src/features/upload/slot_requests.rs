@@ -1,0 +1,143 @@
+//! HTTP file upload (XEP-0363): assigns upload slots. `c2s/web/files` transfers the files, `upload`
+//! stores them.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::features::time::utc;
+use crate::features::upload::config::DomainBaseUrl;
+use crate::features::upload::disk_space::{DiskSpace, FileOrigin};
+use crate::features::upload::node_requests::{UploadSlotRequest, request_slot};
+use crate::features::upload::slot::{self, FilePurpose, UNKNOWN_MEDIA_TYPE, URL_PATH};
+use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use crate::xml::element::Element;
+use crate::xmpp::application::Application;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::namespaces::{CLIENT, DATA, UPLOAD, UPLOAD_PURPOSE};
+use crate::xmpp::stanza::{ChildName, Stanza};
+
+/// Feature that tells clients that avatars are kept for longer than other files (§5).
+const PROFILE_FEATURE: &str = "urn:xmpp:http:upload:purpose:0#profile";
+
+/// Answers requests for upload slots.
+#[derive(Debug)]
+pub struct Upload {
+    /// Base URL of uploads and downloads.
+    pub base_url: DomainBaseUrl,
+    /// Maximum size of a file in bytes.
+    pub bytes_max: u64,
+    /// Tells whether this node's disk has space for another file.
+    pub disk_space: Arc<DiskSpace>,
+}
+
+impl Extension for Upload {
+    fn about(&self) -> ExtensionInfo {
+        ExtensionInfo {
+            specification: "XEP-0363: HTTP File Upload",
+            host_features: &[UPLOAD, PROFILE_FEATURE],
+            host_identity: Some(("store", "file")),
+            subdomain: Some(("upload", "Files")),
+            requests: &[UPLOAD],
+            ..ExtensionInfo::default()
+        }
+    }
+
+    /// Announces the maximum file size (§3).
+    fn disco_form(&self) -> Option<Element> {
+        let field = |name, value: &str| {
+            let value = Element::new("value", DATA).text(value);
+            Element::new("field", DATA).attr("var", name).child(value)
+        };
+        let form = Element::new("x", DATA).attr("type", "result");
+        let form = form.child(field("FORM_TYPE", UPLOAD).attr("type", "hidden"));
+        Some(form.child(field("max-file-size", &self.bytes_max.to_string())))
+    }
+
+    fn answer<'a>(
+        &'a self,
+        cx: &'a IqContext<'_>,
+        request: &'a Stanza,
+        child: &'a ChildName,
+    ) -> Answer<'a> {
+        Box::pin(async move {
+            let (Some(from), IqAddressee::Host) = (&request.from, cx.addressee) else {
+                return Err(StanzaCondition::ServiceUnavailable.into());
+            };
+            if from.local().is_none() || !cx.modules.serves(from.domain()) {
+                return Err(StanzaCondition::NotAllowed.into());
+            }
+            let is_slot_request =
+                request.kind == Kind::Iq(IqType::Get) && &*child.name == "request";
+            let element = Element::parse(&request.payload, CLIENT).ok().filter(|_| is_slot_request);
+            let element = element.ok_or(StanzaCondition::BadRequest)?;
+            let size = element.attribute("size").and_then(|size| size.parse().ok());
+            let (Some(size @ 1..), Some(name)) = (size, element.attribute("filename")) else {
+                return Err(StanzaCondition::BadRequest.into());
+            };
+            if size > self.bytes_max {
+                let application = Some(Application::FileTooLarge(self.bytes_max));
+                let error = StanzaError::from(StanzaCondition::NotAcceptable);
+                return Err(StanzaError {
+                    application,
+                    ..error.with_text("the file is too large")
+                });
+            }
+            if !self.disk_space.has_space_for(size, FileOrigin::Upload).await {
+                let error = StanzaError::from(StanzaCondition::ResourceConstraint);
+                return Err(error.with_text("this server has no room for files now"));
+            }
+            let account = from.bare().as_str().into();
+            let media_type = element.attribute("content-type").unwrap_or(UNKNOWN_MEDIA_TYPE).into();
+            let purpose = match element.find("profile", UPLOAD_PURPOSE) {
+                Some(_) => FilePurpose::Profile,
+                None => FilePurpose::Message,
+            };
+            let slot_request = UploadSlotRequest { account, size, media_type };
+            let token = request_slot(&cx.modules.cluster, &slot_request, purpose).await;
+            let token = token.ok_or(StanzaCondition::ResourceConstraint)?.map_err(quota_error)?;
+            let url = format!(
+                "{}{URL_PATH}{token}/{}",
+                self.base_url.url(cx.domain),
+                slot::url_file_name(name)
+            );
+            let link = |name| Element::new(name, UPLOAD).attr("url", url.as_str());
+            let slot = Element::new("slot", UPLOAD).child(link("put")).child(link("get"));
+            Ok(slot.to_bytes(CLIENT).into())
+        })
+    }
+}
+
+/// The error for an account that has reached its upload limit. `seconds`: when the account may
+/// upload again, in seconds since 1970.
+fn quota_error(seconds: u64) -> StanzaError {
+    let moment = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).map(utc);
+    let moment = moment.and_then(|moment| moment.as_bytes().try_into().ok());
+    let error = StanzaError::from(StanzaCondition::ResourceConstraint);
+    let application = moment.map(Application::Retry);
+    StanzaError { application, ..error.with_text("your upload limit is reached: try again later") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_errors_contain_size_or_time() {
+        let check = |error: StanzaError, expected: &str| {
+            let mut out = Vec::new();
+            error.write(&mut out);
+            let out = String::from_utf8(out).expect("text");
+            assert!(out.ends_with(&format!("{expected}</error>")), "{out}");
+        };
+        check(
+            quota_error(86_400),
+            &format!("<retry xmlns='{UPLOAD}' stamp='1970-01-02T00:00:00Z'/>"),
+        );
+        let too_large = StanzaError::from(StanzaCondition::NotAcceptable);
+        let too_large =
+            StanzaError { application: Some(Application::FileTooLarge(300)), ..too_large };
+        let size = "<max-file-size>300</max-file-size>";
+        check(too_large, &format!("<file-too-large xmlns='{UPLOAD}'>{size}</file-too-large>"));
+    }
+}

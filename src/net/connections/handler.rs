@@ -1,0 +1,24 @@
+//! The interface between a listener and what serves its connections: clients, components or other
+//! servers.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+
+use crate::net::connections::client_address::ClientAddressSource;
+use crate::util::drain::ShutdownWatch;
+
+/// Serves the connections of clients, components or other servers. `P` describes a listening port:
+/// whether streams start with TLS and, for clients, which transport they use.
+pub trait ConnectionHandler<P>: Send + Sync + 'static {
+    /// Serves an accepted connection, which comes with the address of its peer, until it ends.
+    /// `drain` tells when this node begins to stop.
+    fn serve(
+        self: Arc<Self>,
+        connection: (TcpStream, SocketAddr),
+        port: P,
+        address_source: ClientAddressSource,
+        drain: ShutdownWatch,
+    ) -> impl Future<Output = ()> + Send;
+}

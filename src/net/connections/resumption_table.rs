@@ -1,0 +1,291 @@
+//! Streams that can be resumed on another connection (XEP-0198 §5), by their ids. Used for clients
+//! and for other servers; the type of the stored state is up to the caller.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::util::supervision::{catch_panic, spawn};
+
+/// Time limit for the old connection of a stream to end when the stream is resumed. Unmeasured
+/// default.
+const TAKE_OVER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The resumable streams of one listener. `K` is the owner of a stream, such as an account; only
+/// the owner may resume the stream. `R` is the state that is kept while a stream has no connection.
+pub struct ResumptionTable<K, R> {
+    slots: Mutex<HashMap<String, ResumptionSlot<K, R>>>,
+    changed: Notify,
+    /// Maximum number of streams in the table. A stream that is not in the table cannot be resumed:
+    /// after a lost connection, its peer logs in again and repeats unacknowledged stanzas.
+    streams_max: usize,
+}
+
+struct ResumptionSlot<K, R> {
+    owner: K,
+    state: State<R>,
+}
+
+enum State<R> {
+    /// The stream has a connection. The `Notify` tells the connection to end.
+    Connected(Arc<Notify>),
+    /// The stream has lost its connection, and its state waits to be resumed. If that takes too
+    /// long, a task ends the stream. Dropping the sender stops this task.
+    Disconnected(Box<R>, oneshot::Sender<()>),
+    /// [`ResumptionTable::change_state`] has taken the state out of the table to change it.
+    Changing,
+}
+
+/// A connected stream that can be resumed later. The connection holds this entry until it ends. If
+/// the entry is dropped without [`Self::store_state`], the stream is removed from the table.
+pub struct ResumptionEntry<K: PartialEq, R> {
+    table: Arc<ResumptionTable<K, R>>,
+    id: String,
+    /// Notified when the connection has to end because the stream is being resumed on another one.
+    pub takeover: Arc<Notify>,
+}
+
+impl<K, R> fmt::Debug for ResumptionTable<K, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ResumptionTable")
+            .field("streams_max", &self.streams_max)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<K: PartialEq, R> ResumptionTable<K, R> {
+    /// Creates an empty table for `streams_max` streams.
+    pub fn new(streams_max: usize) -> Arc<Self> {
+        Arc::new(Self { slots: Mutex::default(), changed: Notify::new(), streams_max })
+    }
+
+    /// Adds a stream that has a connection, so that `owner` can resume it later. `None`: the table
+    /// is full, and the stream cannot be resumed.
+    pub fn insert(self: &Arc<Self>, id: String, owner: K) -> Option<ResumptionEntry<K, R>> {
+        let mut slots = self.lock();
+        if slots.len() >= self.streams_max {
+            return None;
+        }
+        let takeover = Arc::new(Notify::new());
+        let state = State::Connected(Arc::clone(&takeover));
+        slots.insert(id.clone(), ResumptionSlot { owner, state });
+        Some(ResumptionEntry { table: Arc::clone(self), id, takeover })
+    }
+
+    /// Takes a stream out of the table to resume it: ends its old connection, if there is one, and
+    /// returns the state of the stream. `None`: `owner` has no such stream, or the old connection
+    /// does not end in time.
+    pub async fn take_state(&self, id: &str, owner: &K) -> Option<R> {
+        self.disconnect(id, owner).await;
+        let mut slots = self.lock();
+        let slot = slots.remove(id)?;
+        match slot.state {
+            State::Disconnected(stored, resumed_sender) if slot.owner == *owner => {
+                drop(resumed_sender);
+                Some(*stored)
+            }
+            // another owner's stream, or its connection has not ended
+            state => {
+                slots.insert(id.to_owned(), ResumptionSlot { state, ..slot });
+                None
+            }
+        }
+    }
+
+    /// Ends the old connection of a stream and returns the result of `read`, which gets the
+    /// stream's state. The state stays in the table. `None`: `owner` has no such stream, or the old
+    /// connection does not end in time.
+    pub async fn read_state<T>(&self, id: &str, owner: &K, read: impl Fn(&R) -> T) -> Option<T> {
+        self.disconnect(id, owner).await;
+        match self.lock().get(id) {
+            Some(ResumptionSlot { owner: stored_owner, state: State::Disconnected(stored, _) })
+                if stored_owner == owner =>
+            {
+                Some(read(stored))
+            }
+            _ => None,
+        }
+    }
+
+    /// Changes the state of a stream that waits to be resumed, and returns the result of `change`.
+    /// While `change` runs, requests to resume this stream wait, and other streams can be resumed.
+    /// `None`: no stream with this id waits to be resumed, or `change` has panicked. A panic does
+    /// not remove the stream.
+    pub fn change_state<T>(&self, id: &str, change: impl FnOnce(&mut R) -> T) -> Option<T> {
+        let (mut stored, resumed_sender) = {
+            let mut slots = self.lock();
+            let slot = slots.get_mut(id)?;
+            match std::mem::replace(&mut slot.state, State::Changing) {
+                State::Disconnected(stored, resumed_sender) => (stored, resumed_sender),
+                state => {
+                    slot.state = state;
+                    return None;
+                }
+            }
+        };
+        let result = catch_panic(|| change(&mut stored));
+        if let Some(slot) = self.lock().get_mut(id) {
+            slot.state = State::Disconnected(stored, resumed_sender);
+        }
+        self.changed.notify_waiters();
+        result
+    }
+
+    /// Tells the connection of a stream to end, if there is one, and waits until it has ended, at
+    /// most for [`TAKE_OVER_TIME_MAX`].
+    async fn disconnect(&self, id: &str, owner: &K) {
+        let disconnected = async {
+            loop {
+                let changed = self.changed.notified();
+                tokio::pin!(changed);
+                changed.as_mut().enable();
+                match self.lock().get(id) {
+                    Some(ResumptionSlot {
+                        owner: stored_owner,
+                        state: State::Connected(takeover),
+                    }) if stored_owner == owner => {
+                        takeover.notify_one();
+                    }
+                    Some(ResumptionSlot { owner: stored_owner, state: State::Changing })
+                        if stored_owner == owner => {}
+                    _ => return,
+                }
+                changed.await;
+            }
+        };
+        // after a timeout the connection still exists, and the caller finds the stream unavailable
+        let _ = timeout(TAKE_OVER_TIME_MAX, disconnected).await;
+    }
+
+    /// Removes all streams of `owner` that wait to be resumed, because the owner has started a new
+    /// one.
+    pub fn discard_disconnected(&self, owner: &K) {
+        let mut slots = self.lock();
+        let is_disconnected = |slot: &mut ResumptionSlot<K, R>| {
+            slot.owner == *owner && matches!(slot.state, State::Disconnected(..))
+        };
+        let discarded: Vec<_> = slots.extract_if(|_, slot| is_disconnected(slot)).collect();
+        drop(slots);
+        // after the lock is released, because dropping a state runs code of the caller
+        drop(discarded);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, ResumptionSlot<K, R>>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<K, R> ResumptionEntry<K, R>
+where
+    K: PartialEq + Send + 'static,
+    R: Send + 'static,
+{
+    /// The id of the stream.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Stores the state of a stream that has lost its connection. The stream can be resumed until
+    /// the future `until` is ready. If it has not been resumed by then, it is removed, and its
+    /// state is passed to `end`.
+    pub fn store_state(
+        self,
+        stored: R,
+        until: impl Future<Output = ()> + Send + 'static,
+        end: impl FnOnce(R) + Send + 'static,
+    ) {
+        let (table, id) = (Arc::clone(&self.table), self.id.clone());
+        let (resumed_sender, mut resumed) = oneshot::channel();
+        if let Some(slot) = table.lock().get_mut(&id) {
+            slot.state = State::Disconnected(Box::new(stored), resumed_sender);
+        }
+        table.changed.notify_waiters();
+        debug!("a stream lost its connection and can be resumed");
+        spawn(async move {
+            tokio::select! {
+                // `resumed` is polled first, because the task that resumes the stream may wait for
+                // the same event as `until`
+                biased;
+                _ = &mut resumed => return,
+                () = until => {}
+            }
+            let mut slots = table.lock();
+            let is_waiting = resumed.try_recv() == Err(oneshot::error::TryRecvError::Empty);
+            let slot = is_waiting.then(|| slots.remove(&id)).flatten();
+            drop(slots);
+            if let Some(ResumptionSlot { state: State::Disconnected(stored, _), .. }) = slot {
+                end(*stored);
+            }
+        });
+    }
+}
+
+impl<K: PartialEq, R> Drop for ResumptionEntry<K, R> {
+    /// Removes the stream, unless its state was stored for resumption.
+    fn drop(&mut self) {
+        let mut slots = self.table.lock();
+        let is_connected = |slot: &ResumptionSlot<K, R>| matches!(slot.state, State::Connected(_));
+        let ended = slots.get(&self.id).is_some_and(is_connected);
+        let slot = ended.then(|| slots.remove(&self.id));
+        drop(slots);
+        drop(slot);
+        self.table.changed.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::{pending, ready};
+
+    #[tokio::test]
+    async fn stream_is_resumed_once_and_only_by_its_owner() {
+        let table = ResumptionTable::<&str, u8>::new(1);
+        let entry = table.insert("id".into(), "romeo").expect("there is room");
+        assert!(table.insert("other".into(), "romeo").is_none(), "there is no more");
+        let takeover = Arc::clone(&entry.takeover);
+        tokio::spawn(async move {
+            takeover.notified().await;
+            entry.store_state(7, pending(), |_| panic!("the stream is resumed"));
+        });
+        assert_eq!(table.take_state("id", &"juliet").await, None);
+        assert_eq!(table.read_state("id", &"romeo", |stored| *stored).await, Some(7));
+        assert_eq!(table.take_state("id", &"romeo").await, Some(7));
+        assert_eq!(table.take_state("id", &"romeo").await, None);
+    }
+
+    #[tokio::test]
+    async fn state_change_blocks_no_other_stream_and_survives_a_panic() {
+        let table = ResumptionTable::<&str, u8>::new(2);
+        for (id, owner) in [("id", "romeo"), ("other", "juliet")] {
+            table
+                .insert(id.into(), owner)
+                .expect("room")
+                .store_state(7, pending(), |_| panic!("it stays"));
+        }
+        let result = table.change_state("id", |stored| {
+            *stored += 1;
+            table.change_state("other", |other| *other)
+        });
+        assert_eq!(result, Some(Some(7)));
+        assert_eq!(table.change_state("id", |_| -> u8 { panic!("on purpose") }), None);
+        assert_eq!(table.take_state("id", &"romeo").await, Some(8));
+    }
+
+    #[tokio::test]
+    async fn stream_that_is_not_resumed_in_time_ends() {
+        let table = ResumptionTable::<&str, u8>::new(1);
+        let (ended, end) = oneshot::channel();
+        let entry = table.insert("id".into(), "romeo").expect("there is room");
+        entry.store_state(7, ready(()), |stored| ended.send(stored).expect("heard"));
+        assert_eq!(end.await, Ok(7));
+        assert_eq!(table.take_state("id", &"romeo").await, None);
+        drop(table.insert("id".into(), "romeo").expect("there is room again"));
+        assert_eq!(table.take_state("id", &"romeo").await, None, "the stream has ended");
+    }
+}

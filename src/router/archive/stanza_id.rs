@@ -1,0 +1,123 @@
+//! The `<stanza-id/>` elements of messages (XEP-0359): removes forged ones that claim to be from an
+//! account's own archive, and adds genuine ones.
+
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
+
+use crate::router::archive::id::ArchiveId;
+use crate::xml::element::Element;
+use crate::xml::escape::{may_hold, write_attribute};
+use crate::xml::head::Raw;
+use crate::xml::pieces::pieces;
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::namespaces::{CLIENT, STANZA_ID};
+use crate::xmpp::stanza::Stanza;
+
+/// Searches messages for the namespace of `<stanza-id/>`. Built once, because every message is
+/// searched.
+static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(STANZA_ID));
+
+/// Error: the message has a forged `<stanza-id/>` that cannot be removed. Some element of the
+/// message uses a namespace prefix that only the `<message/>` tag declares, so the elements cannot
+/// be separated from each other. Contains the unchanged message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForgedStanzaId(pub Box<Stanza>);
+
+/// Removes the `<stanza-id/>` elements that claim to be from this account's archive (XEP-0359 §3).
+///
+/// # Errors
+/// [`ForgedStanzaId`].
+pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, ForgedStanzaId> {
+    if ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE)) {
+        return Ok(message);
+    }
+    let is_of_account = |by: Option<&str>| {
+        by.and_then(|by| Jid::parse(by).ok()).is_some_and(|by| by.as_str() == account.as_str())
+    };
+    let Ok(pieces) = pieces(&message.payload) else {
+        let elements = message.elements().unwrap_or_default();
+        let is_forged = |element: &Element| {
+            element.is("stanza-id", STANZA_ID) && is_of_account(element.attribute("by"))
+        };
+        return match elements.iter().any(is_forged) {
+            true => Err(ForgedStanzaId(Box::new(message))),
+            false => Ok(message),
+        };
+    };
+    let is_forged = |piece: &Raw| {
+        piece.is("stanza-id", STANZA_ID, CLIENT) && is_of_account(piece.attribute("by").as_deref())
+    };
+    let others = pieces.iter().filter(|piece| !is_forged(piece));
+    let others: Vec<&[u8]> = others.map(|piece| &piece.bytes[..]).collect();
+    match others.len() == pieces.len() {
+        true => Ok(message),
+        false => Ok(Stanza { payload: others.concat().into(), ..message }),
+    }
+}
+
+/// Adds the id that the message has in the account's archive.
+pub fn with_stanza_id(message: Stanza, account: &BareJid, id: ArchiveId) -> Stanza {
+    // nearly every message gets one: an `Element` would cost several allocations
+    let mut payload = Vec::with_capacity(message.payload.len() + account.as_str().len() + 96);
+    payload.extend_from_slice(&message.payload);
+    payload.extend_from_slice(b"<stanza-id");
+    write_attribute("xmlns", STANZA_ID, &mut payload);
+    write_attribute("by", account.as_str(), &mut payload);
+    write_attribute("id", id.to_string().as_str(), &mut payload);
+    payload.extend_from_slice(b"/>");
+    Stanza { payload: payload.into(), ..message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+
+    use crate::xmpp::kind::{Kind, MessageType};
+
+    /// Removes forged ids from a message to the account a@b, and compares the remaining payload
+    /// with `expected`.
+    #[track_caller]
+    fn check(extra: &'static str, payload: &'static str, expected: &str) {
+        let payload = Bytes::from_static(payload.as_bytes());
+        let message = Stanza::new(Kind::Message(MessageType::Chat), None, None, payload);
+        let message = Stanza { extra: Bytes::from_static(extra.as_bytes()), ..message };
+        let remaining = without_forged_ids(message, &BareJid::parse("a@b").expect("an address"));
+        let remaining = remaining.map_or("forged".into(), |remaining| remaining.payload);
+        assert_eq!(String::from_utf8_lossy(&remaining), expected);
+    }
+
+    #[test]
+    fn forged_stanza_ids_are_removed() {
+        let others = "<stanza-id xmlns='urn:xmpp:sid:0' by='r@c' id='1'/><body>x</body>";
+        check("", others, others);
+        check(
+            "",
+            "<body>x</body><stanza-id xmlns='urn:xmpp:sid:0' by='a@b' id='1'/>",
+            "<body>x</body>",
+        );
+        check("", "<p:stanza-id xmlns:p='urn:xmpp:sid:0' id='1' by='A@B'/><c/>", "<c/>");
+        check("", "<stanza-id xmlns='urn:xmpp&#58;sid:0' by='a&#64;b'/>", "");
+        check(" xmlns:p='urn:xmpp:sid:0'", "<p:stanza-id by='a@b'/><body>x</body>", "forged");
+        check(" xmlns:p='urn:xmpp:sid:0'", "<p:stanza-id by='r@c'/>", "<p:stanza-id by='r@c'/>");
+        check(
+            "",
+            "<stanza-id xmlns='urn:xmpp:sid:0' by='a@b/c'/>",
+            "<stanza-id xmlns='urn:xmpp:sid:0' by='a@b/c'/>",
+        );
+        check("", "<body>urn:xmpp:sid:0</body>", "<body>urn:xmpp:sid:0</body>");
+    }
+
+    #[test]
+    fn stanza_id_of_the_archive_is_added() {
+        let payload = Bytes::from_static(b"<body>x</body>");
+        let message = Stanza::new(Kind::Message(MessageType::Chat), None, None, payload);
+        let account = BareJid::parse("a@b").expect("an address");
+        let message = with_stanza_id(message, &account, ArchiveId { micros: 1, dedup_id: 2 });
+        let id = "00000000000000010000000000000002";
+        let expected =
+            format!("<body>x</body><stanza-id xmlns='urn:xmpp:sid:0' by='a@b' id='{id}'/>");
+        assert_eq!(String::from_utf8_lossy(&message.payload), expected);
+    }
+}

@@ -1,0 +1,672 @@
+//! The interface of protocol extensions: the hooks that an extension implements, the modules that
+//! it can use, and the effects that it returns. The home node of an account is the one node of the
+//! cluster where the account's data is changed.
+//!
+//! Each extension is a file or folder in `features` or `im`, and is listed in the function `all`
+//! there. It answers requests and returns [`Effect`]s, which the router carries out. Only
+//! [`Extension::answer`] is asynchronous.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::future::ready;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+use crate::cluster::ephemeral_rows::SessionRow;
+use crate::cluster::ephemeral_table::TableEntry;
+use crate::cluster::handle::Cluster;
+use crate::features::abuse::AbuseFilter;
+use crate::features::invitations::Invites;
+use crate::router::archive::MessageArchive;
+use crate::session_manager::access_model::AccessModel;
+use crate::session_manager::accounts::AccountStore;
+use crate::session_manager::accounts::external_accounts::ForwardError;
+use crate::session_manager::contacts::ContactStore;
+use crate::session_manager::last_activity::LastSeen;
+use crate::session_manager::offline::OfflineStore;
+use crate::session_manager::session::{BoundSession, SessionRef};
+use crate::session_manager::sessions::SessionRegistry;
+use crate::store::DurableTables;
+use crate::store::change::ChangeError;
+use crate::store::engine::StoreError;
+use crate::xml::element::Element;
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::stanza::{ChildName, Stanza};
+
+/// Description of an extension, for service discovery and for `docs/protocols.md`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ExtensionInfo {
+    /// Number and name of the extension's specification.
+    pub specification: &'static str,
+    /// Features that disco#info lists for the server.
+    pub host_features: &'static [&'static str],
+    /// An additional identity of the server in disco#info, if there is one: category and type.
+    pub host_identity: Option<(&'static str, &'static str)>,
+    /// A subdomain of each served domain at which the extension answers as well, because some
+    /// clients do not look for the service at the domain itself. The first text is the subdomain's
+    /// label, such as `upload`, the second its name in disco#items. `None` if the extension answers
+    /// only at the domain itself. The extension does not use a subdomain that is in
+    /// [`Modules::reserved_domains`].
+    pub subdomain: Option<(&'static str, &'static str)>,
+    /// Features that disco#info lists for an account.
+    pub account_features: &'static [&'static str],
+    /// An additional identity of accounts in disco#info, if there is one: category and type.
+    pub account_identity: Option<(&'static str, &'static str)>,
+    /// XML that the extension adds to the stream features after authentication. May be empty.
+    pub stream_feature: &'static str,
+    /// Namespaces of the requests that the extension answers.
+    pub requests: &'static [&'static str],
+    /// Namespaces whose `set` requests are addressed to the server, but change the sender's
+    /// account, such as registration. They are in `requests` as well. The account's home node
+    /// answers these requests, one after the other.
+    pub sender_account_requests: &'static [&'static str],
+    /// Prefix of the ids of requests that the extension sends in the name of one of this server's
+    /// domains. The router recognises the answers by this prefix (see [`encode_request_id`]). Empty
+    /// if the extension sends no requests.
+    pub request_id_prefix: &'static str,
+}
+
+/// Whom a request is addressed to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IqAddressee {
+    /// One of this server's domains, or the subdomain of an extension.
+    Host,
+    /// An account of this server, on whose behalf the server answers.
+    Account,
+}
+
+/// The parts of the server that extensions can use.
+#[derive(Debug)]
+pub struct Modules {
+    /// Domains whose accounts this server hosts (`[server] domains`).
+    pub domains: BTreeSet<Box<str>>,
+    /// The domains of chat rooms.
+    pub muc_domains: BTreeSet<Box<str>>,
+    /// All domains to which the configuration refers: those of this server, of chat rooms, of
+    /// components and of other servers. No extension uses one of them as its subdomain.
+    pub reserved_domains: BTreeSet<Box<str>>,
+    /// This node's data directory.
+    pub data_dir: PathBuf,
+    /// Maximum number of items in one roster (`[im] roster_items_max`).
+    pub roster_items_max: usize,
+    /// The cluster: its nodes, and the tables that say which sessions, components and links to
+    /// other servers each node has.
+    pub cluster: Arc<Cluster>,
+    /// The durable tables, which all nodes have on their disks.
+    pub durable: Arc<DurableTables>,
+    /// Accounts and their credentials.
+    pub accounts: Arc<AccountStore>,
+    /// The sessions of clients, on all nodes.
+    pub sessions: Arc<SessionRegistry>,
+    /// Rosters and subscriptions.
+    pub contacts: Arc<ContactStore>,
+    /// The offline store: messages that wait for accounts without a session.
+    pub offline: Arc<OfflineStore>,
+    /// When accounts were last online.
+    pub last_activity: Arc<LastSeen>,
+    /// Invitations and registration.
+    pub invites: Arc<Invites>,
+    /// Protection against spam and abuse.
+    pub abuse: Arc<AbuseFilter>,
+}
+
+/// The context in which an extension answers one request.
+#[derive(Debug, Clone, Copy)]
+pub struct IqContext<'a> {
+    /// Whom the request is addressed to.
+    pub addressee: IqAddressee,
+    /// The served domain to which the request is addressed. For a request to the subdomain of an
+    /// extension, such as `upload.example.org`, this is `example.org`.
+    pub domain: &'a str,
+    /// The current time.
+    pub now: SystemTime,
+    /// How long this node has been serving.
+    pub uptime: Duration,
+    /// The parts of the server that extensions can use.
+    pub modules: &'a Modules,
+    /// The message archives.
+    pub archive: &'a dyn MessageArchive,
+    /// The extensions that service discovery shows. For a request to the subdomain of an extension,
+    /// this is only that extension. Otherwise, it is all extensions of this server.
+    pub extensions: &'a [Box<dyn Extension>],
+}
+
+/// An action that the router carries out for an extension.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Effect {
+    /// Routes this stanza like any other.
+    Route(Stanza),
+    /// Writes this stanza to these sessions, unchanged and without routing it.
+    Write(Vec<SessionRef>, Stanza),
+    /// Sends the presence of all sessions of `account` to `viewer`.
+    SendPresence {
+        /// The account whose presence is sent.
+        account: BareJid,
+        /// The address that gets the presence.
+        viewer: Jid,
+    },
+    /// Sends an event of a PEP node to all clients that have asked for events of this PEP node and
+    /// may read it.
+    SendPepEvent {
+        /// The name of the PEP node.
+        node: Box<str>,
+        /// The access model of the PEP node: who may read it.
+        access: AccessModel,
+        /// The event, with the account as `from` and without `to`.
+        event: Stanza,
+    },
+    /// Closes all sessions of an account.
+    CloseSessions(BareJid),
+    /// Deletes an account with all its data. The account must already be marked as being removed
+    /// ([`AccountStore::begin_removal`]).
+    RemoveAccount(BareJid),
+}
+
+/// The successful answer of an extension to a request: the payload of the IQ result, and effects
+/// that the router carries out before and after it sends the result.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct IqReply {
+    /// The XML inside the IQ result.
+    pub payload: Bytes,
+    /// Effects that the router carries out before it sends the result.
+    pub effects_before: Vec<Effect>,
+    /// Effects that the router carries out after it has sent the result.
+    pub effects_after: Vec<Effect>,
+}
+
+/// The answer of an extension to a request: a result or an error.
+pub type IqResult = Result<IqReply, StanzaError>;
+
+/// The future that computes the answer to a request.
+///
+/// Extensions do not use `async_trait` for this, because it adds lifetime bounds to each function.
+/// These bounds make the compiler examine all types behind [`Modules`] anew for each extension.
+/// That would take a third of the compile time of this crate.
+pub type Answer<'a> = Pin<Box<dyn Future<Output = IqResult> + Send + 'a>>;
+
+/// The future that waits for the answer to a request that this server has sent (see
+/// [`RouterHandle::send_request`]). Yields `None` if the stanza was not a request.
+pub type RequestAnswer<'a> = Pin<Box<dyn Future<Output = Option<Stanza>> + Send + 'a>>;
+
+/// A job for an account queue, which runs the jobs of one account one after the other.
+pub type AccountJob = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The functions of the router that extensions can use. Each hook that needs them gets a reference,
+/// which it may pass on to the extension's tasks.
+pub trait RouterHandle: fmt::Debug + Send + Sync {
+    /// The parts of the server that extensions can use.
+    fn modules(&self) -> &Arc<Modules>;
+
+    /// Carries out effects in the order of the list.
+    fn apply_effects(&self, effects: Vec<Effect>);
+
+    /// Whether the [`StanzaHooks`] of all extensions let a stanza pass from its sender to its
+    /// recipient.
+    fn is_allowed(&self, stanza: &Stanza) -> bool;
+
+    /// Writes an encoded stanza to a session of this node. If the session has ended, the stanza is
+    /// dropped, and no other session gets it. May be called while locks of the session are held.
+    fn write_to_session(&self, session: &BoundSession, bytes: Bytes);
+
+    /// Sends one presence stanza to all sessions of these accounts.
+    fn broadcast_presence(&self, presence: &Stanza, accounts: Vec<BareJid>);
+
+    /// Sends broadcast presence from a session of this node to the components that receive the
+    /// presence of accounts (XEP-0356 §7).
+    fn send_presence_to_observers(&self, presence: &Stanza);
+
+    /// Must be called when a session of this node has just been allowed to see the presence of
+    /// these accounts. Calls [`PresenceHooks::accounts_visible`] of all extensions.
+    fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>);
+
+    /// Sends `presence`, the last presence of `session`, to the accounts `viewers`, which have just
+    /// been allowed to see it. Accounts that have it already do not get it again. The caller must
+    /// hold the lock of [`BoundSession::sent_presence`].
+    fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>);
+
+    /// Adds a job to the account queue of an account, where it runs after all earlier ones. Returns
+    /// `false` if the queue is full: the job is then dropped.
+    fn run_in_account_queue(&self, account: &str, job: AccountJob) -> bool;
+
+    /// Sends a request in the name of one of this server's domains, and returns the answer. If no
+    /// answer arrives within a minute, returns an error stanza. Returns `None` if the stanza is not
+    /// a request.
+    fn send_request(&self, request: Stanza) -> RequestAnswer<'_>;
+}
+
+/// Accounts whose presence a session may see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VisibleAccounts {
+    /// All accounts whose presence the session's account may see. Used when the session has become
+    /// available.
+    All,
+    /// Accounts whose presence the session has just been allowed to see.
+    New(Vec<BareJid>),
+}
+
+/// Where messages wait for those clients of an account that are not connected.
+#[derive(Debug, Clone, Copy)]
+pub enum WaitingPlace<'a> {
+    /// The offline store. No client of the account has received the messages.
+    OfflineStore,
+    /// The archive. Another client of the account has received the messages, and clients without a
+    /// session can fetch them there.
+    Archive,
+    /// The queue of the session with this resource, whose client has lost its connection.
+    Session(&'a str),
+}
+
+/// The decision of [`StanzaHooks`] about a stanza.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HookVerdict {
+    /// The stanza is routed further.
+    Pass,
+    /// The stanza is returned to its sender with this error.
+    Reject(StanzaError),
+    /// The stanza is dropped silently, as the extension's specification requires.
+    Ignore,
+}
+
+/// Says who gets copies of a message: the other sessions of its sender, or those of its recipient.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopySide<'a> {
+    /// The other sessions of the sender, which is an account of this server.
+    Sent,
+    /// The other sessions of the recipient, which is an account of this server. The first list has
+    /// all sessions of the account. The second list has the sessions that get the message itself,
+    /// and therefore no copy.
+    Received(&'a [TableEntry<SessionRow>], &'a [SessionRef]),
+}
+
+/// A flag that a request sets or clears for the session that has sent it. Other nodes can read the
+/// flag, because it is in the session's row in a replicated table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SessionFlagChange {
+    /// The flag, as a mask with one bit set, for `SessionRow::flags`.
+    pub flag: u8,
+    /// Whether the flag is set (`true`) or cleared (`false`).
+    pub is_on: bool,
+}
+
+impl Modules {
+    /// Whether this server hosts accounts in a domain. `false` for domains of chat rooms.
+    pub fn serves(&self, domain: &str) -> bool {
+        self.domains.contains(domain)
+    }
+
+    /// Whether an account has an available session on any node.
+    pub fn is_online(&self, account: &BareJid) -> bool {
+        let entries = self.sessions.of(account.as_str());
+        entries.iter().any(|entry| entry.row.priority.is_some())
+    }
+
+    /// Whether `viewer` may see the presence of an account.
+    pub fn may_see(&self, account: &BareJid, viewer: &Jid) -> bool {
+        let viewer = viewer.bare();
+        *account == viewer || self.contacts.shows_presence(account, &viewer).unwrap_or(false)
+    }
+}
+
+/// A protocol extension: its description, the requests that it answers, and its hooks. An extension
+/// implements [`Self::about`], and of the other functions only those that it needs.
+pub trait Extension: fmt::Debug + Send + Sync {
+    /// Describes the extension: its features for service discovery, and the namespaces of the
+    /// requests that it answers.
+    fn about(&self) -> ExtensionInfo;
+
+    /// A data form that the extension adds to disco#info of the server (XEP-0128), if it has one.
+    fn disco_form(&self) -> Option<Element> {
+        None
+    }
+
+    /// Answers a request to the server or to an account, in one of the namespaces of
+    /// [`ExtensionInfo::requests`]. Requests for one account are answered one after the other.
+    /// Requests that change the account are answered at its home node.
+    fn answer<'a>(
+        &'a self,
+        cx: &'a IqContext<'_>,
+        request: &'a Stanza,
+        child: &'a ChildName,
+    ) -> Answer<'a> {
+        let _ = (cx, request, child);
+        Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
+    }
+
+    /// Answers a request in the namespace `ns` (disco#info or disco#items) for the service
+    /// discovery node `node`. Returns `None` if this extension has no such node.
+    fn answer_disco_node(
+        &self,
+        cx: &IqContext<'_>,
+        request: &Stanza,
+        ns: &str,
+        node: &str,
+    ) -> Option<IqResult> {
+        let _ = (cx, request, ns, node);
+        None
+    }
+
+    /// The items that this extension adds to the disco#items of an account.
+    fn disco_items(&self, cx: &IqContext<'_>, request: &Stanza) -> Vec<Element> {
+        let _ = (cx, request);
+        Vec::new()
+    }
+
+    /// The item that clients get when they read the PubSub node `node` of the server itself, such
+    /// as information about its connections (XEP-0485). `None` if this extension does not publish
+    /// this node.
+    fn published_item(&self, cx: &IqContext<'_>, node: &str) -> Option<Element> {
+        let _ = (cx, node);
+        None
+    }
+
+    /// Called before [`Self::answer`], for a request of a client to its own account. If the request
+    /// sets or clears a flag of the client's session that other nodes must know, returns this
+    /// change. Otherwise returns `None`.
+    fn session_flag_change(
+        &self,
+        request: &Stanza,
+        child: &ChildName,
+    ) -> Option<SessionFlagChange> {
+        let _ = (request, child);
+        None
+    }
+
+    /// Starts the tasks that the extension needs as long as the server runs. Called once.
+    fn start(&self, router: &Arc<dyn RouterHandle>) {
+        let _ = router;
+    }
+
+    /// Handles the answer to a request that the extension has sent on this node. `number` is the
+    /// number in the request's id (see [`encode_request_id`]). The extension must check who has
+    /// sent the answer.
+    fn handle_answer(&self, router: &Arc<dyn RouterHandle>, number: u64, answer: &Stanza) {
+        let _ = (router, number, answer);
+    }
+
+    /// Handles a stanza that is addressed to one of this server's domains and is not a request.
+    /// Returns `false` if the stanza is not for this extension.
+    fn handle_host_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) -> bool {
+        let _ = (router, stanza);
+        false
+    }
+
+    /// The message archives, if this extension provides them. Called once, when the server starts.
+    fn message_archive(&self, modules: &Modules) -> Option<Arc<dyn MessageArchive>> {
+        let _ = modules;
+        None
+    }
+
+    /// Returns the hooks that inspect every stanza, if the extension has any. Called once, when the
+    /// server starts.
+    fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
+        None
+    }
+
+    /// Returns the hooks that change or copy messages, if the extension has any. Called once, when
+    /// the server starts.
+    fn message_hooks(&self) -> Option<Arc<dyn MessageHooks>> {
+        None
+    }
+
+    /// Returns the extension itself if it has hooks for messages to clients that are not connected,
+    /// otherwise `None`.
+    fn offline_client_hooks(&self) -> Option<&dyn OfflineClientHooks> {
+        None
+    }
+
+    /// Returns the extension itself if it has hooks for presence and PEP events, otherwise `None`.
+    fn presence_hooks(&self) -> Option<&dyn PresenceHooks> {
+        None
+    }
+}
+
+/// Hooks that inspect every stanza from and to accounts of this server. Few extensions have them,
+/// because each adds a cost to every stanza.
+pub trait StanzaHooks: fmt::Debug + Send + Sync {
+    /// Inspects a stanza that comes from another server or a component. Called once for each
+    /// stanza.
+    fn filter_external(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
+        let _ = (modules, stanza);
+        HookVerdict::Pass
+    }
+
+    /// Inspects a stanza that an account of this server sends.
+    fn filter_sent(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
+        let _ = (modules, stanza);
+        HookVerdict::Pass
+    }
+
+    /// Inspects a stanza that arrives for an account of this server.
+    fn filter_arriving(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
+        let _ = (modules, stanza);
+        HookVerdict::Pass
+    }
+}
+
+/// Hooks that change or copy every message of accounts of this server.
+pub trait MessageHooks: fmt::Debug + Send + Sync {
+    /// Removes from a message what the recipient's sessions must not get.
+    fn clean_for_delivery(&self, message: &mut Stanza);
+
+    /// Returns effects that send copies of a message to other sessions. `side` says whether these
+    /// are sessions of the sender or of the recipient.
+    fn copies_for_sessions(
+        &self,
+        modules: &Modules,
+        message: &Stanza,
+        side: CopySide<'_>,
+    ) -> Vec<Effect>;
+}
+
+/// Hooks for messages to clients that are not connected. They must return quickly: slow work
+/// belongs in a task.
+pub trait OfflineClientHooks {
+    /// Called when messages wait for clients of an account, on the node that keeps the messages.
+    /// Each message is reported once, or, if that node dies, possibly twice or not at all. The
+    /// iterator `messages` parses each message only when it is taken, so an extension that does not
+    /// need the messages should take none.
+    fn messages_waiting(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        place: WaitingPlace<'_>,
+        messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
+    );
+
+    /// Whether [`Self::messages_waiting`] must be called for messages of this account in
+    /// [`WaitingPlace::Archive`]. Runs for each message to an account with an archive.
+    fn wants_archived_messages(&self, modules: &Modules, account: &BareJid) -> bool {
+        let _ = (modules, account);
+        false
+    }
+
+    /// Called when the client with this resource fetches its stored messages, has resumed its
+    /// session, or has just lost its connection. So the extension knows when the client was last
+    /// connected. Runs on the node of the client's session and on the home node of its account.
+    fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
+        let _ = (modules, account, resource);
+    }
+}
+
+/// Hooks for extensions that need to know which clients are online, or deliver PEP events to them.
+/// They must return quickly: slow work belongs in a task.
+pub trait PresenceHooks {
+    /// Returns the presence that is sent in place of `presence`, which a client of `account` has
+    /// sent. Returns `None` if `presence` is sent unchanged.
+    fn complete_presence(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        presence: &Stanza,
+    ) -> Option<Stanza> {
+        let _ = (modules, account, presence);
+        None
+    }
+
+    /// Called when a session of this node has broadcast presence. `was_available` says whether the
+    /// session was available before. If it was not, [`Self::accounts_visible`] is called next,
+    /// except after the resumption of a session.
+    fn presence_sent(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        session: &BoundSession,
+        presence: &Stanza,
+        was_available: bool,
+    ) {
+        let _ = (router, session, presence, was_available);
+    }
+
+    /// Called when a session of this node has been sent the presence of these accounts.
+    fn accounts_visible(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        session: &BoundSession,
+        accounts: VisibleAccounts,
+    ) {
+        let _ = (router, session, accounts);
+    }
+
+    /// Whether the extension needs this stanza, which comes from another server, at the home node
+    /// of the account to which it is addressed.
+    fn needs_remote_stanza(&self, stanza: &Stanza) -> bool {
+        let _ = stanza;
+        false
+    }
+
+    /// Handles a stanza for which [`Self::needs_remote_stanza`] has returned `true`, at the
+    /// account's home node.
+    fn handle_remote_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) {
+        let _ = (router, stanza);
+    }
+
+    /// Called when a contact on another server has been allowed to see the presence of an account
+    /// of this server, for example because its subscription was approved. Runs at the account's
+    /// home node.
+    fn remote_viewer_added(&self, account: &BareJid) {
+        let _ = account;
+    }
+
+    /// Called when nodes have joined or left the cluster. Accounts may have another home node then.
+    fn home_nodes_changed(&self) {}
+
+    /// Sends an event of the PEP node `node`, which has the access model `access`, to the clients
+    /// of this cluster node that want it. Runs on all cluster nodes. `is_home` is true on the home
+    /// node of the account that has published the event: that cluster node must also send the event
+    /// to other servers.
+    fn deliver_pep_event(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        (node, access): (&str, &AccessModel),
+        event: &Stanza,
+        is_home: bool,
+    ) {
+        let _ = (router, node, access, event, is_home);
+    }
+}
+
+/// Creates the id of a request that the server itself sends. The answer may arrive on any node, so
+/// the id contains `node`, the random part of the sending node's id. `number` is random and secret,
+/// so that an answer cannot be forged.
+pub fn encode_request_id(prefix: &str, node: u64, number: u64) -> String {
+    format!("{prefix}{node:016x}-{number:016x}")
+}
+
+/// Reads an id that [`encode_request_id`] has created with this prefix. Returns the random part of
+/// the sending node's id, and the number of the request. Returns `None` for other ids.
+pub fn decode_request_id(prefix: &str, id: &str) -> Option<(u64, u64)> {
+    let (node, number) = id.strip_prefix(prefix)?.split_once('-')?;
+    Some((u64::from_str_radix(node, 16).ok()?, u64::from_str_radix(number, 16).ok()?))
+}
+
+impl From<Bytes> for IqReply {
+    fn from(payload: Bytes) -> Self {
+        Self { payload, ..Self::default() }
+    }
+}
+
+impl From<String> for IqReply {
+    fn from(payload: String) -> Self {
+        Bytes::from(payload).into()
+    }
+}
+
+impl IqContext<'_> {
+    /// Whether an account has sent the request to itself.
+    pub fn is_own(&self, request: &Stanza) -> bool {
+        self.addressee == IqAddressee::Account
+            && request.from.as_ref().map(Jid::bare) == request.to.as_ref().map(Jid::bare)
+    }
+
+    /// Whether the request is addressed to [`ExtensionInfo::subdomain`] of an extension.
+    pub fn is_for_subdomain(&self, request: &Stanza) -> bool {
+        request.to.as_ref().is_some_and(|to| to.domain() != self.domain)
+    }
+
+    /// The account that has sent the request to itself.
+    ///
+    /// # Errors
+    /// `forbidden` if another account has sent it, `service-unavailable` if it is addressed to the
+    /// server.
+    pub fn own_account(&self, request: &Stanza) -> Result<BareJid, StanzaError> {
+        match (&request.to, self.addressee) {
+            (Some(to), IqAddressee::Account) if self.is_own(request) => Ok(to.bare()),
+            (_, IqAddressee::Account) => Err(StanzaCondition::Forbidden.into()),
+            _ => Err(StanzaCondition::ServiceUnavailable.into()),
+        }
+    }
+}
+
+/// The error for a request that failed because stored data could not be read or written. The sender
+/// may try again.
+impl From<StoreError> for StanzaError {
+    fn from(_: StoreError) -> Self {
+        Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
+    }
+}
+
+/// The error for a request to change an account, if the external service that manages the account
+/// (`[[auth]]`) has refused the change or has failed.
+impl From<ForwardError> for StanzaError {
+    fn from(error: ForwardError) -> Self {
+        let text = "the accounts of this domain are managed elsewhere";
+        match error {
+            ForwardError::Unsupported(_) => Self::from(StanzaCondition::NotAllowed).with_text(text),
+            ForwardError::Refused(_) => StanzaCondition::NotAcceptable.into(),
+            ForwardError::Password(reason) => {
+                Self::from(StanzaCondition::NotAcceptable).with_text(reason.text())
+            }
+            ForwardError::Service(_) | ForwardError::Command(_) => {
+                Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
+            }
+        }
+    }
+}
+
+/// The error for a request whose change of durable rows has failed. The sender may try again.
+impl From<ChangeError> for StanzaError {
+    fn from(_: ChangeError) -> Self {
+        Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_ids_contain_node_and_number() {
+        assert_eq!(
+            decode_request_id("a-", &encode_request_id("a-", 7, u64::MAX)),
+            Some((7, u64::MAX))
+        );
+        for other in ["", "a-", "a-1", "a-x-1", "b-1-1", "1-1"] {
+            assert_eq!(decode_request_id("a-", other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! Rosters, subscriptions and presence (RFC 6121). This module returns effects, which the router
+//! carries out. `session_manager/subscription` defines how a request changes the state of a
+//! subscription.
+
+pub mod config;
+pub mod presence;
+pub mod roster;
+pub mod roster_admin;
+pub mod shared_groups;
+pub mod subscriptions;
+
+use crate::router::extension::Extension;
+
+/// The extensions of this module, in the order in which they are called.
+pub fn all(config: &config::Config) -> Vec<Box<dyn Extension>> {
+    vec![Box::new(roster::Roster { config: config.clone() })]
+}

@@ -1,0 +1,99 @@
+//! Creates presence stanzas (RFC 6121 §4), also those that end a subscription.
+//! `session_manager/contacts` decides who receives whose presence, and the router delivers it.
+
+use bytes::Bytes;
+
+use crate::router::extension::{Effect, Modules};
+use crate::session_manager::contact::Contact;
+use crate::session_manager::subscription::SubscriptionStanza;
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::namespaces::CLIENT;
+use crate::xmpp::stanza::Stanza;
+
+/// A presence stanza of the type `kind` without content.
+pub fn empty_presence(kind: PresenceType, from: Jid, to: Option<Jid>) -> Stanza {
+    Stanza::new(Kind::Presence(kind), Some(from), to, Bytes::new())
+}
+
+/// The priority of a presence stanza (RFC 6121 §4.7.2.3). It is 0 if the stanza has no priority, or
+/// one that is not a number from -128 to 127. Such invalid presence is accepted, because some
+/// clients send it and other servers accept it.
+pub fn priority(stanza: &Stanza) -> i8 {
+    let children = stanza.elements().unwrap_or_default();
+    let priority = children.iter().find(|child| child.is("priority", CLIENT));
+    priority.and_then(|priority| priority.own_text().trim().parse().ok()).unwrap_or(0)
+}
+
+/// Converts the type of a subscription stanza to the corresponding type of presence.
+pub(super) fn presence_type(request: SubscriptionStanza) -> PresenceType {
+    match request {
+        SubscriptionStanza::Subscribe => PresenceType::Subscribe,
+        SubscriptionStanza::Subscribed => PresenceType::Subscribed,
+        SubscriptionStanza::Unsubscribe => PresenceType::Unsubscribe,
+        SubscriptionStanza::Unsubscribed => PresenceType::Unsubscribed,
+    }
+}
+
+/// Returns effects that send a contact the presence stanzas for its removal from the account's
+/// roster (RFC 6121 §2.5.2). `contact` is its state before the removal.
+pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effect> {
+    let state = contact.subscription.state;
+    let presence = |request| {
+        let (from, to) = (account.clone().into(), contact.jid.clone().into());
+        Effect::Route(empty_presence(presence_type(request), from, Some(to)))
+    };
+    let mut effects = Vec::new();
+    if state.has_to() || state.is_pending_out() {
+        effects.push(presence(SubscriptionStanza::Unsubscribe));
+    }
+    let is_shared = modules
+        .contacts
+        .shared_contact(account, &contact.jid)
+        .is_some_and(|shared| shared.is_subscriber());
+    if state.has_from() && !is_shared {
+        effects.extend(unavailable_presence(modules, account, &contact.jid));
+    }
+    if state.has_from() || state.is_pending_in() {
+        effects.push(presence(SubscriptionStanza::Unsubscribed));
+    }
+    effects
+}
+
+/// Returns effects that send unavailable presence from all available sessions of an account to an
+/// address that may no longer see the account's presence.
+pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &BareJid) -> Vec<Effect> {
+    let entries = modules.sessions.of(account.as_str());
+    let available = entries.iter().filter(|entry| entry.row.priority.is_some());
+    let sessions = available.filter_map(|entry| Jid::parse(&entry.row.jid).ok());
+    sessions
+        .map(|from| empty_presence(PresenceType::Unavailable, from, Some(to.clone().into())))
+        .map(Effect::Route)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(payload: &'static str, expected: i8) {
+        let from = Jid::parse("a@b/c").expect("an address");
+        let mut stanza = empty_presence(PresenceType::Available, from, None);
+        stanza.payload = Bytes::from_static(payload.as_bytes());
+        assert_eq!(priority(&stanza), expected, "{payload}");
+    }
+
+    #[test]
+    fn invalid_priority_counts_as_zero() {
+        check("", 0);
+        check("<priority>-128</priority>", -128);
+        check("<priority> 127 </priority><show>xa</show>", 127);
+        check("<priority>7</priority><show/>", 7);
+        check("<priority>7</priority><show>asleep</show>", 7);
+        for invalid in ["<priority>128</priority>", "<priority/>", "<priority>high</priority>"] {
+            check(invalid, 0);
+        }
+        check("<x xmlns='u'><priority>7</priority></x>", 0);
+    }
+}

@@ -1,0 +1,354 @@
+//! Rosters (RFC 6121 §2): get, set and remove, and roster pushes to all sessions that have
+//! requested the roster.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::router::extension::{
+    Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules,
+    SessionFlagChange,
+};
+use crate::router::im::config::Config;
+use crate::router::im::presence;
+use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use crate::session_manager::session::INTERESTED;
+use crate::store::engine::StoreError;
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::{BareJid, FullJid, Jid};
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::namespaces::{CLIENT, ROSTER};
+use crate::xmpp::stanza::{ChildName, Stanza};
+
+/// The protocol extension that answers roster requests.
+#[derive(Debug)]
+pub struct Roster {
+    /// Limits for rosters.
+    pub config: Config,
+}
+
+impl Extension for Roster {
+    fn about(&self) -> ExtensionInfo {
+        ExtensionInfo {
+            specification: "RFC 6121: rosters, subscriptions, presence",
+            stream_feature: "<ver xmlns='urn:xmpp:features:rosterver'/>\
+                             <sub xmlns='urn:xmpp:features:pre-approval'/>",
+            requests: &[ROSTER],
+            ..ExtensionInfo::default()
+        }
+    }
+
+    fn session_flag_change(
+        &self,
+        request: &Stanza,
+        child: &ChildName,
+    ) -> Option<SessionFlagChange> {
+        let is_get = request.kind == Kind::Iq(IqType::Get) && &*child.ns == ROSTER;
+        is_get.then_some(SessionFlagChange { flag: INTERESTED, is_on: true })
+    }
+
+    fn answer<'a>(
+        &'a self,
+        cx: &'a IqContext<'_>,
+        request: &'a Stanza,
+        child: &'a ChildName,
+    ) -> Answer<'a> {
+        Box::pin(async move {
+            let account = cx.own_account(request)?;
+            let query = Element::parse(&request.payload, CLIENT).ok();
+            let query =
+                query.filter(|_| &*child.name == "query").ok_or(StanzaCondition::BadRequest)?;
+            match request.kind {
+                Kind::Iq(IqType::Set) => self.set(cx.modules, &account, &query).await,
+                _ => get(cx.modules, &account, query.attribute("ver")),
+            }
+        })
+    }
+}
+
+/// Answers a request for the whole roster. `known` is the version that the client has. If this
+/// version is current, the result is empty (RFC 6121 §2.6).
+fn get(modules: &Modules, account: &BareJid, known: Option<&str>) -> IqResult {
+    if known.is_some_and(|known| {
+        modules.contacts.version(account).is_ok_and(|version| version == known)
+    }) {
+        return Ok(IqReply::default());
+    }
+    let write = |contact: &Contact, out: &mut Vec<u8>| {
+        item(contact).into_iter().for_each(|item| item.write(ROSTER, out));
+    };
+    let (items, version) = modules.contacts.roster(account, write)?;
+    // a roster may be large: its items are copied as text, and not built as an element tree
+    let ver = known.map_or(String::new(), |_| format!(" ver='{version}'"));
+    let open = format!("<query xmlns='{ROSTER}'{ver}");
+    let query = match items.is_empty() {
+        true => [open.as_bytes(), b"/>"].concat(),
+        false => [open.as_bytes(), b">", &items, b"</query>"].concat(),
+    };
+    Ok(Bytes::from(query).into())
+}
+
+impl Roster {
+    async fn set(&self, modules: &Modules, account: &BareJid, query: &Element) -> IqResult {
+        let mut items = query.elements();
+        let (Some(item), None) = (items.next(), items.next()) else {
+            return Err(StanzaCondition::BadRequest.into());
+        };
+        let jid = item.attribute("jid").filter(|_| item.is("item", ROSTER));
+        let jid = Jid::parse(jid.ok_or(StanzaCondition::BadRequest)?)
+            .map_err(|_| StanzaCondition::JidMalformed)?
+            .bare();
+        if item.attribute("subscription") == Some("remove") {
+            return remove(modules, account, &jid).await;
+        }
+        let wanted = self.read(item)?;
+        let before = modules.contacts.own_contact(account, &jid)?;
+        let shared =
+            modules.contacts.shared_contact(account, &jid).and_then(|contact| contact.item);
+        let wanted = match shared {
+            None => Some(wanted),
+            Some(shared) => own_additions(&shared, wanted, &before),
+        };
+        if before.item.is_none() && wanted.is_some() && is_full(modules, account)? {
+            return Err(full_roster_error());
+        }
+        let after = Contact { item: wanted, ..before.clone() };
+        modules.contacts.save(account, &before, &after).await?;
+        // a roster set that changes nothing causes a push as well (§2.3.2)
+        let effects_before = push(modules, account, &after)?;
+        Ok(IqReply { effects_before, ..IqReply::default() })
+    }
+
+    /// Reads and checks the item of a roster set (§2.1.2, §2.3.3).
+    fn read(&self, item: &Element) -> Result<RosterItem, StanzaError> {
+        let name = item.attribute("name").unwrap_or_default().to_owned();
+        let too_long = |text: &str| text.len() > self.config.roster_name_bytes_max;
+        if too_long(&name) {
+            return Err(StanzaCondition::NotAcceptable.into());
+        }
+        let mut groups = BTreeSet::new();
+        for group in item.elements().filter(|child| child.is("group", ROSTER)) {
+            let group = group.own_text();
+            if group.is_empty() || too_long(&group) {
+                return Err(StanzaCondition::NotAcceptable.into());
+            }
+            if !groups.insert(group) {
+                return Err(StanzaCondition::BadRequest.into());
+            }
+        }
+        match groups.len() > self.config.roster_groups_max {
+            true => Err(StanzaCondition::NotAcceptable.into()),
+            false => Ok(RosterItem { name, groups }),
+        }
+    }
+}
+
+/// Whether an account's roster has [`Modules::roster_items_max`] items or more.
+pub(super) fn is_full(modules: &Modules, account: &BareJid) -> Result<bool, StoreError> {
+    Ok(modules.contacts.roster_summary(account)?.items >= modules.roster_items_max)
+}
+
+/// The error for an attempt to add a contact to a full roster.
+pub(super) fn full_roster_error() -> StanzaError {
+    StanzaError::from(StanzaCondition::ResourceConstraint).with_text("the roster is full")
+}
+
+/// Returns the name and the roster groups that an account itself must store for a contact of a
+/// shared group, after a client has changed the contact to `wanted`: only what differs from
+/// `shared`, the contact as the shared group defines it. `before`: what the account has stored for
+/// the contact so far. `None`: nothing has to be stored.
+fn own_additions(
+    shared: &RosterItem,
+    mut wanted: RosterItem,
+    before: &Contact,
+) -> Option<RosterItem> {
+    wanted.groups.retain(|group| !shared.groups.contains(group));
+    if wanted.name == shared.name {
+        wanted.name.clear();
+    }
+    // a contact whose subscription does not come from the group stays in the roster when the
+    // account leaves the group
+    let is_own =
+        wanted != RosterItem::default() || before.subscription != ContactSubscription::default();
+    is_own.then_some(wanted)
+}
+
+/// The error for an attempt to remove a contact or a subscription that a shared group provides.
+pub fn shared_group_error() -> StanzaError {
+    StanzaError::from(StanzaCondition::NotAllowed).with_text(
+        "a shared group has this contact in your roster: only an administrator can remove it",
+    )
+}
+
+/// Removes a contact, and cancels the subscriptions in both directions (§2.5).
+async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult {
+    if modules.contacts.shared_contact(account, jid).is_some_and(|contact| contact.item.is_some()) {
+        return Err(shared_group_error());
+    }
+    let before = modules.contacts.own_contact(account, jid)?;
+    if before.item.is_none() {
+        return Err(StanzaCondition::ItemNotFound.into());
+    }
+    let after =
+        Contact { item: None, subscription: ContactSubscription::default(), ..before.clone() };
+    modules.contacts.save(account, &before, &after).await?;
+    let effects_before = push(modules, account, &after)?;
+    let effects_after = presence::end_subscriptions(modules, account, &before);
+    Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
+}
+
+/// Returns effects that send a roster push about a contact to all sessions of the account that have
+/// requested the roster, on all nodes. `contact` is what the account itself has stored. This
+/// function adds the data of shared groups.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn push(
+    modules: &Modules,
+    account: &BareJid,
+    contact: &Contact,
+) -> Result<Vec<Effect>, StoreError> {
+    let interested = interested_sessions(modules, account);
+    if interested.is_empty() {
+        return Ok(Vec::new());
+    }
+    // while a change of shared groups is announced, the client may know only a part of it. Its
+    // roster has no valid version then: see `shared_groups`
+    let groups = modules.contacts.groups();
+    let version = match groups.are_changing() && groups.view(account).is_some() {
+        true => None,
+        false => Some(modules.contacts.version(account)?),
+    };
+    let query = push_query(&modules.contacts.merge_shared(account, contact.clone()), version);
+    let push = |session: FullJid| Effect::Route(push_stanza(account, &session, query.clone()));
+    Ok(interested.into_iter().map(push).collect())
+}
+
+/// The content of a roster push. `contact`: the contact after the change. `version`: the version of
+/// the roster after the change; `None`: the client keeps its old version, and therefore receives
+/// the whole roster when it connects again.
+pub fn push_query(contact: &Contact, version: Option<String>) -> Bytes {
+    let removed = || {
+        Element::new("item", ROSTER)
+            .attr("jid", contact.jid.as_str())
+            .attr("subscription", "remove")
+    };
+    let query = Element::new("query", ROSTER);
+    let query = match version {
+        Some(version) => query.attr("ver", version),
+        None => query,
+    };
+    query.child(item(contact).unwrap_or_else(removed)).to_bytes(CLIENT)
+}
+
+/// A roster push for one session.
+pub fn push_stanza(account: &BareJid, session: &FullJid, query: Bytes) -> Stanza {
+    let from = Some(account.clone().into());
+    let to = Some(session.as_jid().clone());
+    let id = format!("push-{:016x}", rand::random::<u64>());
+    Stanza { id: Some(id.into()), ..Stanza::new(Kind::Iq(IqType::Set), from, to, query) }
+}
+
+/// The sessions of an account that have requested the roster.
+pub fn interested_sessions(modules: &Modules, account: &BareJid) -> Vec<FullJid> {
+    let entries = modules.sessions.of(account.as_str());
+    let interested = entries.iter().filter(|entry| entry.row.flags & INTERESTED != 0);
+    interested.filter_map(|entry| FullJid::parse(&entry.row.jid).ok()).collect()
+}
+
+/// A contact as a roster item (§2.1.2). `None` if the contact is not in the roster.
+fn item(contact: &Contact) -> Option<Element> {
+    let RosterItem { name, groups } = contact.item.as_ref()?;
+    let subscription = &contact.subscription;
+    let mut item = Element::new("item", ROSTER)
+        .attr("jid", contact.jid.as_str())
+        .attr("subscription", subscription.state.word());
+    if !name.is_empty() {
+        item = item.attr("name", name);
+    }
+    if subscription.state.is_pending_out() {
+        item = item.attr("ask", "subscribe");
+    }
+    if subscription.is_approved {
+        item = item.attr("approved", "true");
+    }
+    let group = |name: &String| Element::new("group", ROSTER).text(name);
+    Some(groups.iter().map(group).fold(item, Element::child))
+}
+
+/// Whether a change of a contact alters its roster item, so that clients need a roster push.
+pub fn looks_different(before: &Contact, after: &Contact) -> bool {
+    item(before) != item(after)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session_manager::subscription::SubscriptionState;
+
+    fn contact(name: &str, groups: &[&str], state: SubscriptionState) -> Contact {
+        let groups = groups.iter().map(|group| (*group).to_owned()).collect();
+        let item = Some(RosterItem { name: name.into(), groups });
+        let subscription = ContactSubscription { state, ..ContactSubscription::default() };
+        Contact { jid: BareJid::parse("a@b").expect("an address"), item, subscription }
+    }
+
+    #[test]
+    fn roster_item_is_written() {
+        let text = |contact: &Contact| {
+            let item = item(contact).expect("in the roster");
+            String::from_utf8(item.to_bytes(ROSTER).to_vec()).expect("text")
+        };
+        let both = contact("A <b>", &["x", "y"], SubscriptionState::Both);
+        assert_eq!(
+            text(&both),
+            "<item jid='a@b' subscription='both' name='A &lt;b&gt;'>\
+             <group>x</group><group>y</group></item>"
+        );
+        let mut pending_out = contact("", &[], SubscriptionState::NonePendingOutIn);
+        pending_out.subscription.is_approved = true;
+        assert_eq!(
+            text(&pending_out),
+            "<item jid='a@b' subscription='none' ask='subscribe' approved='true'/>"
+        );
+        let pending_in =
+            Contact { item: None, ..contact("", &[], SubscriptionState::NonePendingIn) };
+        assert_eq!(item(&pending_in), None, "a mere request is no item");
+    }
+
+    #[test]
+    fn own_additions_exclude_what_groups_give() {
+        let shared = contact("Romeo", &["Staff"], SubscriptionState::Both).item.expect("an item");
+        let check = |name: &str, groups: &[&str], state, expected: Option<(&str, &[&str])>| {
+            let wanted = contact(name, groups, SubscriptionState::None).item.expect("an item");
+            let before = Contact { item: None, ..contact("", &[], state) };
+            let expected =
+                expected.map(|(name, groups)| contact(name, groups, SubscriptionState::None).item);
+            assert_eq!(
+                own_additions(&shared, wanted, &before),
+                expected.flatten(),
+                "{name} {groups:?}"
+            );
+        };
+        check("Romeo", &["Staff"], SubscriptionState::None, None);
+        check("Romeo", &[], SubscriptionState::None, None);
+        check("Romy", &["Staff", "Friends"], SubscriptionState::None, Some(("Romy", &["Friends"])));
+        check("Romeo", &["Staff"], SubscriptionState::Both, Some(("", &[])));
+    }
+
+    #[test]
+    fn roster_items_are_validated() {
+        let roster = Roster { config: Config::default() };
+        let read = |text: &str| {
+            let item = Element::parse(text.as_bytes(), ROSTER).expect("one element");
+            roster.read(&item).map_err(|error| error.condition.word())
+        };
+        assert!(read("<item jid='a@b' subscription='both' ask='x'/>").is_ok());
+        assert_eq!(read("<item><group/></item>"), Err("not-acceptable"));
+        assert_eq!(read("<item><group>a</group><group>a</group></item>"), Err("bad-request"));
+        let long = "x".repeat(1_024);
+        assert_eq!(read(&format!("<item name='{long}'/>")), Err("not-acceptable"));
+        assert_eq!(read(&format!("<item><group>{long}</group></item>")), Err("not-acceptable"));
+    }
+}

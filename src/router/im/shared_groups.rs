@@ -1,0 +1,236 @@
+//! Tells clients when shared groups change. They first get roster pushes for contacts that have
+//! come or gone, and then the presence of these contacts. Each node does this for its own sessions.
+//!
+//! An account queue runs the jobs of one account on this node one after the other, such as requests
+//! for the roster.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use crate::router::extension::RouterHandle;
+use crate::router::im::{presence, roster};
+use crate::session_manager::contact::Contact;
+use crate::session_manager::groups::announced::GroupUpdate;
+use crate::session_manager::groups::snapshot::{ContactChange, GroupSnapshot};
+use crate::session_manager::roster_summary::RosterSummary;
+use crate::session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::supervision::for_each_caught;
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::kind::PresenceType;
+
+/// Pause between a write to the durable tables and the check whether groups have changed. Changes
+/// that are made in this time are announced together.
+const CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+/// How often groups are checked while nothing is written to the durable tables. These checks find
+/// changes that no write reports, such as a new configuration.
+const REST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause between the roster pushes for a change of the groups and the presence of the new contacts.
+/// In this time, the other nodes send their roster pushes too, so that their clients know a new
+/// contact before its presence arrives. Unmeasured default: a few times [`CHECK_PAUSE`].
+const PRESENCE_PAUSE: Duration = Duration::from_millis(300);
+
+/// Number of accounts that get roster pushes at a time. The next accounts follow when the account
+/// queues have sent these pushes.
+const ACCOUNTS_AT_ONCE: usize = 32;
+/// If the account queues have not sent the pushes for [`ACCOUNTS_AT_ONCE`] accounts after this
+/// time, the next accounts follow anyway.
+const QUEUES_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// After this many presence stanzas, a node pauses for [`PRESENCE_BATCH_PAUSE`]. Unmeasured
+/// default: if a group with thousands of members is new, each node sends about 100,000 stanzas a
+/// second at most.
+const PRESENCE_BATCH_MAX: usize = 10_000;
+/// Pause after each `PRESENCE_BATCH_MAX` presence stanzas.
+const PRESENCE_BATCH_PAUSE: Duration = Duration::from_millis(100);
+
+/// Tells clients of changes of shared groups. Runs until the process ends.
+pub async fn announce_changes(router: Arc<dyn RouterHandle>) {
+    let groups = Arc::clone(router.modules().contacts.groups());
+    // no client is connected yet, so there is nothing to announce
+    groups.announced().set_known_to_all(groups.snapshot());
+    let mut commits = groups.watch_commits();
+    loop {
+        tokio::select! {
+            _ = commits.changed() => sleep(CHECK_PAUSE).await,
+            () = aligned_sleep(REST_INTERVAL) => {}
+        }
+        commits.mark_unchanged();
+        let before = groups.announced().known_to_all();
+        if !groups.is_outdated(before.number()) {
+            continue;
+        }
+        let reader = Arc::clone(&groups);
+        let refreshed = tokio::task::spawn_blocking(move || reader.snapshot_with_accounts()).await;
+        // an error means a panic, which has been logged, or the end of the process
+        let Ok(now) = refreshed else { continue };
+        if now.number() == before.number() {
+            continue;
+        }
+        let update = Arc::new(GroupUpdate::new(before, Arc::clone(&now)));
+        push_contacts(&router, &update).await;
+        sleep(PRESENCE_PAUSE).await;
+        let sender = Arc::clone(&router);
+        let _ = tokio::task::spawn_blocking(move || send_presence(&*sender, &update)).await;
+        groups.announced().set_known_to_all(now);
+    }
+}
+
+/// Sends roster pushes for a change of shared groups to the clients of this node. They are sent in
+/// the account queues, so that a client that is just requesting its roster gets the roster before
+/// the push.
+async fn push_contacts(router: &Arc<dyn RouterHandle>, update: &Arc<GroupUpdate>) {
+    let sessions = router.modules().sessions.all_local();
+    let interested = sessions.iter().filter(|session| session.row().flags & INTERESTED != 0);
+    let accounts: BTreeSet<BareJid> = interested.map(|session| session.jid.bare()).collect();
+    let accounts: Vec<BareJid> = accounts.into_iter().collect();
+    for batch in accounts.chunks(ACCOUNTS_AT_ONCE) {
+        let (done, mut all_done) = mpsc::channel::<()>(1);
+        for account in batch {
+            let (handle, name) = (Arc::clone(router), account.clone());
+            let (update, done) = (Arc::clone(update), done.clone());
+            let job = async move {
+                push_account_contacts(&*handle, &name, &update);
+                drop(done);
+            };
+            if !router.run_in_account_queue(account.as_str(), Box::pin(job)) {
+                warn!(%account, "account queue is full; its clients are not told that a shared group has changed");
+            }
+        }
+        drop(done);
+        // the wait ends when all jobs have dropped their clone of `done`
+        let _ = timeout(QUEUES_TIME_MAX, all_done.recv()).await;
+    }
+}
+
+/// Sends roster pushes to the sessions of an account on this node, for the contacts that have
+/// changed because of shared groups.
+fn push_account_contacts(router: &dyn RouterHandle, account: &BareJid, update: &GroupUpdate) {
+    let modules = router.modules();
+    for session in modules.sessions.local_sessions(account) {
+        let diff = modules.contacts.groups().announced().roster_diff(update, session.number);
+        let changed = diff.map(|diff| diff.contact_changes(account)).unwrap_or_default();
+        if changed.is_empty() || session.row().flags & INTERESTED == 0 {
+            continue;
+        }
+        match modules.contacts.all_own(account) {
+            Ok(own) => push_changed_contacts(router, &session, changed, &own, &update.new),
+            Err(error) => {
+                warn!(%account, %error, "cannot read a roster; its clients are not told that a shared group has changed");
+            }
+        }
+    }
+}
+
+/// Pushes to a session those of the `changed` contacts whose roster items look different after a
+/// change of shared groups. `own` are the contacts that the account has added itself.
+fn push_changed_contacts(
+    router: &dyn RouterHandle,
+    session: &BoundSession,
+    changed: Vec<(BareJid, ContactChange)>,
+    own: &[Contact],
+    groups: &Arc<GroupSnapshot>,
+) {
+    let account = session.jid.bare();
+    let by_jid: HashMap<&BareJid, &Contact> =
+        own.iter().map(|contact| (&contact.jid, contact)).collect();
+    let pushed: Vec<Contact> = changed
+        .into_iter()
+        .filter_map(|(jid, (before, after))| {
+            let own = by_jid.get(&jid).map(|own| (*own).clone());
+            let own = own.unwrap_or_else(|| Contact::stranger(jid));
+            let merge = |shared: Option<Contact>| match shared {
+                Some(shared) => own.clone().merged_with(shared),
+                None => own.clone(),
+            };
+            let (before, after) = (merge(before), merge(after));
+            roster::looks_different(&before, &after).then_some(after)
+        })
+        .collect();
+    debug!(jid = %session.jid, contacts = pushed.len(), "shared groups have changed");
+    let version = match groups.view(&account) {
+        Some(view) => view.version(own),
+        None => RosterSummary::of(own).version(),
+    };
+    // if the account has just changed its roster itself, the push for that change may still be on
+    // its way
+    let is_sure = !session.account_changed_within(CHANGE_TIME_MAX);
+    for (index, contact) in pushed.iter().enumerate() {
+        // only the last push has the roster version, because the client knows the whole change only
+        // then
+        let is_whole = is_sure && index + 1 == pushed.len();
+        let query = roster::push_query(contact, is_whole.then(|| version.clone()));
+        let push = roster::push_stanza(&account, &session.jid, query);
+        router.write_to_session(session, push.write());
+    }
+}
+
+/// Sends the presence of this node's sessions to accounts that have just been allowed to see it,
+/// and unavailable presence to accounts that may no longer see it.
+fn send_presence(router: &dyn RouterHandle, update: &GroupUpdate) {
+    let (modules, mut count) = (router.modules(), 0);
+    for_each_caught(modules.sessions.all_local(), |session| {
+        if !session.is_available() {
+            return;
+        }
+        let diff = modules.contacts.groups().announced().presence_diff(update, session.number);
+        let changed = diff.map(|diff| diff.contact_changes(&session.jid.bare()));
+        let Some(changed) = changed.filter(|changed| !changed.is_empty()) else { return };
+        count += send_presence_of_session(router, &session, &changed, &update.new);
+        if count >= PRESENCE_BATCH_MAX {
+            std::thread::sleep(PRESENCE_BATCH_PAUSE);
+            count = 0;
+        }
+    });
+}
+
+/// Sends the presence of one session to accounts that have just been allowed to see it, and
+/// unavailable presence to accounts that may no longer see it. `changed` are the contacts that have
+/// changed because of shared groups. Returns an upper limit for the number of recipients.
+fn send_presence_of_session(
+    router: &dyn RouterHandle,
+    session: &BoundSession,
+    changed: &[(BareJid, ContactChange)],
+    new: &Arc<GroupSnapshot>,
+) -> usize {
+    let modules = router.modules();
+    let contacts = modules.contacts.presence_contacts(&session.jid.bare());
+    let is_viewer = |shared: &Option<Contact>| shared.as_ref().is_some_and(Contact::is_subscriber);
+    let is_seen = |shared: &Option<Contact>| shared.as_ref().is_some_and(Contact::is_subscribed_to);
+    let (mut new_viewers, mut former_viewers, mut newly_seen) =
+        (Vec::new(), Vec::new(), Vec::new());
+    for (jid, (before, after)) in changed {
+        if !contacts.has_own_subscriber(jid) && modules.is_online(jid) {
+            match (is_viewer(before), is_viewer(after)) {
+                (false, true) => new_viewers.push(jid.clone()),
+                (true, false) => former_viewers.push(jid.clone()),
+                _ => {}
+            }
+        }
+        if !is_seen(before) && is_seen(after) {
+            newly_seen.push(jid.clone());
+        }
+    }
+    let count = new_viewers.len() + former_viewers.len();
+    {
+        // the lock is held, so that the client's next presence follows this one
+        let sent_presence = session.sent_presence();
+        let Some(last) = &sent_presence.last else { return 0 };
+        router.add_viewers(session, last, new_viewers);
+        if !former_viewers.is_empty() {
+            let from = session.jid.as_jid().clone();
+            let unavailable = presence::empty_presence(PresenceType::Unavailable, from, None);
+            router.broadcast_presence(&unavailable, former_viewers);
+        }
+        modules.contacts.groups().announced().note_presence(session.number, Arc::clone(new));
+    }
+    router.add_visible_accounts(session, newly_seen);
+    count
+}

@@ -1,0 +1,329 @@
+//! Subscription stanzas (RFC 6121 §3) that an account sends or receives. They are handled one after
+//! the other at the account's home node, the one node that changes the account. All four types are
+//! called requests here, even `subscribed` and `unsubscribed`. `session_manager/subscription`
+//! defines how a request changes the state of a subscription.
+
+use tracing::{debug, trace};
+
+use crate::router::extension::{Effect, Modules};
+use crate::router::im::config::Config;
+use crate::router::im::{presence, roster};
+use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use crate::session_manager::session::SessionRef;
+use crate::session_manager::subscription::{SubscriptionStanza, SubscriptionState};
+use crate::store::change::ChangeError;
+use crate::xmpp::error::StanzaError;
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::namespaces::PREAUTH;
+use crate::xmpp::stanza::Stanza;
+
+/// Maximum size of a subscription request that is stored until the user answers it. Of a larger
+/// request, only the addresses are stored. Unmeasured default: enough for a greeting and a few
+/// elements.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// The type of a subscription request. `None` if a stanza of this kind is no subscription request.
+pub fn subscription_request(kind: Kind) -> Option<SubscriptionStanza> {
+    match kind {
+        Kind::Presence(PresenceType::Subscribe) => Some(SubscriptionStanza::Subscribe),
+        Kind::Presence(PresenceType::Subscribed) => Some(SubscriptionStanza::Subscribed),
+        Kind::Presence(PresenceType::Unsubscribe) => Some(SubscriptionStanza::Unsubscribe),
+        Kind::Presence(PresenceType::Unsubscribed) => Some(SubscriptionStanza::Unsubscribed),
+        _ => None,
+    }
+}
+
+/// Whether a request may have been handled before, by a former home node that was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SubscriptionAttempt {
+    /// The request is handled for the first time.
+    First,
+    /// The former home node may have changed the subscription before it was lost, without notifying
+    /// the contact and the account's clients.
+    Repeated,
+}
+
+/// Handles a request that an account of this server sends to a contact. The effects route the
+/// request and notify the account's clients.
+///
+/// # Errors
+/// If the store fails. Then nothing has changed.
+pub async fn send_request(
+    modules: &Modules,
+    stanza: &Stanza,
+    attempt: SubscriptionAttempt,
+) -> Result<Vec<Effect>, StanzaError> {
+    let Some((account, contact, request)) = parties(stanza) else { return Ok(Vec::new()) };
+    let before = modules.contacts.own_contact(&account, &contact)?;
+    if let Some(effects) =
+        handle_shared_contact_request(modules, &account, &before, (request, stanza))
+    {
+        return Ok(effects);
+    }
+    let mut after = before.clone();
+    let mut sent = before.subscription.state.send(request);
+    if attempt == SubscriptionAttempt::Repeated {
+        // the lost home node may have changed the state without notifying the contact
+        sent.is_routed |= match request {
+            SubscriptionStanza::Subscribed => before.is_subscriber(),
+            SubscriptionStanza::Unsubscribed => !before.is_subscriber(),
+            SubscriptionStanza::Subscribe | SubscriptionStanza::Unsubscribe => true,
+        };
+    }
+    set_state(&mut after, sent.state);
+    match request {
+        SubscriptionStanza::Subscribed if !sent.is_routed && !before.is_subscriber() => {
+            after.subscription.is_approved = true;
+        }
+        SubscriptionStanza::Unsubscribed => after.subscription.is_approved = false,
+        _ => {}
+    }
+    let is_wanted =
+        matches!(request, SubscriptionStanza::Subscribe | SubscriptionStanza::Subscribed);
+    if is_wanted && after.subscription != before.subscription {
+        if before.item.is_none() && roster::is_full(modules, &account)? {
+            let error = stanza.error(roster::full_roster_error());
+            return Ok(error.map(Effect::Route).into_iter().collect());
+        }
+        after.item.get_or_insert_with(RosterItem::default);
+    }
+    let (old, new) = (before.subscription.state, after.subscription.state);
+    trace!(%account, %contact, ?request, ?attempt, ?old, ?new, "request sent");
+    match modules.contacts.save_computed(&account, &before, &after).await {
+        // the other side of a network split has changed the contact as well: handle the request
+        // again, with the new state
+        Err(ChangeError::Conflict) => {
+            return Box::pin(send_request(modules, stanza, attempt)).await;
+        }
+        saved => saved?,
+    };
+    let pushes = push_if_changed(modules, &account, &before, &after)?;
+    let (before, after) = merged(modules, &account, before, after);
+    let mut effects = Vec::new();
+    let loses_presence = before.is_subscriber() && !after.is_subscriber();
+    if loses_presence {
+        effects.extend(presence::unavailable_presence(modules, &account, &contact));
+    }
+    if sent.is_routed {
+        let to = Some(contact.clone().into());
+        effects.push(Effect::Route(Stanza { to, ..stanza.clone() }));
+    }
+    effects.extend(pushes);
+    if !before.is_subscriber() && after.is_subscriber() && !modules.serves(contact.domain()) {
+        effects.push(Effect::SendPresence { account, viewer: contact.into() });
+    }
+    Ok(effects)
+}
+
+/// Handles a request that an account of this server receives. The effects deliver the request,
+/// answer it if necessary, and notify the account's clients.
+///
+/// # Errors
+/// If the store fails. Then nothing has changed.
+pub async fn receive_request(
+    modules: &Modules,
+    config: &Config,
+    stanza: &Stanza,
+) -> Result<Vec<Effect>, StanzaError> {
+    let Some((contact, account, request)) = parties(stanza) else { return Ok(Vec::new()) };
+    let before = modules.contacts.own_contact(&account, &contact)?;
+    let mut after = before.clone();
+    let mut received = before.subscription.state.receive(request);
+    let is_new = received.state.is_pending_in() && !before.subscription.state.is_pending_in();
+    let is_approved = before.subscription.is_approved;
+    // if the roster has no space for an invited contact, the user has to answer the request
+    let is_invited = is_new
+        && !is_approved
+        && (before.item.is_some() || !roster::is_full(modules, &account)?)
+        && has_invitation(modules, stanza).await;
+    let is_granted = is_new && (is_approved || is_invited);
+    // an account that has invited a contact also subscribes to the contact's presence
+    let subscribes_back = is_invited && !received.state.has_to();
+    if is_granted {
+        received.state = received.state.send(SubscriptionStanza::Subscribed).state;
+        received.is_delivered = false;
+        received.reply = Some(SubscriptionStanza::Subscribed);
+        if subscribes_back {
+            received.state = received.state.send(SubscriptionStanza::Subscribe).state;
+            after.item.get_or_insert_with(RosterItem::default);
+        }
+    } else if is_new && !has_request_capacity(modules, config, &account)? {
+        metrics::counter!(crate::util::metrics::SUBSCRIPTION_REQUESTS_REFUSED).increment(1);
+        debug!(%account, %contact, "too many unanswered subscription requests; ignored a new one");
+        return Ok(Vec::new());
+    }
+    set_state(&mut after, received.state);
+    if is_new && !is_granted {
+        after.subscription.request = Some(stored_request(stanza));
+    }
+    let (old, new) = (before.subscription.state, after.subscription.state);
+    trace!(%account, %contact, ?request, ?old, ?new, "request received");
+    match modules.contacts.save_computed(&account, &before, &after).await {
+        Err(ChangeError::Conflict) => {
+            return Box::pin(receive_request(modules, config, stanza)).await;
+        }
+        saved => saved?,
+    };
+    let mut effects = Vec::new();
+    if received.is_delivered {
+        effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
+    }
+    effects.extend(push_if_changed(modules, &account, &before, &after)?);
+    let (before, after) = merged(modules, &account, before, after);
+    if before.is_subscriber() && !after.is_subscriber() {
+        effects.extend(presence::unavailable_presence(modules, &account, &contact));
+    }
+    let own_request = subscribes_back.then_some(SubscriptionStanza::Subscribe);
+    for answer in received.reply.into_iter().chain(own_request) {
+        let kind = presence::presence_type(answer);
+        let (from, to) = (account.clone().into(), Some(contact.clone().into()));
+        effects.push(Effect::Route(presence::empty_presence(kind, from, to)));
+    }
+    // the contact's server needs the presence: the subscription is new, or the server has repeated
+    // its request because it has lost its state
+    if received.reply == Some(SubscriptionStanza::Subscribed) && !modules.serves(contact.domain()) {
+        effects.push(Effect::SendPresence { account, viewer: contact.into() });
+    } else if !before.is_subscribed_to()
+        && after.is_subscribed_to()
+        && modules.serves(contact.domain())
+    {
+        // The account's home node requests the contact's presence, so that the presence follows the
+        // `subscribed` stanza. If the contact's home node sent the presence by itself, it could
+        // arrive earlier.
+        effects.push(Effect::SendPresence { account: contact, viewer: account.into() });
+    }
+    Ok(effects)
+}
+
+/// Whether a subscription request contains a valid invitation from its recipient (XEP-0379 §3.5).
+/// If so, the invitation counts as used.
+async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
+    let Some((contact, account, _)) = parties(stanza) else { return false };
+    let elements = stanza.elements().unwrap_or_default();
+    let preauth = elements.iter().find(|element| element.is("preauth", PREAUTH));
+    match preauth.and_then(|preauth| preauth.attribute("token")) {
+        Some(token) => modules.invites.approves_subscription(token, &account, &contact).await,
+        None => false,
+    }
+}
+
+/// Handles a request about a subscription that a shared group provides: the user cannot end it, and
+/// need not request or approve it. Returns `None` if no shared group provides the subscription.
+fn handle_shared_contact_request(
+    modules: &Modules,
+    account: &BareJid,
+    own: &Contact,
+    (request, stanza): (SubscriptionStanza, &Stanza),
+) -> Option<Vec<Effect>> {
+    let shared = modules.contacts.shared_contact(account, &own.jid)?;
+    let is_given = match request {
+        SubscriptionStanza::Subscribe | SubscriptionStanza::Unsubscribe => {
+            shared.is_subscribed_to()
+        }
+        // if a request that the contact sent before it was in the group is still pending, this
+        // stanza answers that request
+        SubscriptionStanza::Subscribed | SubscriptionStanza::Unsubscribed => {
+            shared.is_subscriber() && !own.subscription.state.is_pending_in()
+        }
+    };
+    is_given.then(|| match request {
+        SubscriptionStanza::Subscribe | SubscriptionStanza::Subscribed => Vec::new(),
+        SubscriptionStanza::Unsubscribe | SubscriptionStanza::Unsubscribed => {
+            stanza.error(roster::shared_group_error()).map(Effect::Route).into_iter().collect()
+        }
+    })
+}
+
+/// Returns a contact's states before and after a change, with the data of the account's shared
+/// groups: such a group may provide a subscription that the account's own roster does not have.
+fn merged(
+    modules: &Modules,
+    account: &BareJid,
+    before: Contact,
+    after: Contact,
+) -> (Contact, Contact) {
+    (modules.contacts.merge_shared(account, before), modules.contacts.merge_shared(account, after))
+}
+
+/// The sender, the recipient and the request. `None` if the stanza is no subscription request, or
+/// if sender and recipient are the same account.
+fn parties(stanza: &Stanza) -> Option<(BareJid, BareJid, SubscriptionStanza)> {
+    let (from, to) = (stanza.from.as_ref()?.bare(), stanza.to.as_ref()?.bare());
+    // an account needs no subscription to see its own presence
+    (from != to).then_some(())?;
+    Some((from, to, subscription_request(stanza.kind)?))
+}
+
+fn set_state(contact: &mut Contact, state: SubscriptionState) {
+    contact.subscription.state = state;
+    if !state.is_pending_in() {
+        contact.subscription.request = None;
+    }
+}
+
+fn has_request_capacity(
+    modules: &Modules,
+    config: &Config,
+    account: &BareJid,
+) -> Result<bool, StanzaError> {
+    Ok(modules.contacts.roster_summary(account)?.requests < config.requests_max)
+}
+
+/// Serialises a subscription request, to be stored until the user answers it. The content is left
+/// out if the request is larger than [`REQUEST_BYTES_MAX`].
+fn stored_request(stanza: &Stanza) -> bytes::Bytes {
+    let stored = stanza.write();
+    if stored.len() <= REQUEST_BYTES_MAX {
+        return stored;
+    }
+    let payload = bytes::Bytes::new();
+    Stanza { payload, extra: bytes::Bytes::new(), ..stanza.clone() }.write()
+}
+
+/// The sessions of `account` to which a request from a contact is delivered. A `subscribe` request
+/// goes to all available sessions, and the other types go to all sessions that have requested the
+/// roster (§3.1.3, §3.1.6).
+fn recipient_sessions(
+    modules: &Modules,
+    account: &BareJid,
+    request: SubscriptionStanza,
+) -> Vec<SessionRef> {
+    let entries = modules.sessions.of(account.as_str());
+    let is_recipient = |row: &crate::cluster::ephemeral_rows::SessionRow| match request {
+        SubscriptionStanza::Subscribe => row.priority.is_some(),
+        _ => row.flags & crate::session_manager::session::INTERESTED != 0,
+    };
+    let recipients = entries.iter().filter(|entry| is_recipient(&entry.row));
+    recipients.map(|entry| SessionRef { owner: entry.owner, number: entry.number }).collect()
+}
+
+fn push_if_changed(
+    modules: &Modules,
+    account: &BareJid,
+    before: &Contact,
+    after: &Contact,
+) -> Result<Vec<Effect>, StanzaError> {
+    let (old, new) = merged(modules, account, before.clone(), after.clone());
+    match roster::looks_different(&old, &new) {
+        true => Ok(roster::push(modules, account, after)?),
+        false => Ok(Vec::new()),
+    }
+}
+
+/// Notifies all contacts of an account that is being removed (XEP-0077 §3.2), except for those that
+/// only a shared group provides: their clients are notified when the group changes.
+///
+/// # Errors
+/// If the store fails.
+pub fn end_all_subscriptions(
+    modules: &Modules,
+    account: &BareJid,
+) -> Result<Vec<Effect>, StanzaError> {
+    let contacts = modules.contacts.all_own(account)?;
+    let subscribed =
+        contacts.iter().filter(|contact| contact.subscription != ContactSubscription::default());
+    Ok(subscribed
+        .flat_map(|contact| presence::end_subscriptions(modules, account, contact))
+        .collect())
+}

@@ -1,0 +1,255 @@
+//! Finds the extension that answers a request to one of this server's domains or accounts, and runs
+//! the hooks that inspect every stanza.
+//!
+//! This module returns answers and effects. The router sends the answers and carries out the
+//! effects.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use crate::router::archive::{MessageArchive, NoArchive};
+use crate::router::extension::{
+    CopySide, Effect, Extension, HookVerdict, IqAddressee, IqContext, IqResult, MessageHooks,
+    Modules, OfflineClientHooks, PresenceHooks, RouterHandle, SessionFlagChange, StanzaHooks,
+    decode_request_id,
+};
+use crate::xmpp::error::StanzaCondition;
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::namespaces::{DISCO_INFO, DISCO_ITEMS};
+use crate::xmpp::stanza::Stanza;
+
+/// The extensions of this server, and indexes for finding the one that is responsible for a stanza.
+#[derive(Debug)]
+pub struct LocalRouter {
+    extensions: Vec<Box<dyn Extension>>,
+    /// For each namespace, the index in `extensions` of the extension that answers requests in it.
+    by_namespace: HashMap<&'static str, usize>,
+    /// For the first label of each subdomain at which an extension answers, the index of the
+    /// extension.
+    by_subdomain: HashMap<&'static str, usize>,
+    /// Hooks that inspect every stanza.
+    stanza_hooks: Vec<Arc<dyn StanzaHooks>>,
+    /// Hooks that change or copy every message.
+    message_hooks: Vec<Arc<dyn MessageHooks>>,
+    /// Indexes of the extensions with hooks for messages to clients that are not connected.
+    offline_client_hook_indexes: Vec<usize>,
+    /// Indexes of the extensions with hooks for presence and PEP events.
+    presence_hook_indexes: Vec<usize>,
+    /// For each extension that sends requests: the prefix of the requests' ids, and the index of
+    /// the extension in `extensions`.
+    requesters: Vec<(&'static str, usize)>,
+    archive: Arc<dyn MessageArchive>,
+    modules: Arc<Modules>,
+    started: Instant,
+}
+
+impl LocalRouter {
+    /// Creates a router for these extensions. Does not start their tasks: [`Self::start`] does.
+    pub fn new(extensions: Vec<Box<dyn Extension>>, modules: Arc<Modules>) -> Self {
+        let mut by_namespace = HashMap::new();
+        for (index, extension) in extensions.iter().enumerate() {
+            by_namespace.extend(extension.about().requests.iter().map(|ns| (*ns, index)));
+        }
+        let by_subdomain = extensions.iter().enumerate().filter_map(|(index, extension)| {
+            extension.about().subdomain.map(|(label, _)| (label, index))
+        });
+        let by_subdomain = by_subdomain.collect();
+        let indexes_of = |has_hooks: fn(&dyn Extension) -> bool| -> Vec<usize> {
+            (0..extensions.len()).filter(|index| has_hooks(extensions[*index].as_ref())).collect()
+        };
+        let archive = extensions
+            .iter()
+            .find_map(|extension| extension.message_archive(&modules))
+            .unwrap_or_else(|| Arc::new(NoArchive));
+        let prefixes = extensions.iter().map(|extension| extension.about().request_id_prefix);
+        Self {
+            stanza_hooks: extensions
+                .iter()
+                .filter_map(|extension| extension.stanza_hooks())
+                .collect(),
+            message_hooks: extensions
+                .iter()
+                .filter_map(|extension| extension.message_hooks())
+                .collect(),
+            offline_client_hook_indexes: indexes_of(|extension| {
+                extension.offline_client_hooks().is_some()
+            }),
+            presence_hook_indexes: indexes_of(|extension| extension.presence_hooks().is_some()),
+            requesters: prefixes.zip(0..).filter(|(prefix, _)| !prefix.is_empty()).collect(),
+            archive,
+            extensions,
+            by_namespace,
+            by_subdomain,
+            modules,
+            started: Instant::now(),
+        }
+    }
+
+    /// Starts the tasks of all extensions.
+    pub fn start(&self, router: &Arc<dyn RouterHandle>) {
+        self.extensions.iter().for_each(|extension| extension.start(router));
+    }
+
+    /// The message archives, or [`NoArchive`] if no extension provides them.
+    pub fn archive(&self) -> &Arc<dyn MessageArchive> {
+        &self.archive
+    }
+
+    /// Answers an IQ request to the server, or one that the server answers on behalf of an account.
+    pub async fn answer(&self, request: &Stanza, addressee: IqAddressee) -> IqResult {
+        let unavailable = StanzaCondition::ServiceUnavailable;
+        let child = request.child.as_ref().ok_or(unavailable)?;
+        let extension =
+            self.by_namespace.get(&*child.ns).and_then(|index| self.extensions.get(*index));
+        let extension = extension.ok_or(unavailable)?;
+        let to = request.to.as_ref().map_or("", Jid::domain);
+        let mut cx = IqContext {
+            addressee,
+            domain: to,
+            now: SystemTime::now(),
+            uptime: self.started.elapsed(),
+            modules: &self.modules,
+            archive: &*self.archive,
+            extensions: &self.extensions,
+        };
+        if let Some((domain, service)) = self.subdomain_service(to) {
+            let is_discovery = matches!(&*child.ns, DISCO_INFO | DISCO_ITEMS);
+            let mut requests = service.iter().flat_map(|service| service.about().requests);
+            if !is_discovery && !requests.any(|ns| *ns == &*child.ns) {
+                return Err(unavailable.into());
+            }
+            (cx.domain, cx.extensions) = (domain, service);
+        }
+        extension.answer(&cx, request, child).await
+    }
+
+    /// Whether this address is a subdomain at which an extension answers. Returns `false` for
+    /// addresses with a local part, because such a subdomain has no accounts.
+    pub fn serves_subdomain(&self, address: &Jid) -> bool {
+        address.local().is_none() && self.subdomain_service(address.domain()).is_some()
+    }
+
+    /// Finds the extension that answers at the subdomain `name`. Returns the served domain above
+    /// the subdomain, and a slice with only this extension. Returns `None` if no extension answers
+    /// there, or if `name` is reserved for another service.
+    fn subdomain_service<'a>(&self, name: &'a str) -> Option<(&'a str, &[Box<dyn Extension>])> {
+        let (label, domain) = name.split_once('.')?;
+        let index = *self.by_subdomain.get(label)?;
+        let is_reserved = self.modules.reserved_domains.contains(name);
+        let is_served = self.modules.serves(domain) && !is_reserved;
+        Some((domain, self.extensions.get(index..=index)?)).filter(|_| is_served)
+    }
+
+    /// Whether an IQ request to the server changes the account of its sender. If so, the home node
+    /// of that account has to answer it, because only that node changes the account.
+    pub fn changes_sender_account(&self, request: &Stanza) -> bool {
+        let Some(child) = &request.child else { return false };
+        if request.to.as_ref().is_some_and(|to| self.serves_subdomain(to)) {
+            return false;
+        }
+        let extension =
+            self.by_namespace.get(&*child.ns).and_then(|index| self.extensions.get(*index));
+        extension.is_some_and(|extension| {
+            extension.about().sender_account_requests.contains(&&*child.ns)
+        })
+    }
+
+    /// The flag that this request of a client to its own account sets or clears for the client's
+    /// session, for example to turn on message carbons. `None` if the request changes no flag.
+    pub fn session_flag_change(&self, request: &Stanza) -> Option<SessionFlagChange> {
+        let child = request.child.as_ref()?;
+        let extension =
+            self.by_namespace.get(&*child.ns).and_then(|index| self.extensions.get(*index))?;
+        extension.session_flag_change(request, child)
+    }
+
+    /// The extensions' verdict on a stanza that comes from another server or a component.
+    pub fn filter_external(&self, stanza: &Stanza) -> HookVerdict {
+        self.first_objection(|hooks| hooks.filter_external(&self.modules, stanza))
+    }
+
+    /// The extensions' verdict on a stanza that an account of this server sends.
+    pub fn filter_sent(&self, stanza: &Stanza) -> HookVerdict {
+        self.first_objection(|hooks| hooks.filter_sent(&self.modules, stanza))
+    }
+
+    /// The extensions' verdict on a stanza that arrives for an account of this server.
+    pub fn filter_arriving(&self, stanza: &Stanza) -> HookVerdict {
+        self.first_objection(|hooks| hooks.filter_arriving(&self.modules, stanza))
+    }
+
+    /// Whether the extensions let a stanza pass from its sender to its recipient, if both are
+    /// accounts of this server.
+    pub fn allows(&self, stanza: &Stanza) -> bool {
+        self.filter_sent(stanza) == HookVerdict::Pass
+            && self.filter_arriving(stanza) == HookVerdict::Pass
+    }
+
+    /// Removes from a message what only servers need, such as `<private/>` (XEP-0280 §9).
+    pub fn clean_for_delivery(&self, message: &mut Stanza) {
+        self.message_hooks.iter().for_each(|hooks| hooks.clean_for_delivery(message));
+    }
+
+    /// Returns effects that send copies of a message to other sessions of its sender or its
+    /// recipient (XEP-0280).
+    pub fn copies_for_sessions(&self, message: &Stanza, side: CopySide<'_>) -> Vec<Effect> {
+        let copies =
+            |hooks: &Arc<dyn MessageHooks>| hooks.copies_for_sessions(&self.modules, message, side);
+        self.message_hooks.iter().flat_map(copies).collect()
+    }
+
+    /// The hooks of extensions for messages to clients that are not connected.
+    pub fn offline_client_hooks(&self) -> impl Iterator<Item = &dyn OfflineClientHooks> {
+        let indexes = self.offline_client_hook_indexes.iter();
+        indexes.filter_map(|index| self.extensions.get(*index)?.offline_client_hooks())
+    }
+
+    /// The hooks of extensions for presence and PEP events.
+    pub fn presence_hooks(&self) -> impl Iterator<Item = &dyn PresenceHooks> {
+        let indexes = self.presence_hook_indexes.iter();
+        indexes.filter_map(|index| self.extensions.get(*index)?.presence_hooks())
+    }
+
+    /// The presence that is sent in place of `presence`, which a client of `account` has sent.
+    /// Extensions may have added to it, for example the hash of an avatar.
+    pub fn complete_presence<'a>(
+        &self,
+        account: &BareJid,
+        presence: &'a Stanza,
+    ) -> Cow<'a, Stanza> {
+        self.presence_hooks().fold(Cow::Borrowed(presence), |presence, hooks| {
+            let completed = hooks.complete_presence(&self.modules, account, &presence);
+            completed.map_or(presence, Cow::Owned)
+        })
+    }
+
+    /// Offers a stanza to the extensions, until one handles it. The stanza is addressed to one of
+    /// this server's domains and is not a request. Returns `false` if no extension handles it.
+    pub fn handle_host_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) -> bool {
+        self.extensions.iter().any(|extension| extension.handle_host_stanza(router, stanza))
+    }
+
+    /// The extension that has sent the IQ request with this id, and the two numbers in the id: the
+    /// random part of the sending node's id, and the number of the request. `None` if no extension
+    /// has sent the request.
+    pub fn requester(&self, id: &str) -> Option<(&dyn Extension, (u64, u64))> {
+        self.requesters.iter().find_map(|(prefix, index)| {
+            let node_and_number = decode_request_id(prefix, id)?;
+            Some((self.extensions.get(*index)?.as_ref(), node_and_number))
+        })
+    }
+
+    /// Runs `inspect` on the hooks of one extension after the other. Returns the first verdict
+    /// other than [`HookVerdict::Pass`], or `Pass` if there is none.
+    fn first_objection(&self, inspect: impl Fn(&dyn StanzaHooks) -> HookVerdict) -> HookVerdict {
+        for hooks in &self.stanza_hooks {
+            match inspect(hooks.as_ref()) {
+                HookVerdict::Pass => {}
+                objection => return objection,
+            }
+        }
+        HookVerdict::Pass
+    }
+}

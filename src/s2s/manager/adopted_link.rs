@@ -1,0 +1,89 @@
+//! Links that use a stream opened by the other server (XEP-0288) instead of one opened by this
+//! node. A link carries stanzas from one local domain to one remote domain. The task of the stream
+//! (`s2s/connection`) writes the link's stanzas.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tracing::info;
+
+use crate::cluster::ephemeral_rows::S2sLinkState;
+use crate::net::ack_tracker::OutboxToken;
+use crate::net::outbox::OutboxItem;
+use crate::s2s::manager::link::{S2sLink, S2sLinkProperties, StreamInitiator};
+use crate::s2s::manager::links::{LINK_NUMBER_BIT, S2sLinks};
+use crate::s2s::manager::transit::TransitToken;
+use crate::s2s::negotiation::DomainPair;
+
+impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
+    /// A number for a new link. Its row in the cluster's table of links has the same number.
+    pub(super) fn next_number(&self) -> u64 {
+        LINK_NUMBER_BIT | self.next.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Creates a link, but does not add it to the table of this node's links.
+    pub(super) fn new_link(
+        &self,
+        pair: &DomainPair,
+        number: u64,
+        initiator: StreamInitiator,
+    ) -> S2sLink<TransitToken<T>> {
+        let bytes_max = self.trust.config.queue_bytes_max.bytes();
+        S2sLink::new(pair.clone(), number, bytes_max, initiator)
+    }
+
+    /// Adds a link that uses a stream opened by the other server. The caller must write the link's
+    /// stanzas to the stream, and remove the link with [`S2sLinks::remove_adopted_link`]. `None`:
+    /// this node has a link for the pair already, other nodes have `links_per_pair_max` links for
+    /// it, or this node is stopping.
+    pub fn adopt_incoming_stream(
+        self: &Arc<Self>,
+        pair: &DomainPair,
+        properties: S2sLinkProperties,
+    ) -> Option<Arc<S2sLink<TransitToken<T>>>> {
+        let (me, links_max) = (self.cluster.me().id, self.trust.config.links_per_pair_max);
+        let is_alive = |state: S2sLinkState| !matches!(state, S2sLinkState::Failed(_));
+        let rows = self.rows(pair);
+        let others = rows.iter().filter(|row| row.owner != me && is_alive(row.row.state));
+        if others.count() >= links_max {
+            return None;
+        }
+        let address = properties.address;
+        let link = {
+            let mut table = self.lock();
+            if table.links.get(pair).is_some() || table.is_stopping {
+                return None;
+            }
+            table.failed.remove(pair);
+            let link = Arc::new(self.new_link(pair, self.next_number(), StreamInitiator::Peer));
+            link.note_open(properties);
+            table.links.insert(Arc::clone(&link));
+            // under the same lock: without its row, the link would count as redundant
+            self.publish_state(&link, S2sLinkState::Open);
+            link
+        };
+        info!(theirs = %pair.theirs, %address, "using a stream opened by another server for stanzas to it");
+        self.active_count.fetch_add(1, Ordering::Relaxed);
+        // another node may have opened a link at the same time
+        self.close_if_redundant(&link);
+        Some(link)
+    }
+
+    /// Makes a link that uses the other server's stream accept no more stanzas. The caller sends
+    /// the stanzas that are already in the link's queue, or leaves them there for
+    /// [`S2sLinks::remove_adopted_link`].
+    pub fn drain_adopted_link(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
+        self.lock().drain(link);
+    }
+
+    /// Removes a link that has used the other server's stream and has ended. The stanzas in
+    /// `unwritten` and those left in the link's queue are routed again.
+    pub fn remove_adopted_link(
+        &self,
+        link: &Arc<S2sLink<TransitToken<T>>>,
+        unwritten: Vec<OutboxItem<TransitToken<T>>>,
+    ) {
+        self.remove_link(link, unwritten);
+        self.active_count.fetch_sub(1, Ordering::Relaxed);
+    }
+}

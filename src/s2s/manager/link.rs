@@ -1,0 +1,220 @@
+//! A link: the connection over which this node sends stanzas from one of its domains to one domain
+//! of another server. It has a queue, and properties that operators see.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+
+use crate::net::ack::S2sResumeParams;
+use crate::net::outbox::{Outbox, OutboxAction, OutboxItem, OutboxLevel};
+use crate::net::stanza_limit;
+use crate::s2s::negotiation::{DomainPair, S2sProof};
+use crate::util::metrics;
+
+/// A link to another server, open or being opened.
+#[derive(Debug)]
+pub struct S2sLink<T> {
+    /// The local and the remote domain.
+    pub pair: DomainPair,
+    /// Identifies the link on this node, and its row in the cluster's table of links. The number
+    /// stays the same when the link reconnects.
+    pub number: u64,
+    /// The stanzas that wait to be sent.
+    pub outbox: Outbox<T>,
+    /// Which side opened the stream.
+    pub initiator: StreamInitiator,
+    /// If this link replaces one whose connection was lost: how to resume the stream. `None`: a new
+    /// stream is opened.
+    pub(super) resume: Option<S2sLinkResumption>,
+    /// Notified when the link must end.
+    pub close_signal: Notify,
+    created_at: Instant,
+    /// Number of stanzas in both directions since the link was created: those queued for sending,
+    /// and those received.
+    stanzas: AtomicU64,
+    /// When the last stanza was queued or received, in milliseconds since `created_at`.
+    last_stanza_millis: AtomicU64,
+    properties: Mutex<Option<S2sLinkProperties>>,
+    is_write_paused: AtomicBool,
+    is_read_paused: AtomicBool,
+}
+
+/// Which side opened the stream of a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamInitiator {
+    /// This node has opened the stream.
+    ThisNode,
+    /// The other server has opened the stream (XEP-0288).
+    Peer,
+}
+
+/// How to resume a stream whose connection was lost (XEP-0198).
+#[derive(Debug, Clone)]
+pub(super) struct S2sLinkResumption {
+    /// The id of the stream, and how many stanzas each side has received.
+    pub(super) params: S2sResumeParams,
+    /// Number of stanzas at the head of the link's queue that the peer may have received on the
+    /// lost connection.
+    pub(super) unacknowledged_count: usize,
+}
+
+/// Properties of a link that are known as soon as it is open.
+#[derive(Debug, Clone)]
+pub struct S2sLinkProperties {
+    /// When the link was opened.
+    pub since: Instant,
+    /// The address of the other server.
+    pub address: SocketAddr,
+    /// How the server that has opened the stream has authenticated itself.
+    pub proof: S2sProof,
+    /// Whether the other server's certificate is valid for its domain.
+    pub has_valid_certificate: bool,
+    /// The TLS version and the cipher suite; `None`: the stream has no TLS.
+    pub tls: Option<(&'static str, &'static str)>,
+    /// Whether the stream carries stanzas in both directions.
+    pub is_bidirectional: bool,
+    /// The largest stanza that the other server accepts, in bytes (XEP-0478).
+    pub stanza_bytes_max: usize,
+}
+
+impl<T: Send> OutboxLevel for S2sLink<T> {
+    fn counted_bytes(&self) -> usize {
+        self.outbox.counted_bytes()
+    }
+
+    fn bytes_max(&self) -> usize {
+        self.outbox.bytes_max()
+    }
+}
+
+impl<T> S2sLink<T> {
+    pub(super) fn new(
+        pair: DomainPair,
+        number: u64,
+        bytes_max: usize,
+        initiator: StreamInitiator,
+    ) -> Self {
+        Self {
+            pair,
+            number,
+            outbox: Outbox::new(bytes_max),
+            initiator,
+            resume: None,
+            close_signal: Notify::new(),
+            created_at: Instant::now(),
+            stanzas: AtomicU64::new(0),
+            last_stanza_millis: AtomicU64::new(0),
+            properties: Mutex::default(),
+            is_write_paused: AtomicBool::new(false),
+            is_read_paused: AtomicBool::new(false),
+        }
+    }
+
+    /// Prepares a link that replaces a lost one. `backlog`: the stanzas that the peer may not have
+    /// received; they are sent first. `resume`: how to resume the stream of the lost connection.
+    pub(super) fn with_backlog(
+        mut self,
+        backlog: Vec<OutboxItem<T>>,
+        resume: Option<S2sLinkResumption>,
+    ) -> Self {
+        *self.stanzas.get_mut() = backlog.len() as u64;
+        self.outbox.put_back(backlog);
+        self.resume = resume;
+        self
+    }
+
+    /// Counts a stanza that was queued for sending or received. The link then no longer counts as
+    /// idle.
+    pub fn note_stanza(&self) {
+        self.stanzas.fetch_add(1, Ordering::Relaxed);
+        let millis = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.last_stanza_millis.store(millis, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_open(&self, properties: S2sLinkProperties) {
+        *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = Some(properties);
+    }
+
+    /// Whether the other server accepts stanzas of this size. `true` until the link is open,
+    /// because the server's limit is not known yet.
+    pub fn accepts_size(&self, bytes: usize) -> bool {
+        // most stanzas are small
+        if bytes <= stanza_limit::SMALLEST {
+            return true;
+        }
+        let properties = self.properties.lock().unwrap_or_else(PoisonError::into_inner);
+        properties.as_ref().is_none_or(|properties| bytes <= properties.stanza_bytes_max)
+    }
+
+    /// Records whether the rate limit pauses sending. Also counts each pause in the metric
+    /// `S2S_THROTTLED`.
+    pub fn note_write_paused(&self, is_paused: bool) {
+        if self.is_write_paused.swap(is_paused, Ordering::Relaxed) != is_paused && is_paused {
+            metrics::count(metrics::S2S_THROTTLED, "outgoing");
+        }
+    }
+
+    /// Records whether the rate limit pauses reading from this stream. Also counts each pause in
+    /// the metric `S2S_THROTTLED`, unless the other server has opened the stream: then
+    /// `IncomingStreamEntry::note_paused` counts it.
+    pub fn note_read_paused(&self, is_paused: bool) {
+        let has_started =
+            self.is_read_paused.swap(is_paused, Ordering::Relaxed) != is_paused && is_paused;
+        if has_started && self.initiator == StreamInitiator::ThisNode {
+            metrics::count(metrics::S2S_THROTTLED, "incoming");
+        }
+    }
+
+    /// Whether a rate limit pauses sending to the peer or reading from it.
+    pub fn is_rate_limited(&self) -> bool {
+        self.is_write_paused.load(Ordering::Relaxed) || self.is_read_paused.load(Ordering::Relaxed)
+    }
+
+    /// Takes the first `count` stanzas out of the queue: those that were already sent on the stream
+    /// that is being resumed. Only the task that writes to the link may call this.
+    pub(super) fn take_first(&self, count: usize) -> Vec<OutboxItem<T>> {
+        let mut first = VecDeque::new();
+        let mut cx = Context::from_waker(Waker::noop());
+        while first.len() < count {
+            match self.outbox.poll_take(&mut cx, &mut first, usize::MAX) {
+                Poll::Ready(OutboxAction::Write) => {}
+                Poll::Ready(OutboxAction::Finish(_)) | Poll::Pending => break,
+            }
+        }
+        let rest = first.split_off(count.min(first.len()));
+        self.outbox.put_back(rest.into());
+        first.into()
+    }
+
+    /// Number of stanzas in both directions since the link was created: those queued for sending,
+    /// and those received.
+    pub fn stanzas(&self) -> u64 {
+        self.stanzas.load(Ordering::Relaxed)
+    }
+
+    /// How long ago the last stanza was queued for sending, or received.
+    pub fn idle_time(&self) -> Duration {
+        let last = Duration::from_millis(self.last_stanza_millis.load(Ordering::Relaxed));
+        self.created_at.elapsed().saturating_sub(last)
+    }
+
+    /// How long ago the link was created, whether it is open or not.
+    pub fn age(&self) -> Duration {
+        self.created_at.elapsed()
+    }
+
+    /// The properties of the link, if it is open.
+    pub fn properties(&self) -> Option<S2sLinkProperties> {
+        self.properties.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Whether `other` is this link, and not only a link for the same domains.
+    pub(super) fn is_same(self: &Arc<Self>, other: &Arc<Self>) -> bool {
+        Arc::ptr_eq(self, other)
+    }
+}

@@ -1,0 +1,148 @@
+//! Why there is no link to another server, and the errors that the senders of waiting stanzas get.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::s2s::manager::resolver::ResolveError;
+use crate::s2s::negotiation::outgoing::S2sStreamError;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+
+/// Why a link to another server could not be opened, or has failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum S2sLinkError {
+    /// The server's address could not be found.
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    /// None of the server's addresses answers.
+    #[error("none of its servers can be reached")]
+    Unreachable(#[source] Arc<io::Error>),
+    /// The TLS handshake failed.
+    #[error("the TLS handshake failed")]
+    Tls(#[source] Arc<io::Error>),
+    /// The certificate does not match the domain's TLSA records.
+    #[error("its certificate is none of those that its domain names in DNS (DANE)")]
+    DaneMismatch,
+    /// The server violates the protocol, or refuses the connection.
+    #[error(transparent)]
+    Stream(#[from] S2sStreamError),
+    /// The link was not open within `queue_time_max`.
+    #[error("it takes too long to answer")]
+    Timeout,
+    /// The connection was closed or broke.
+    #[error("the connection has ended")]
+    ConnectionLost,
+}
+
+/// Why there is no link to another server: the kind of an [`S2sLinkError`], or why this node has
+/// not tried to open a link. Other nodes are sent only this kind, not the whole error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum S2sLinkErrorKind {
+    /// No server was found for the domain, or links to other servers are disabled.
+    NotFound,
+    /// The server cannot be reached, at least from this node.
+    Unreachable,
+    /// The server can be reached, but no link can be opened.
+    Refused,
+    /// The configuration or an operator's block forbids links to the server.
+    Forbidden,
+    /// This node has too many links, too many stanzas wait for them, or the node is stopping.
+    Full,
+    /// The stanza is larger than the server accepts.
+    TooLarge,
+}
+
+impl S2sLinkError {
+    /// The kind of this error, which can be sent to other nodes.
+    pub fn kind(&self) -> S2sLinkErrorKind {
+        match self {
+            Self::Resolve(ResolveError::QueryFailed { .. }) => S2sLinkErrorKind::Unreachable,
+            Self::Resolve(_) => S2sLinkErrorKind::NotFound,
+            Self::Unreachable(_) | Self::Timeout | Self::ConnectionLost => {
+                S2sLinkErrorKind::Unreachable
+            }
+            Self::Stream(_) | Self::Tls(_) | Self::DaneMismatch => S2sLinkErrorKind::Refused,
+        }
+    }
+}
+
+impl S2sLinkErrorKind {
+    const ALL: [Self; 6] = [
+        Self::NotFound,
+        Self::Unreachable,
+        Self::Refused,
+        Self::Forbidden,
+        Self::Full,
+        Self::TooLarge,
+    ];
+
+    /// The number that stands for this kind in messages to other nodes.
+    pub fn code(self) -> u8 {
+        self as u8
+    }
+
+    /// The kind with this number. An unknown number, which a newer version has sent, is read as
+    /// [`Self::Refused`].
+    pub fn from_code(code: u8) -> Self {
+        Self::ALL.into_iter().find(|kind| kind.code() == code).unwrap_or(Self::Refused)
+    }
+
+    /// The error for the sender of a stanza (RFC 6120 §10.4).
+    pub fn stanza_error(self) -> StanzaError {
+        match self {
+            Self::NotFound => StanzaCondition::RemoteServerNotFound.into(),
+            Self::Unreachable => StanzaError::from(StanzaCondition::RemoteServerTimeout)
+                .with_text("the server of that domain cannot be reached"),
+            Self::Refused => StanzaError::from(StanzaCondition::RemoteServerTimeout)
+                .with_text("no secure connection to the server of that domain is possible"),
+            Self::Forbidden => StanzaError::from(StanzaCondition::Forbidden)
+                .with_text("this server does not exchange messages with that domain"),
+            Self::Full => StanzaCondition::ResourceConstraint.into(),
+            Self::TooLarge => StanzaError::from(StanzaCondition::PolicyViolation)
+                .with_text("the server of that domain accepts nothing as large as this"),
+        }
+    }
+
+    /// The kind's name in metrics and in the output of commands.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::NotFound => "not-found",
+            Self::Unreachable => "unreachable",
+            Self::Refused => "refused",
+            Self::Forbidden => "forbidden",
+            Self::Full => "full",
+            Self::TooLarge => "too-large",
+        }
+    }
+}
+
+/// The maximum pause before a server is tried again: `first` after one failure, doubled with each
+/// further consecutive failure, up to `longest` (RFC 6120 §3.3).
+pub(super) fn retry_pause_max(failure_count: u32, first: Duration, longest: Duration) -> Duration {
+    let factor = 1u32.checked_shl(failure_count.saturating_sub(1)).unwrap_or(u32::MAX);
+    first.saturating_mul(factor.max(1)).min(longest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_pause_doubles_up_to_the_maximum() {
+        let pause_seconds = |failure_count| {
+            retry_pause_max(failure_count, Duration::from_secs(5), Duration::from_secs(300))
+                .as_secs()
+        };
+        let pauses: Vec<u64> =
+            [0, 1, 2, 3, 6, 7, 32, 33, u32::MAX].into_iter().map(pause_seconds).collect();
+        assert_eq!(pauses, [5, 5, 10, 20, 160, 300, 300, 300, 300]);
+    }
+
+    #[test]
+    fn link_error_kind_round_trip() {
+        for kind in S2sLinkErrorKind::ALL {
+            assert_eq!(S2sLinkErrorKind::from_code(kind.code()), kind);
+        }
+        assert_eq!(S2sLinkErrorKind::from_code(77), S2sLinkErrorKind::Refused);
+    }
+}

@@ -1,0 +1,76 @@
+//! Applies the rate limit of a server to a link: for writing, and also for reading if the link
+//! carries stanzas in both directions. Outgoing stanzas above the rate wait in the link's queue,
+//! whose limits apply. Incoming stanzas above the rate wait unread in the kernel.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use crate::net::outbox::OutboxItem;
+use crate::net::rate_limit::TrafficRateLimit;
+use crate::net::traffic_meters::{StreamRateLimiter, TrafficMeters};
+use crate::s2s::manager::link::S2sLink;
+
+/// The rate limiter for one direction of a link.
+#[derive(Debug, Default)]
+pub struct S2sLinkRateLimiter {
+    rate: TrafficRateLimit,
+    limiter: StreamRateLimiter,
+}
+
+impl S2sLinkRateLimiter {
+    /// Creates a limiter that applies the limit `rate`.
+    pub fn new(rate: TrafficRateLimit) -> Self {
+        Self { rate, limiter: StreamRateLimiter::default() }
+    }
+
+    /// Until when the rate limit pauses sending from the link's queue; `None`: there is no pause.
+    /// Also records in `link` whether stanzas wait for the end of a pause.
+    pub fn write_paused_until<T>(&self, link: &S2sLink<T>) -> Option<Instant> {
+        let paused_until = self.paused_until();
+        if !self.rate.is_unlimited() {
+            link.note_write_paused(paused_until.is_some() && !link.outbox.is_empty());
+        }
+        paused_until
+    }
+
+    /// Until when the rate limit pauses the link in this limiter's direction, reading or writing;
+    /// `None`: there is no pause.
+    pub fn paused_until(&self) -> Option<Instant> {
+        if self.rate.is_unlimited() { None } else { self.limiter.next_allowed_at() }
+    }
+
+    /// How many stanzas may be taken from the link's queue at once: one if there is a rate limit,
+    /// otherwise any number.
+    pub fn stanzas_max(&self) -> usize {
+        if self.rate.is_unlimited() { usize::MAX } else { 1 }
+    }
+
+    /// Counts stanzas that are being sent to the domain `theirs`. All streams of that domain share
+    /// one meter, which is in `rates`.
+    pub fn count_stanzas<T>(
+        &mut self,
+        rates: &TrafficMeters,
+        theirs: &str,
+        stanzas: &VecDeque<OutboxItem<T>>,
+    ) {
+        if stanzas.is_empty() {
+            return;
+        }
+        let bytes = stanzas.iter().map(|item| item.bytes.len()).sum();
+        self.count_traffic(rates, theirs, bytes, u32::try_from(stanzas.len()).unwrap_or(u32::MAX));
+    }
+
+    /// Counts bytes and stanzas that are being sent or were received. All streams of the domain
+    /// `theirs` share one meter, which is in `rates`.
+    pub fn count_traffic(
+        &mut self,
+        rates: &TrafficMeters,
+        theirs: &str,
+        bytes: usize,
+        stanzas: u32,
+    ) {
+        if !self.rate.is_unlimited() {
+            self.limiter.count(rates, (theirs, self.rate), (bytes, stanzas));
+        }
+    }
+}

@@ -1,0 +1,467 @@
+//! The table of this node's links to other servers, and of pairs of domains whose link has failed.
+//! Stanzas wait in the queue of a link until it is open, and are routed again if it fails.
+//!
+//! The router decides which node's link carries a stanza, by the rules in `link_selection`.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+use smallvec::SmallVec;
+use tokio::sync::Semaphore;
+use tracing::{debug, error};
+
+use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange, S2sLinkRow, S2sLinkState};
+use crate::cluster::ephemeral_table::TableEntry;
+use crate::cluster::handle::Cluster;
+use crate::net::ack_tracker::OutboxToken;
+use crate::net::outbox::{OutboxError, OutboxItem};
+use crate::net::stanza_limit;
+use crate::net::traffic_meters::TrafficMeters;
+use crate::s2s::manager::flow_queues::{FlowQueues, S2sRoute};
+use crate::s2s::manager::link::{S2sLink, StreamInitiator};
+use crate::s2s::manager::link_error::{S2sLinkError, S2sLinkErrorKind, retry_pause_max};
+use crate::s2s::manager::link_index::S2sLinkIndex;
+use crate::s2s::manager::link_selection;
+use crate::s2s::manager::received_stanza;
+use crate::s2s::manager::resolver::S2sResolver;
+use crate::s2s::manager::transit::{FlowTransit, TransitToken};
+use crate::s2s::manager::trust::Trust;
+use crate::s2s::negotiation::{DomainPair, S2sPolicy};
+use crate::util::supervision::spawn;
+
+/// This bit is set in the number of every link, and in no session number. Links and sessions have
+/// rows in the same replicated table, so their numbers must differ.
+pub(super) const LINK_NUMBER_BIT: u64 = 1 << 63;
+
+/// Maximum number of links that are being opened at the same time. Further links wait, at most for
+/// `queue_time_max`. Unmeasured default: each needs DNS lookups and a TLS handshake.
+const OPENING_MAX: usize = 256;
+
+/// Maximum number of dialback verifications at the same time. Further verifications wait; their
+/// time limit includes the wait. Unmeasured default.
+const DIALBACKS_MAX: usize = 64;
+
+/// Maximum number of pairs of domains whose failed link is recorded. This number of pairs takes
+/// about 1 MB (not measured). If there are more, a further failure is not recorded, and a link for
+/// its pair may be opened again at once.
+const FAILED_MAX: usize = 10_000;
+
+/// Limit for the total size of the stanzas that wait for this node's links, as a multiple of
+/// `queue_bytes_max`. Above it, this node opens no further link. The stanzas in `flow_queues` are
+/// counted separately, with the same limit. Unmeasured default.
+const FULL_QUEUES_MAX: usize = 256;
+
+/// The links of this node to other servers. `T` is the type of delivery tokens: each stanza has
+/// one, which stands for the responsibility to deliver it.
+#[derive(Debug)]
+pub struct S2sLinks<T> {
+    pub(super) trust: Arc<Trust>,
+    pub(super) resolver: Arc<S2sResolver>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) open_permits: Semaphore,
+    pub(super) dialback_permits: Semaphore,
+    table: Mutex<S2sLinkTable<T>>,
+    /// The traffic that each server has sent to this node, counted to apply the rate limit of that
+    /// server.
+    pub incoming_rates: TrafficMeters,
+    /// The traffic that this node has sent to each server, counted to apply the rate limit of that
+    /// server.
+    pub outgoing_rates: TrafficMeters,
+    /// Keeps stanzas in order until another server or node has received them.
+    pub flow_queues: FlowQueues<T>,
+    /// Passes to the router the stanzas that other servers send on links opened by this node.
+    pub(super) received_sink: received_stanza::S2sStanzaSink,
+    pub(super) next: AtomicU64,
+    /// The number of links that have not ended, including those that accept no further stanzas.
+    pub(super) active_count: AtomicUsize,
+}
+
+#[derive(Debug)]
+pub(super) struct S2sLinkTable<T> {
+    pub(super) links: S2sLinkIndex<TransitToken<T>>,
+    pub(super) failed: HashMap<DomainPair, FailedS2sLink>,
+    /// Links that accept no further stanzas but still send earlier ones, by number. Each has a list
+    /// of the flows that wait for its end.
+    pub(super) draining: HashMap<u64, Vec<Arc<FlowTransit>>>,
+    pub(super) is_stopping: bool,
+}
+
+/// A pair of domains whose link has failed.
+#[derive(Debug, Clone)]
+pub struct FailedS2sLink {
+    /// The number of consecutive failures.
+    pub failure_count: u32,
+    /// Until this time, this node opens no link for this pair of domains.
+    pub retry_at: Instant,
+    /// The cause of the last failure.
+    pub error: S2sLinkError,
+    /// Identifies the link's row in the cluster's table of links, which tells other nodes of the
+    /// failure.
+    number: u64,
+}
+
+impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
+    /// A table without links. Stanzas that other servers send on its links go to `received_sink`.
+    pub fn new(
+        trust: Arc<Trust>,
+        resolver: Arc<S2sResolver>,
+        cluster: Arc<Cluster>,
+        received_sink: received_stanza::S2sStanzaSink,
+    ) -> Arc<Self> {
+        let (links, failed, draining) = (S2sLinkIndex::default(), HashMap::new(), HashMap::new());
+        let table = S2sLinkTable { links, failed, draining, is_stopping: false };
+        let queue_bytes_max = trust.config.queue_bytes_max.bytes();
+        let flow_queues =
+            FlowQueues::new(queue_bytes_max, queue_bytes_max.saturating_mul(FULL_QUEUES_MAX));
+        Arc::new(Self {
+            trust,
+            resolver,
+            cluster,
+            open_permits: Semaphore::new(OPENING_MAX),
+            dialback_permits: Semaphore::new(DIALBACKS_MAX),
+            table: Mutex::new(table),
+            incoming_rates: TrafficMeters::default(),
+            outgoing_rates: TrafficMeters::default(),
+            flow_queues,
+            received_sink,
+            next: AtomicU64::new(0),
+            active_count: AtomicUsize::new(0),
+        })
+    }
+
+    /// How other servers are authenticated, and which are allowed.
+    pub fn trust(&self) -> &Arc<Trust> {
+        &self.trust
+    }
+
+    /// The rows of the cluster's table of links for a pair of domains: links of all nodes that are
+    /// open or being opened, and failures.
+    pub fn rows(&self, pair: &DomainPair) -> SmallVec<[TableEntry<S2sLinkRow>; 2]> {
+        let mut rows = self.cluster.tables().s2s_links.find(pair.theirs.as_str());
+        rows.retain(|entry| *entry.row.ours == *pair.ours.as_str());
+        rows
+    }
+
+    /// Queues a stanza for the link with this number, and returns the link. If the link accepts no
+    /// more stanzas but still sends earlier ones, the stanza's flow (all stanzas from one address
+    /// to another) has to wait until the link has ended.
+    ///
+    /// # Errors
+    /// [`OutboxError`], with the stanza, if the link accepts no more stanzas or its queue is full.
+    pub fn enqueue(
+        &self,
+        pair: &DomainPair,
+        number: u64,
+        mut item: OutboxItem<TransitToken<T>>,
+    ) -> Result<Arc<S2sLink<TransitToken<T>>>, OutboxError<TransitToken<T>>> {
+        loop {
+            let link = {
+                let mut table = self.lock();
+                match table.links.get(pair).filter(|link| link.number == number) {
+                    Some(link) => Arc::clone(link),
+                    None => {
+                        let waiting_flows = table.draining.get_mut(&number);
+                        waiting_flows
+                            .into_iter()
+                            .for_each(|flows| flows.extend(item.token.transit.clone()));
+                        return Err(OutboxError::Closed(item));
+                    }
+                }
+            };
+            match link.outbox.push(item.bytes, item.token) {
+                Ok(()) => {
+                    link.note_stanza();
+                    return Ok(link);
+                }
+                // the link was replaced after a reconnect, or is no longer in the table
+                Err(OutboxError::Closed(returned)) => item = returned,
+                Err(full @ OutboxError::Full(_)) => return Err(full),
+            }
+        }
+    }
+
+    /// Whether a stanza of this size may take a route. `true` for a route to another node, which
+    /// checks the size itself.
+    pub fn accepts_size(&self, pair: &DomainPair, route: S2sRoute, bytes: usize) -> bool {
+        let S2sRoute::Link(number) = route else { return true };
+        // most stanzas are small
+        if bytes <= stanza_limit::SMALLEST {
+            return true;
+        }
+        let table = self.lock();
+        let link = table.links.get(pair).filter(|link| link.number == number);
+        link.is_none_or(|link| link.accepts_size(bytes))
+    }
+
+    /// Returns the number that identifies this node's link for a pair of domains. Opens a link if
+    /// there is none.
+    ///
+    /// # Errors
+    /// Why no link can be opened.
+    pub(super) fn get_or_open(
+        self: &Arc<Self>,
+        pair: &DomainPair,
+    ) -> Result<u64, S2sLinkErrorKind> {
+        if let Some(link) = self.lock().links.get(pair) {
+            return Ok(link.number);
+        }
+        // called without the lock, because `policy` may read the disk
+        let policy = self.trust.policy(&pair.theirs);
+        let mut table = self.lock();
+        if let Some(link) = table.links.get(pair) {
+            return Ok(link.number);
+        }
+        if let Some(failed) =
+            table.failed.get(pair).filter(|failed| failed.retry_at > Instant::now())
+        {
+            return Err(failed.error.kind());
+        }
+        let config = &self.trust.config;
+        if !config.enabled {
+            return Err(S2sLinkErrorKind::NotFound);
+        }
+        let policy = policy.ok_or(S2sLinkErrorKind::Forbidden)?;
+        let waiting_bytes: usize = table.links.iter().map(|link| link.outbox.len()).sum();
+        let queue_bytes_max = config.queue_bytes_max.bytes();
+        if table.links.opened_count() >= config.links_per_node_max
+            || waiting_bytes >= queue_bytes_max.saturating_mul(FULL_QUEUES_MAX)
+            || table.is_stopping
+        {
+            return Err(S2sLinkErrorKind::Full);
+        }
+        let number = self.next_number();
+        self.start_link(&mut table, self.new_link(pair, number, StreamInitiator::ThisNode), policy);
+        Ok(number)
+    }
+
+    /// Adds a link to the table and starts its task.
+    pub(super) fn start_link(
+        self: &Arc<Self>,
+        table: &mut S2sLinkTable<T>,
+        link: S2sLink<TransitToken<T>>,
+        policy: S2sPolicy,
+    ) {
+        let link = Arc::new(link);
+        table.links.insert(Arc::clone(&link));
+        self.publish_state(&link, S2sLinkState::Opening);
+        let (links, supervised) = (Arc::clone(self), Arc::clone(&link));
+        let task = spawn(Arc::clone(self).run_link(link, policy));
+        spawn(async move {
+            if task.await.is_err() {
+                error!(theirs = %supervised.pair.theirs, "the task of a link to another server panicked; the link is closed");
+                links.active_count.fetch_sub(1, Ordering::Relaxed);
+                links.remove_link(&supervised, Vec::new());
+            }
+        });
+    }
+
+    /// Publishes the state of a link to all nodes.
+    pub(super) fn publish_state(&self, link: &S2sLink<TransitToken<T>>, state: S2sLinkState) {
+        let (ours, theirs) = (link.pair.ours.as_str().into(), link.pair.theirs.as_str().into());
+        self.cluster
+            .put_row(link.number, EphemeralRow::S2sLink(S2sLinkRow { ours, theirs, state }));
+    }
+
+    /// Publishes to all nodes that a link is open. Does nothing if this node has already given up
+    /// the link in favour of a link of another node. Otherwise the other node might give up its own
+    /// link as well.
+    pub(super) fn publish_open(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
+        // `close_if_redundant` decides under the same lock, and so either before this or after it
+        let table = self.lock();
+        if table.links.contains(link) {
+            self.publish_state(link, S2sLinkState::Open);
+        }
+    }
+
+    /// Records that a link failed. Returns the pause before the next attempt.
+    pub(super) fn note_failure(
+        &self,
+        link: &S2sLink<TransitToken<T>>,
+        error: S2sLinkError,
+    ) -> Duration {
+        let S2sLink { pair, number, .. } = link;
+        let config = &self.trust.config;
+        let (retry_after_min, retry_after_max) =
+            (config.retry_after_min.get(), config.retry_after_max.get());
+        let mut table = self.lock();
+        let now = Instant::now();
+        if table.failed.len() >= FAILED_MAX {
+            table.failed.retain(|_, failed| failed.retry_at > now);
+        }
+        let failure_count = table.failed.get(pair).map_or(0, |failed| failed.failure_count) + 1;
+        let pause_max = retry_pause_max(failure_count, retry_after_min, retry_after_max);
+        // random, so that not all nodes and servers reconnect at the same moment (RFC 6120 §3.3)
+        let pause = pause_max.mul_f64(rand::rng().random_range(0.5..=1.0));
+        if table.failed.len() < FAILED_MAX {
+            table.failed.insert(
+                pair.clone(),
+                FailedS2sLink { failure_count, retry_at: now + pause, error, number: *number },
+            );
+        }
+        pause
+    }
+
+    /// Forgets earlier failures of the link for a pair of domains, because the link was opened.
+    pub(super) fn note_success(&self, pair: &DomainPair) {
+        self.lock().failed.remove(pair);
+    }
+
+    /// Handles changes of link rows: if another node has opened a link for the same pair of domains
+    /// as this node, one of the two links may have to end.
+    pub fn handle_row_changes(self: &Arc<Self>, changes: &[RowChange]) {
+        let me = self.cluster.me().id;
+        let rows = changes.iter().filter(|change| change.owner != me);
+        let open = rows.filter_map(|change| match &change.new {
+            // a link that is still being opened may fail
+            Some(EphemeralRow::S2sLink(row)) if row.state == S2sLinkState::Open => Some(row),
+            _ => None,
+        });
+        let own_links: Vec<_> = {
+            let table = self.lock();
+            open.filter_map(|row| table.links.find(&row.ours, &row.theirs)).cloned().collect()
+        };
+        own_links.iter().for_each(|link| self.close_if_redundant(link));
+    }
+
+    /// Ends a link if other nodes have links for the same domains, and the rule in `link_selection`
+    /// does not keep the link of this node.
+    pub(super) fn close_if_redundant(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
+        let leaving = self.leaving_nodes();
+        // locked until the link has left the table: see `publish_open`
+        let mut table = self.lock();
+        if !table.links.contains(link)
+            || link_selection::keeps_own_link(
+                &self.rows(&link.pair),
+                self.selection_context(&leaving),
+            )
+        {
+            return;
+        }
+        table.drain(link);
+        drop(table);
+        debug!(theirs = %link.pair.theirs, "closing this link: other nodes have links for the same domains");
+        link.close_signal.notify_one();
+    }
+
+    /// All links of this node that accept stanzas.
+    pub fn all(&self) -> Vec<Arc<S2sLink<TransitToken<T>>>> {
+        self.lock().links.iter().cloned().collect()
+    }
+
+    /// All pairs of domains whose link has failed.
+    pub fn failed_links(&self) -> Vec<(DomainPair, FailedS2sLink)> {
+        let table = self.lock();
+        table.failed.iter().map(|(pair, failed)| (pair.clone(), failed.clone())).collect()
+    }
+
+    /// Ends the links that this node has opened to a domain, after sending their queues. Returns
+    /// the number of these links. Also forgets earlier failures, so that new links can be opened at
+    /// once.
+    pub fn close_links_to(&self, theirs: &str) -> usize {
+        self.lock().failed.retain(|pair, failed| {
+            let is_match = pair.theirs.as_str() == theirs;
+            if is_match {
+                self.cluster.remove_row(failed.number);
+            }
+            !is_match
+        });
+        let is_match = |link: &Arc<S2sLink<TransitToken<T>>>| {
+            link.initiator == StreamInitiator::ThisNode && link.pair.theirs.as_str() == theirs
+        };
+        let links: Vec<_> = self.all().into_iter().filter(is_match).collect();
+        links.iter().for_each(|link| self.close_link(link));
+        links.len()
+    }
+
+    fn close_link(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
+        self.lock().drain(link);
+        link.close_signal.notify_one();
+    }
+
+    /// Ends all links after sending their queues, because the node is stopping.
+    pub fn stop(&self) {
+        self.lock().is_stopping = true;
+        self.all().iter().for_each(|link| self.close_link(link));
+    }
+
+    /// Whether [`Self::stop`] was called.
+    pub fn is_stopping(&self) -> bool {
+        self.lock().is_stopping
+    }
+
+    /// The number of links that still have stanzas to send, plus one if stanzas wait in
+    /// `flow_queues`. A stopping node waits until this is 0.
+    pub fn busy_count(&self) -> usize {
+        let table = self.lock();
+        let links = table.links.iter().filter(|link| !link.outbox.is_empty()).count();
+        links + table.draining.len() + usize::from(!self.flow_queues.is_empty())
+    }
+
+    /// The number of links that have not ended, including those that take no further stanzas.
+    pub fn active_count(&self) -> usize {
+        self.active_count.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, S2sLinkTable<T>> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::cluster::driver;
+    use crate::cluster::keyring::Keyring;
+    use crate::cluster::node::{ClusterNode, NodeId};
+    use crate::net::peer_certificate::Roots;
+    use crate::net::tls::Certificates;
+    use crate::s2s::manager::config::Config;
+    use crate::xml::limits::Limits;
+    use crate::xmpp::jid::Domain;
+
+    #[tokio::test]
+    async fn link_that_was_ended_while_it_was_opened_is_not_published_as_open() {
+        let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+        let me = ClusterNode { id: NodeId::new(1, 1), name: "a".parse().expect("a name") };
+        let keyring = Keyring::new("0123456789abcdef").expect("long enough");
+        let cluster_config = crate::cluster::config::Config { listen, ..Default::default() };
+        let (cluster, _events, _thread) =
+            driver::start(cluster_config, &keyring, me).expect("a free port");
+        // without DNS; every link is redundant, as if other nodes had as many as are allowed
+        let config = Config { enabled: false, links_per_pair_max: 0, ..Config::default() };
+        let resolver = Arc::new(S2sResolver::new(&config).expect("a resolver"));
+        let certificates = Arc::new(Certificates::read(Vec::new()).expect("no files"));
+        let serves = Arc::new(|_: &str| true);
+        let trust = Trust::new(config, certificates, keyring, Roots::none(), serves, 10_000, None);
+        let (channels, _receiver) = mpsc::channel(1);
+        let limits = Limits::client();
+        let sink = received_stanza::S2sStanzaSink { channels, limits, slowed: Arc::default() };
+        let links = S2sLinks::<()>::new(trust, resolver, cluster, sink);
+        let domain = |text| Domain::parse(text).expect("a domain");
+        let pair = DomainPair { ours: domain("a.example"), theirs: domain("b.example") };
+        let states = || links.rows(&pair).iter().map(|row| row.row.state).collect::<Vec<_>>();
+        let add_link = || {
+            let number = links.next_number();
+            let link = Arc::new(links.new_link(&pair, number, StreamInitiator::ThisNode));
+            links.lock().links.insert(Arc::clone(&link));
+            links.publish_state(&link, S2sLinkState::Opening);
+            link
+        };
+
+        let ended = add_link();
+        links.close_if_redundant(&ended);
+        links.publish_open(&ended);
+        assert_eq!(states(), [S2sLinkState::Opening]);
+        links.remove_link(&ended, Vec::new());
+
+        links.publish_open(&add_link());
+        assert_eq!(states(), [S2sLinkState::Open]);
+    }
+}

@@ -1,0 +1,245 @@
+//! The sending side of one stream to another server. It holds the stanzas between the queue of a
+//! link and the socket. If the peer acknowledges stanzas (XEP-0198), it also holds the stanzas that
+//! are not acknowledged yet. At the end of the stream, it returns the stanzas that the peer may not
+//! have received.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use crate::net::ack;
+use crate::net::ack_tracker::OutboxToken;
+use crate::net::ack_window::{AckTooHigh, AckWindow};
+use crate::net::outbox::{Outbox, OutboxItem};
+use crate::xmpp::stanza::is_stanza;
+
+/// If this many bytes wait for the socket, no further stanzas are taken from the link's queue.
+/// Unmeasured default: enough to fill one write to the socket.
+const OUTBOX_BYTES_MAX: usize = 64 << 10;
+
+/// The data that waits for a stream's socket, and the stanzas that wait for the peer's
+/// acknowledgement.
+#[derive(Debug)]
+pub struct S2sStreamSender<T> {
+    /// Stanzas and other elements that the connection still has to write.
+    outbox: Outbox<T>,
+    /// The unacknowledged stanzas; `None` if the peer does not acknowledge stanzas.
+    window: Option<AckWindow<OutboxItem<T>>>,
+    /// When this server requested the acknowledgement that it waits for; `None`: it waits for none.
+    ack_requested_at: Option<Instant>,
+    /// Whether reading is paused, so that acknowledgements wait unread.
+    is_reading_paused: bool,
+    /// While `outbox` has more bytes than this, [`Self::send_element`] refuses stream elements,
+    /// such as acknowledgements.
+    elements_bytes_max: usize,
+}
+
+/// Too many bytes wait for the peer's socket: the peer sends requests, but does not read the
+/// answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the peer does not read the answers to its requests")]
+pub struct PeerNotReading;
+
+impl<T: OutboxToken> S2sStreamSender<T> {
+    /// The sending side of a new stream, which carries no stanzas yet. While more than
+    /// `elements_bytes_max` bytes wait for the socket, [`Self::send_element`] fails.
+    pub fn new(elements_bytes_max: usize) -> Self {
+        // the outbox has no limit of its own: `has_room` and `send_element` limit what is added
+        Self {
+            outbox: Outbox::new(usize::MAX),
+            window: None,
+            ack_requested_at: None,
+            is_reading_paused: false,
+            elements_bytes_max,
+        }
+    }
+
+    /// The stanzas and other elements that the connection still has to write.
+    pub fn outbox(&self) -> &Outbox<T> {
+        &self.outbox
+    }
+
+    /// Declares that the stream also carries stanzas, from a queue of at most `queue_bytes_max`
+    /// bytes. Raises the limit for stream elements accordingly, because stanzas and elements wait
+    /// in the same outbox.
+    pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
+        // the queue may exceed its limit, because it also has the stanzas that the previous link
+        // put back
+        let stanzas = OUTBOX_BYTES_MAX.saturating_add(queue_bytes_max.saturating_mul(4));
+        self.elements_bytes_max = self.elements_bytes_max.saturating_add(stanzas);
+    }
+
+    /// Starts counting the stanzas that are sent, because the peer acknowledges them from now on.
+    pub fn enable_acks(&mut self) {
+        self.window = Some(AckWindow::default());
+    }
+
+    /// Resumes a stream over a new connection. `window` has the stanzas that were unacknowledged
+    /// when the old connection ended. The peer has received `h` stanzas in total, and gets the
+    /// remaining ones again.
+    ///
+    /// # Errors
+    /// [`AckTooHigh`] if `h` exceeds the number of stanzas that were sent.
+    pub fn resume(
+        &mut self,
+        mut window: AckWindow<OutboxItem<T>>,
+        h: u32,
+    ) -> Result<(), AckTooHigh> {
+        let result = window.acknowledge(h);
+        let result = result.map(|items| items.into_iter().for_each(|item| item.token.delivered()));
+        for item in window.items() {
+            self.write(item.bytes.clone(), T::default());
+        }
+        self.window = Some(window);
+        self.send_stanzas([]);
+        result
+    }
+
+    /// Removes and returns the unacknowledged stanzas, for a stream that is resumed over another
+    /// connection. `None` if the peer does not acknowledge stanzas.
+    pub fn take_window(&mut self) -> Option<AckWindow<OutboxItem<T>>> {
+        self.ack_requested_at = None;
+        self.window.take()
+    }
+
+    /// The number of stanzas that the peer has acknowledged since stream management was enabled;
+    /// `None` if it does not acknowledge stanzas.
+    pub fn acknowledged(&self) -> Option<u32> {
+        self.window.as_ref().map(AckWindow::acknowledged)
+    }
+
+    /// The number of stanzas sent to the peer since stream management was enabled; 0 if the peer
+    /// does not acknowledge stanzas.
+    pub fn sent(&self) -> u32 {
+        self.window.as_ref().map_or(0, AckWindow::sent_count)
+    }
+
+    /// Stops counting stanzas, because the peer refuses to acknowledge them. The stanzas that were
+    /// sent count as delivered.
+    pub fn disable_acks(&mut self) {
+        self.ack_requested_at = None;
+        let unacknowledged =
+            self.window.take().map(|mut window| window.take_all()).unwrap_or_default();
+        unacknowledged.into_iter().for_each(|item| item.token.delivered());
+    }
+
+    /// Whether the peer acknowledges stanzas.
+    pub fn has_acks(&self) -> bool {
+        self.window.is_some()
+    }
+
+    /// Whether more stanzas may be taken from the link's queue. `queue_bytes_max`, the limit of
+    /// that queue, is also the limit for unacknowledged stanzas.
+    pub fn has_room(&self, queue_bytes_max: usize) -> bool {
+        let unacknowledged = self.window.as_ref().map_or(0, AckWindow::bytes);
+        self.outbox.len() < OUTBOX_BYTES_MAX && unacknowledged < queue_bytes_max
+    }
+
+    /// Sends stanzas. Requests an acknowledgement if the peer supports that and no request is
+    /// pending.
+    pub fn send_stanzas(&mut self, stanzas: impl IntoIterator<Item = OutboxItem<T>>) {
+        for item in stanzas {
+            let Some(window) = &mut self.window else {
+                self.write(item.bytes, item.token);
+                continue;
+            };
+            let bytes = item.bytes.clone();
+            window.push(item, bytes.len());
+            self.write(bytes, T::default());
+        }
+        let has_unacknowledged = self.window.as_ref().is_some_and(|window| !window.is_empty());
+        if has_unacknowledged && self.ack_requested_at.is_none() {
+            self.ack_requested_at = Some(Instant::now());
+            self.write(ack::request(), T::default());
+        }
+    }
+
+    /// Sends an element that is not a stanza, such as an acknowledgement.
+    ///
+    /// # Errors
+    /// [`PeerNotReading`] if too many bytes wait for the socket.
+    pub fn send_element(&self, bytes: Bytes) -> Result<(), PeerNotReading> {
+        if self.outbox.len() > self.elements_bytes_max {
+            return Err(PeerNotReading);
+        }
+        self.write(bytes, T::default());
+        Ok(())
+    }
+
+    /// Adds data to the outbox. After the end of the stream, the data is dropped. No stanza is lost
+    /// then, because each is also kept in the link's queue or among the unacknowledged stanzas.
+    fn write(&self, bytes: Bytes, token: T) {
+        let _ = self.outbox.push(bytes, token);
+    }
+
+    /// Handles an acknowledgement: the peer has received `h` stanzas in total.
+    ///
+    /// # Errors
+    /// [`AckTooHigh`] if `h` exceeds the number of stanzas that were sent.
+    pub fn acknowledge(&mut self, h: u32) -> Result<(), AckTooHigh> {
+        let Some(window) = &mut self.window else { return Ok(()) };
+        window.acknowledge(h)?.into_iter().for_each(|item| item.token.delivered());
+        self.ack_requested_at = None;
+        // requests an acknowledgement for stanzas that were sent after the last request
+        self.send_stanzas([]);
+        Ok(())
+    }
+
+    /// Records whether reading from the stream is paused. When reading continues, the time limit
+    /// for the acknowledgement begins again, because the acknowledgement may have been waiting
+    /// unread.
+    pub fn note_reading_paused(&mut self, is_paused: bool) {
+        if self.is_reading_paused && !is_paused {
+            self.ack_requested_at = self.ack_requested_at.map(|_| Instant::now());
+        }
+        self.is_reading_paused = is_paused;
+    }
+
+    /// Since when this server has been waiting for an acknowledgement; `None`: it waits for none,
+    /// or reading is paused.
+    pub fn waiting_for_ack_since(&self) -> Option<Instant> {
+        self.ack_requested_at.filter(|_| !self.is_reading_paused)
+    }
+
+    /// Whether no stanza waits for an acknowledgement; also `true` if the peer does not acknowledge
+    /// stanzas.
+    pub fn is_acknowledged(&self) -> bool {
+        self.window.as_ref().is_none_or(AckWindow::is_empty)
+    }
+
+    /// Returns the stanzas that the peer may not have received, in order. Must be called when the
+    /// stream has ended. `unwritten`: items that were taken from `outbox` but not written.
+    pub fn take_undelivered(&mut self, mut unwritten: Vec<OutboxItem<T>>) -> Vec<OutboxItem<T>> {
+        let queued = self.outbox.close();
+        if let Some(mut window) = self.window.take() {
+            return window.take_all();
+        }
+        unwritten.extend(queued);
+        // stream elements are not sent again on another link
+        unwritten.retain(|item| is_stanza(&item.bytes));
+        unwritten
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_limit_for_an_acknowledgement_begins_again_after_a_pause() {
+        let mut sender = S2sStreamSender::<()>::new(1_000);
+        sender.enable_acks();
+        sender.send_stanzas([OutboxItem { bytes: Bytes::from_static(b"<message/>"), token: () }]);
+        let requested_at = sender.waiting_for_ack_since().expect("it is requested");
+        sender.note_reading_paused(true);
+        assert_eq!(sender.waiting_for_ack_since(), None);
+        let paused_at = Instant::now();
+        sender.note_reading_paused(false);
+        let resumed_at = sender.waiting_for_ack_since().expect("it has not come");
+        assert!(requested_at <= paused_at && paused_at <= resumed_at);
+        sender.note_reading_paused(false);
+        assert_eq!(sender.waiting_for_ack_since(), Some(resumed_at), "there was no pause");
+        sender.acknowledge(1).expect("one was sent");
+        assert_eq!(sender.waiting_for_ack_since(), None);
+    }
+}

@@ -1,0 +1,132 @@
+//! Tracks which flows have stanzas in transit to another server. A flow is a sequence of stanzas
+//! that must stay in order. Each stanza carries a [`TransitToken`]; as long as a token of a flow
+//! exists, the flow is in transit.
+
+use std::mem::take;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::Notify;
+
+use crate::cluster::envelope_token::EnvelopeObserver;
+use crate::cluster::node::NodeId;
+use crate::net::ack_tracker::OutboxToken;
+use crate::s2s::manager::link_selection::FlowId;
+
+/// The part of a flow that comes from one source: from this node's own clients, or from another
+/// node. Its stanzas stay in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct SourceFlow {
+    /// The flow to which this `SourceFlow` belongs.
+    pub id: FlowId,
+    /// The node that has forwarded the stanzas to this node; this node itself if they come from its
+    /// own clients.
+    pub source: NodeId,
+    /// How often the stanzas were forwarded between nodes. Stanzas that pass a node twice belong to
+    /// another `SourceFlow` the second time. Otherwise they would have to wait for themselves,
+    /// because they are still in transit from the first time.
+    pub hops: u8,
+}
+
+/// Accompanies a stanza until it is delivered or another node has taken it over.
+#[derive(Debug, Default)]
+pub struct TransitToken<T> {
+    /// The stanza's delivery token: responsibility for the stanza until it is delivered.
+    pub token: T,
+    /// The state of the stanza's flow; `None` for data that belongs to no flow, such as stream
+    /// elements.
+    pub(super) transit: Option<Arc<FlowTransit>>,
+}
+
+/// The state of a flow that has stanzas in transit, shared by these stanzas. It is dropped when
+/// none of them is in transit any more; then the waiting stanzas of the flow may be sent.
+#[derive(Debug)]
+pub(super) struct FlowTransit {
+    pub(super) flow: SourceFlow,
+    /// Whether further stanzas of the flow wait until none of its stanzas is in transit.
+    is_awaited: AtomicBool,
+    /// Whether forwarding a stanza of the flow to another node has failed, for example because that
+    /// node was lost.
+    is_returning: AtomicBool,
+    ready: Arc<ReadyFlows>,
+}
+
+/// Flows that may continue: they have waiting stanzas, and none in transit. Each flow is in the
+/// list once.
+#[derive(Debug, Default)]
+pub(super) struct ReadyFlows {
+    /// The flows that may continue. No other lock is taken while this one is held.
+    flows: Mutex<Vec<SourceFlow>>,
+    more: Notify,
+}
+
+impl<T> TransitToken<T> {
+    /// How often the stanza was forwarded between nodes.
+    pub fn hops(&self) -> u8 {
+        self.transit.as_ref().map_or(0, |transit| transit.flow.hops)
+    }
+}
+
+impl FlowTransit {
+    pub(super) fn new(flow: SourceFlow, ready: &Arc<ReadyFlows>) -> Self {
+        let ready = Arc::clone(ready);
+        Self { flow, is_awaited: false.into(), is_returning: false.into(), ready }
+    }
+
+    /// Requests a notification ([`ReadyFlows::next`]) when no stanza of the flow is in transit any
+    /// more.
+    pub(super) fn request_wakeup(&self) {
+        self.is_awaited.store(true, Ordering::Release);
+    }
+
+    /// Whether forwarding a stanza of the flow to another node has failed, for example because that
+    /// node was lost. If so, further stanzas of the flow wait until none of its stanzas is in
+    /// transit.
+    pub(super) fn is_returning(&self) -> bool {
+        self.is_returning.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for FlowTransit {
+    fn drop(&mut self) {
+        if *self.is_awaited.get_mut() {
+            let flows = self.ready.flows.lock();
+            flows.unwrap_or_else(PoisonError::into_inner).push(self.flow);
+            self.ready.more.notify_one();
+        }
+    }
+}
+
+impl ReadyFlows {
+    /// Waits until there are flows that may continue, and returns them. Only one task may call this
+    /// at a time.
+    pub(super) async fn next(&self) -> Vec<SourceFlow> {
+        loop {
+            let flows = take(&mut *self.flows.lock().unwrap_or_else(PoisonError::into_inner));
+            if !flows.is_empty() {
+                return flows;
+            }
+            self.more.notified().await;
+        }
+    }
+}
+
+impl<T: OutboxToken> OutboxToken for TransitToken<T> {
+    fn delivered(self) {
+        self.token.delivered();
+    }
+}
+
+impl<T: OutboxToken + std::fmt::Debug + Send + Sync + 'static> EnvelopeObserver
+    for TransitToken<T>
+{
+    fn on_returned(&self) {
+        self.transit.iter().for_each(|transit| transit.is_returning.store(true, Ordering::Release));
+    }
+
+    fn on_processed(self: Arc<Self>) {
+        if let Some(token) = Arc::into_inner(self) {
+            token.delivered();
+        }
+    }
+}

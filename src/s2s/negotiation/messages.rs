@@ -1,0 +1,141 @@
+//! The elements that servers exchange during the negotiation, and the parsing of dialback answers.
+
+use bytes::Bytes;
+
+use crate::net::stanza_limit;
+use crate::s2s::negotiation::{DialbackResult, DomainPair, domain_attribute};
+use crate::sasl;
+use crate::xml::escape::{escape_text, write_attribute};
+use crate::xml::head::Raw;
+use crate::xml::header::write_header;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::jid::Domain;
+use crate::xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM, TLS};
+
+/// Whether our header contains a version (RFC 6120 §4.7.5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeaderVersion {
+    /// `version='1.0'`.
+    One,
+    /// No version, for a peer whose header has none, or one below 1.0.
+    None,
+}
+
+/// Our stream header. `id` is `None` on outgoing streams, because the peer chooses their id. The
+/// header of an outgoing stream contains no `xml:lang`, because that would apply to all stanzas
+/// that do not name their language.
+pub fn header(from: &str, to: Option<&str>, id: Option<&str>, version: HeaderVersion) -> Bytes {
+    write_header(&[
+        ("xmlns", Some(SERVER)),
+        ("xmlns:stream", Some(STREAM)),
+        ("xmlns:db", Some(DIALBACK)),
+        ("id", id),
+        ("from", Some(from)),
+        ("to", to),
+        ("version", (version == HeaderVersion::One).then_some("1.0")),
+        ("xml:lang", id.map(|_| "en")),
+    ])
+}
+
+/// Requests TLS (RFC 6120 §5.4.2.1).
+pub fn starttls() -> Bytes {
+    format!("<starttls xmlns='{TLS}'/>").into()
+}
+
+/// `<proceed/>`: the peer may start TLS.
+pub fn proceed() -> Bytes {
+    format!("<proceed xmlns='{TLS}'/>").into()
+}
+
+/// Requests authentication by our certificate (XEP-0178 §3).
+pub fn external_auth(ours: &str) -> Bytes {
+    let name = sasl::encode(ours.as_bytes());
+    format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>{name}</auth>").into()
+}
+
+/// `<challenge/>`: asks for the peer's authorization identity, because its `<auth/>` has none.
+pub fn challenge() -> Bytes {
+    format!("<challenge xmlns='{SASL}'/>").into()
+}
+
+/// `<success/>`: the peer's certificate was accepted.
+pub fn success() -> Bytes {
+    format!("<success xmlns='{SASL}'/>").into()
+}
+
+/// `<bidi/>`: asks the peer to send its own stanzas on this stream too (XEP-0288 §2.2).
+/// `stanza_bytes_max`: the largest stanza that we accept (XEP-0478 §3.2).
+pub fn bidi(stanza_bytes_max: usize) -> Bytes {
+    format!("<bidi xmlns='{BIDI}'>{}</bidi>", stanza_limit::write(stanza_bytes_max)).into()
+}
+
+/// `<db:result/>` with our dialback key for the server of `pair.theirs` (XEP-0220 §2.1.1).
+pub fn result(pair: &DomainPair, key: &str) -> Bytes {
+    dialback("result", pair, None, None, |out| escape_text(key, out))
+}
+
+/// `<db:verify/>`: asks the server of `pair.theirs` whether it made this key for the stream `id`
+/// (XEP-0220 §2.1.2).
+pub fn verify(pair: &DomainPair, id: &str, key: &str) -> Bytes {
+    dialback("verify", pair, Some(id), None, |out| escape_text(key, out))
+}
+
+/// Our answer to a dialback key that the server of `pair.theirs` has sent. `Err`: why the key was
+/// not verified.
+pub fn result_answer(pair: &DomainPair, verdict: Result<DialbackResult, StanzaCondition>) -> Bytes {
+    answer("result", pair, None, verdict)
+}
+
+/// Our answer to a server that asks whether we made a dialback key for the stream `id`. `Err`: why
+/// we cannot tell.
+pub fn verify_answer(
+    pair: &DomainPair,
+    id: &str,
+    verdict: Result<DialbackResult, StanzaCondition>,
+) -> Bytes {
+    answer("verify", pair, Some(id), verdict)
+}
+
+/// Parses an answer of the server of `pair.theirs` about a dialback key. `name` is `result` or
+/// `verify`, as in the request. `Some(None)`: the answer is about another pair; `None`: the element
+/// is not such an answer.
+pub fn read_answer(raw: &Raw, name: &str, pair: &DomainPair) -> Option<Option<DialbackResult>> {
+    let result_type = raw.attribute("type").filter(|_| raw.is(name, DIALBACK, SERVER))?;
+    let is = |name: &str, expected: &Domain| domain_attribute(raw, name).as_ref() == Some(expected);
+    let is_for_pair = is("from", &pair.theirs) && is("to", &pair.ours);
+    Some(is_for_pair.then(|| DialbackResult::read(&result_type)))
+}
+
+fn answer(
+    name: &str,
+    pair: &DomainPair,
+    id: Option<&str>,
+    verdict: Result<DialbackResult, StanzaCondition>,
+) -> Bytes {
+    let condition = match verdict {
+        Ok(DialbackResult::Valid) => return dialback(name, pair, id, Some("valid"), |_| {}),
+        Ok(DialbackResult::Invalid) => return dialback(name, pair, id, Some("invalid"), |_| {}),
+        Ok(DialbackResult::Unknown) => StanzaCondition::RemoteServerTimeout,
+        Err(condition) => condition,
+    };
+    let error = StanzaError::from(condition);
+    dialback(name, pair, id, Some("error"), |out| error.write(out))
+}
+
+fn dialback(
+    name: &str,
+    pair: &DomainPair,
+    id: Option<&str>,
+    result_type: Option<&str>,
+    content: impl FnOnce(&mut Vec<u8>),
+) -> Bytes {
+    let mut out = format!("<db:{name}").into_bytes();
+    write_attribute("from", pair.ours.as_str(), &mut out);
+    write_attribute("to", pair.theirs.as_str(), &mut out);
+    write_attribute("id", id, &mut out);
+    write_attribute("type", result_type, &mut out);
+    out.push(b'>');
+    content(&mut out);
+    out.extend_from_slice(format!("</db:{name}>").as_bytes());
+    out.into()
+}

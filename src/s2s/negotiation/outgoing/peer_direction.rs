@@ -1,0 +1,99 @@
+//! What the peer sends on a stream that we have opened: acknowledgements, and stanzas if the stream
+//! is bidirectional (XEP-0288).
+
+use bytes::Bytes;
+
+use crate::net::ack::{self, AckSupport, S2sResumeParams};
+use crate::s2s::negotiation::outgoing::{OutgoingS2sAction, S2sStreamError, unexpected_element};
+use crate::s2s::negotiation::stanza_check::{self, CheckedS2sStanza};
+use crate::s2s::negotiation::{DomainPair, S2sEnvironment};
+use crate::xml::head::Raw;
+use crate::xmpp::error::StreamCondition;
+use crate::xmpp::jid::{Domain, Jid};
+use crate::xmpp::namespaces::{SERVER, STREAM_MANAGEMENT};
+
+/// Maximum length in bytes of the id with which a stream can be resumed (XEP-0198 §5). Streams with
+/// a longer id are not resumed.
+const ID_BYTES_MAX: usize = 4_000;
+
+/// State of a stream's direction from the peer to us.
+#[derive(Debug, Default)]
+pub(super) struct PeerDirection {
+    /// We have told the peer that it may send stanzas on this stream.
+    pub(super) is_open: bool,
+    /// Number of stanzas received since stream management (XEP-0198) was enabled; `None`: it is not
+    /// enabled.
+    pub(super) handled: Option<u32>,
+    /// The earlier stream to resume; `None`: there is none, or the peer has answered the request.
+    pub(super) resume: Option<S2sResumeParams>,
+}
+
+impl PeerDirection {
+    /// The request to resume the earlier stream; `None`: there is no earlier stream.
+    pub(super) fn resume_request(&self) -> Option<Bytes> {
+        self.resume.as_ref().map(|previous| ack::resume(&previous.id, previous.handled))
+    }
+
+    /// Evaluates the peer's answer to [`Self::resume_request`]. Returns [`AckSupport::Resumed`], or
+    /// [`AckSupport::Offered`] if the peer has refused.
+    pub(super) fn handle_resume_result(&mut self, raw: &Raw) -> Result<AckSupport, S2sStreamError> {
+        match (raw.name(), &*raw.ns(SERVER), self.resume.take()) {
+            ("resumed", STREAM_MANAGEMENT, Some(previous)) => {
+                self.handled = Some(previous.handled);
+                Ok(AckSupport::Resumed(raw.number("h").ok_or_else(unexpected_element)?))
+            }
+            ("failed", STREAM_MANAGEMENT, _) => Ok(AckSupport::Offered),
+            _ => Err(unexpected_element()),
+        }
+    }
+
+    /// Processes an element that the peer sends after authentication.
+    pub(super) fn handle_element(
+        &mut self,
+        raw: &Raw,
+        pair: &DomainPair,
+        environment: &dyn S2sEnvironment,
+        out: &mut Vec<OutgoingS2sAction>,
+    ) -> Result<(), S2sStreamError> {
+        match (raw.name(), &*raw.ns(SERVER)) {
+            ("a", STREAM_MANAGEMENT) => {
+                let h = raw.number("h").ok_or_else(unexpected_element)?;
+                out.push(OutgoingS2sAction::Acknowledged(h));
+            }
+            ("r", STREAM_MANAGEMENT) => {
+                out.push(OutgoingS2sAction::Send(ack::answer(self.handled.unwrap_or(0))));
+            }
+            ("enabled", STREAM_MANAGEMENT) => {
+                self.handled = Some(0);
+                let id = raw.attribute("id").filter(|id| id.len() <= ID_BYTES_MAX);
+                let id = id.filter(|_| raw.is_true("resume"));
+                out.extend(id.map(|id| OutgoingS2sAction::Resumable(id.into_owned())));
+            }
+            ("failed", STREAM_MANAGEMENT) => out.push(OutgoingS2sAction::AcksRefused),
+            (_, SERVER) if self.is_open => {
+                // the peer may send only from and to the two domains that this stream was opened
+                // for
+                let may_send = |from: &Jid, ours: &Domain| {
+                    from.domain() == pair.theirs.as_str() && *ours == pair.ours
+                };
+                let stanza = stanza_check::check_stanza(raw, &pair.ours, may_send, environment)
+                    .map_err(S2sStreamError::ProtocolViolation)?;
+                self.handled = self.handled.map(|handled| handled.wrapping_add(1));
+                match stanza {
+                    CheckedS2sStanza::Valid(stanza) => out.push(OutgoingS2sAction::Stanza(stanza)),
+                    CheckedS2sStanza::Invalid(answer) => {
+                        out.extend(answer.map(OutgoingS2sAction::ErrorReply))
+                    }
+                }
+            }
+            // the peer sends a stanza on a stream that is only for our stanzas (RFC 6120 §4.5)
+            (_, SERVER) => {
+                return Err(S2sStreamError::ProtocolViolation(
+                    StreamCondition::NotAuthorized.into(),
+                ));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

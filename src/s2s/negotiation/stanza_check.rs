@@ -1,0 +1,76 @@
+//! Checks the sender and the recipient of a stanza from another server.
+
+use crate::s2s::negotiation::S2sEnvironment;
+use crate::xml::head::Raw;
+use crate::xmpp::content::{Depth, taken};
+use crate::xmpp::error::{StreamCondition, StreamError};
+use crate::xmpp::jid::{Domain, Jid};
+use crate::xmpp::namespaces::SERVER;
+use crate::xmpp::stanza::{ReadError, Stanza};
+
+/// Result of [`check_stanza`].
+#[derive(Debug)]
+pub(super) enum CheckedS2sStanza {
+    /// A stanza with an authenticated sender, for one of our domains.
+    Valid(Stanza),
+    /// An invalid stanza. Contains the error for the sender, unless the sender's address is invalid
+    /// or the stanza is itself an answer.
+    Invalid(Option<Stanza>),
+}
+
+/// Parses and checks a stanza (RFC 6120 §8.1.1.2, §8.1.2.2). `ours`: our domain in the header of
+/// the stream. `may_send` tells whether the peer may send stanzas from an address to a domain of
+/// ours.
+///
+/// # Errors
+/// The error with which the stream has to be closed.
+pub(super) fn check_stanza(
+    raw: &Raw,
+    ours: &Domain,
+    may_send: impl Fn(&Jid, &Domain) -> bool,
+    environment: &dyn S2sEnvironment,
+) -> Result<CheckedS2sStanza, StreamError> {
+    let stanza = match Stanza::read(raw, SERVER) {
+        Ok(stanza) => stanza,
+        Err(ReadError::Bad(error)) => {
+            let from_text = raw.attribute("from").unwrap_or_default();
+            let from = Jid::parse(&from_text).ok();
+            // even if the address is invalid, its domain must be authenticated
+            let sender = from.clone().or_else(|| domain_of(&from_text).map(Jid::from));
+            if !sender.is_some_and(|sender| may_send(&sender, ours)) {
+                return Err(StreamCondition::InvalidFrom.into());
+            }
+            // drop the stanza without an error, because the sender has no valid address
+            let Some(from) = from else { return Ok(CheckedS2sStanza::Invalid(None)) };
+            let to = raw.attribute("to").and_then(|to| Jid::parse(&to).ok());
+            let recipient = to.unwrap_or_else(|| ours.clone().into());
+            return Ok(CheckedS2sStanza::Invalid(error.returned(recipient, from)));
+        }
+        Err(ReadError::WrongNamespace) if raw.head.is_prefixed => {
+            return Err(StreamCondition::BadNamespacePrefix.into());
+        }
+        Err(ReadError::NotAStanza | ReadError::WrongNamespace) => {
+            return Err(StreamCondition::UnsupportedStanzaType.into());
+        }
+    };
+    let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else {
+        return Err(StreamCondition::ImproperAddressing.into());
+    };
+    let Ok(ours) = Domain::parse(to.domain()) else {
+        return Err(StreamCondition::ImproperAddressing.into());
+    };
+    if !may_send(from, &ours) {
+        return Err(StreamCondition::InvalidFrom.into());
+    }
+    if !environment.serves(ours.as_str()) {
+        return Err(StreamCondition::HostUnknown.into());
+    }
+    Ok(CheckedS2sStanza::Valid(taken(stanza, SERVER, Depth::Content)))
+}
+
+/// The domain of an address, even if its other parts are invalid; `None`: the domain is invalid.
+fn domain_of(address: &str) -> Option<Domain> {
+    let bare = address.split_once('/').map_or(address, |(bare, _)| bare);
+    let domain = bare.split_once('@').map_or(bare, |(_, domain)| domain);
+    Domain::parse(domain).ok()
+}

@@ -1,0 +1,178 @@
+//! Stanzas for other servers. A stanza is sent over a connection that any node of the cluster has
+//! to the other server. If there is none, this node opens one.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tracing::{trace, warn};
+
+use crate::cluster::envelope_token::EnvelopeToken;
+use crate::cluster::node::NodeId;
+use crate::features::abuse::AbuseRefusal;
+use crate::net::outbox::{OutboxError, OutboxItem, OutboxLevel};
+use crate::router::Router;
+use crate::router::dispatch::RouteContext;
+use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::s2s::manager::flow_queues::{
+    self, OutboundS2sStanza, S2sRouteProvider, UnsentS2sStanza,
+};
+use crate::s2s::manager::link_error::S2sLinkErrorKind;
+use crate::s2s::manager::link_selection::FlowId;
+use crate::s2s::manager::route_selection::S2sRouteScope;
+use crate::s2s::manager::transit::{SourceFlow, TransitToken};
+use crate::s2s::negotiation::DomainPair;
+use crate::session_manager::delivery_token::{DeliveryToken, Duty};
+use crate::util::metrics;
+use crate::xmpp::content::{Depth, translated};
+use crate::xmpp::error::StanzaCondition;
+use crate::xmpp::jid::{Domain, Jid};
+use crate::xmpp::namespaces::{CLIENT, SERVER};
+use crate::xmpp::stanza::Stanza;
+
+/// Maximum number of times that a stanza for another server is sent from node to node. Each time,
+/// it goes to a node that has a connection to the other server. If that connection is lost, the
+/// stanza is sent on. The last node opens a connection of its own. Unmeasured default.
+const HOPS_MAX: u8 = 4;
+
+impl Router {
+    /// Sends a stanza to a domain that this cluster does not serve.
+    pub(crate) fn send_to_remote_server(&self, mut stanza: Stanza, context: RouteContext) {
+        let Some(pair) = domain_pair(&stanza) else {
+            return self.return_to_sender(&stanza, context, StanzaCondition::JidMalformed.into());
+        };
+        // answers are sent even to a blocked account, to tell it why its stanzas are refused
+        let is_blocked = |to: &Jid| self.modules.abuse.blocks.has_account(to);
+        if stanza.to.as_ref().is_some_and(is_blocked) && !stanza.kind.is_answer() {
+            return self.return_to_sender(&stanza, context, AbuseRefusal::Blocked.error());
+        }
+        stanza.payload = translated(&stanza.payload, CLIENT, SERVER, Depth::Content);
+        let source = match context.token.duty() {
+            Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
+            _ => self.me(),
+        };
+        let flow = SourceFlow { id: flow_id(&stanza), source, hops: context.hops };
+        let outbound = OutboundS2sStanza { pair, bytes: stanza.write(), token: context.token };
+        if let Err(UnsentS2sStanza { reason, token, .. }) =
+            self.s2s_links.flow_queues.send(flow, outbound, self)
+        {
+            self.return_unsent(&stanza, reason);
+            token.returned();
+        }
+    }
+
+    /// Sends stanzas that had to wait until earlier stanzas with the same sender and recipient were
+    /// acknowledged. Runs for ever.
+    pub async fn resume_remote_flows(self: Arc<Self>) {
+        loop {
+            for flow in self.s2s_links.flow_queues.next_ready().await {
+                for UnsentS2sStanza { bytes, token, reason } in
+                    self.s2s_links.flow_queues.resume_flow(flow, &*self)
+                {
+                    self.return_unsent_bytes(bytes, reason);
+                    token.returned();
+                }
+            }
+        }
+    }
+
+    /// Sends a stanza again that another node has not accepted, if necessary on another route. It
+    /// is sent before later stanzas to the same server.
+    pub(crate) fn reroute_to_remote_server(&self, stanza: Bytes, envelope_token: EnvelopeToken) {
+        let pair = match Stanza::parse_bytes(stanza.clone()) {
+            Ok(stanza) => domain_pair(&stanza),
+            Err(_) => None,
+        };
+        match (pair, envelope_token.into_inner::<TransitToken<DeliveryToken>>()) {
+            (Some(pair), Some(token)) => {
+                self.s2s_links.flow_queues.put_back(&pair, OutboxItem { bytes: stanza, token });
+            }
+            _ => warn!("cannot parse a stanza that this node has written"),
+        }
+    }
+
+    /// Returns a stanza to its sender, because no connection can carry it.
+    fn return_unsent(&self, stanza: &Stanza, kind: S2sLinkErrorKind) {
+        metrics::count(metrics::S2S_RETURNED, kind.word());
+        self.bounce(stanza, kind.stanza_error());
+    }
+
+    fn return_unsent_bytes(&self, bytes: Bytes, kind: S2sLinkErrorKind) {
+        match Stanza::parse_bytes(bytes) {
+            Ok(stanza) => self.return_unsent(&stanza, kind),
+            Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
+        }
+    }
+
+    fn forward_to_link_node(&self, node: NodeId, item: OutboxItem<TransitToken<DeliveryToken>>) {
+        let OutboxItem { bytes, token } = item;
+        let dedup_id = token.token.dedup_id();
+        let header = EnvelopeHeader {
+            command: EnvelopeCommand::RemoteServer,
+            hops: token.hops() + 1,
+            dedup_id,
+        };
+        self.modules.cluster.deliver_with_token(
+            node,
+            header.pack(&bytes),
+            EnvelopeToken::of(token),
+        );
+    }
+}
+
+impl S2sRouteProvider<DeliveryToken> for Router {
+    fn choose_route(
+        &self,
+        pair: &DomainPair,
+        flow: SourceFlow,
+    ) -> Result<flow_queues::S2sRoute, S2sLinkErrorKind> {
+        let scope =
+            if flow.hops < HOPS_MAX { S2sRouteScope::AllNodes } else { S2sRouteScope::ThisNode };
+        self.s2s_links.choose_route(pair, flow.id, scope)
+    }
+
+    fn is_route_usable(&self, pair: &DomainPair, route: flow_queues::S2sRoute) -> bool {
+        self.s2s_links.is_route_usable(pair, route)
+    }
+
+    fn accepts_size(&self, pair: &DomainPair, route: flow_queues::S2sRoute, bytes: usize) -> bool {
+        self.s2s_links.accepts_size(pair, route, bytes)
+    }
+
+    fn send_on_route(
+        &self,
+        pair: &DomainPair,
+        route: flow_queues::S2sRoute,
+        item: OutboxItem<TransitToken<DeliveryToken>>,
+    ) -> Result<(), OutboxError<TransitToken<DeliveryToken>>> {
+        trace!(theirs = %pair.theirs, way = ?route, "stanza passed on to another server or node");
+        match route {
+            flow_queues::S2sRoute::Link(number) => {
+                let stanza = item.bytes.clone();
+                let link = self.s2s_links.enqueue(pair, number, item)?;
+                if link.is_half_full() {
+                    self.modules.sessions.congestion.note_stanza((number, link), &stanza);
+                }
+                Ok(())
+            }
+            flow_queues::S2sRoute::Node(node) => {
+                self.forward_to_link_node(node, item);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Identifies the flow of a stanza by its sender and recipient. Stanzas of one flow take the same
+/// connection.
+fn flow_id(stanza: &Stanza) -> FlowId {
+    let from = stanza.from.as_ref().map_or("", Jid::bare_str);
+    let to = stanza.to.as_ref().map_or("", Jid::bare_str);
+    FlowId::new(from, to)
+}
+
+/// The domains between which a stanza is sent; `None`: an address is missing or invalid.
+fn domain_pair(stanza: &Stanza) -> Option<DomainPair> {
+    let (from, to) = (stanza.from.as_ref()?, stanza.to.as_ref()?);
+    let (ours, theirs) = (Domain::parse(from.domain()), Domain::parse(to.domain()));
+    Some(DomainPair { ours: ours.ok()?, theirs: theirs.ok()? })
+}

@@ -1,0 +1,48 @@
+//! The server's side of SASL (RFC 6120 §6). No I/O.
+
+pub mod credentials;
+pub mod failure;
+pub mod hash;
+pub mod mechanism;
+pub mod plain;
+mod salted_password;
+pub mod scram;
+pub mod token;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::sasl::failure::SaslFailure;
+
+/// Maximum length in bytes of a decoded message from a client; the login fails with a longer one.
+/// Unmeasured default; the longest real messages contain a name, a nonce and channel binding data.
+const MESSAGE_BYTES_MAX: usize = 8 * 1024;
+
+/// Decodes the text of `<auth/>` or `<response/>`. An empty element contains no message (`None`),
+/// and a single `=` is an empty message (RFC 6120 §6.4.2).
+///
+/// # Errors
+/// [`SaslFailure::IncorrectEncoding`]; [`SaslFailure::MalformedRequest`] if the message is too
+/// long.
+pub fn decode(text: &str) -> Result<Option<Vec<u8>>, SaslFailure> {
+    match text {
+        "" => Ok(None),
+        "=" => Ok(Some(Vec::new())),
+        _ if text.len() > MESSAGE_BYTES_MAX * 4 / 3 => Err(SaslFailure::MalformedRequest),
+        _ => STANDARD.decode(text).map(Some).map_err(|_| SaslFailure::IncorrectEncoding),
+    }
+}
+
+/// Decodes the text of an element of SASL2. Unlike in [`decode`], an empty element contains an
+/// empty message (XEP-0388 §2.2).
+///
+/// # Errors
+/// As [`decode`].
+pub fn decode_element(text: &str) -> Result<Vec<u8>, SaslFailure> {
+    Ok(decode(text.trim())?.unwrap_or_default())
+}
+
+/// Encodes a message in base64; an empty message becomes a single `=` (RFC 6120 §6.4.2).
+pub fn encode(message: &[u8]) -> String {
+    if message.is_empty() { "=".to_owned() } else { STANDARD.encode(message) }
+}

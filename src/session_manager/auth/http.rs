@@ -1,0 +1,251 @@
+//! Authentication by an HTTP service that the operator provides. This server sends POST requests.
+//! The bodies of requests and answers are JSON objects, which docs/directory.md describes.
+
+use std::io;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::body::{Body, to_bytes};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tracing::debug;
+
+use crate::session_manager::auth::pool::{IDLE_TIME_MAX, Pool, PoolSlot};
+use crate::session_manager::auth::{
+    Abilities, AuthAnswer, AuthBackend, AuthOperation, ServiceError, config, read_secret, tls,
+};
+use crate::util::supervision::spawn;
+use crate::xmpp::jid::BareJid;
+
+/// Maximum size in bytes of the service's answer; a longer one is an error. Unmeasured default: far
+/// more than the JSON object needs.
+const ANSWER_BYTES_MAX: usize = 16 << 10;
+
+type HttpAuthConnection = SendRequest<Body>;
+
+#[derive(Debug)]
+pub(super) struct HttpBackend {
+    uri: Uri,
+    host: String,
+    port: u16,
+    tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
+    /// The value of the `Authorization` header; `None`: requests have no such header.
+    secret: Option<HeaderValue>,
+    pool: Arc<Pool<HttpAuthConnection>>,
+}
+
+/// JSON body of a request to the service.
+#[derive(Serialize)]
+struct AuthRequest<'a> {
+    question: &'static str,
+    account: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    password: Option<&'a str>,
+}
+
+/// JSON body of the service's answer. Other fields are ignored.
+#[derive(Deserialize)]
+struct AuthResponse {
+    answer: AnswerWord,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum AnswerWord {
+    Yes,
+    No,
+    Unknown,
+    Unsupported,
+}
+
+impl HttpBackend {
+    pub(super) fn new(section: &config::HttpAuthConfig) -> Result<Self, ServiceError> {
+        let wrong = |what| ServiceError(format!("auth.http.url: {}: {what}", section.url));
+        let uri: Uri = section.url.parse().map_err(|_| wrong("this is no address"))?;
+        let host = uri.host().ok_or_else(|| wrong("it names no host"))?;
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let is_secure = uri.scheme_str() == Some("https");
+        let tls = match is_secure {
+            true => {
+                let name = ServerName::try_from(host.clone()).map_err(|_| wrong("no TLS name"))?;
+                Some((tls::client_config(section.ca_file.as_deref())?, name))
+            }
+            false => None,
+        };
+        let secret = match &section.secret_file {
+            Some(path) => {
+                let value = format!("Bearer {}", *read_secret(path)?);
+                let value = HeaderValue::try_from(value);
+                let mut value = value.map_err(|_| {
+                    ServiceError(format!("{}: the secret has control characters", path.display()))
+                })?;
+                value.set_sensitive(true);
+                Some(value)
+            }
+            None => None,
+        };
+        let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
+        let pool = Pool::new(section.connections_max, IDLE_TIME_MAX);
+        Ok(Self { uri, host, port, tls, secret, pool })
+    }
+
+    async fn connect(&self) -> io::Result<HttpAuthConnection> {
+        let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
+        tcp.set_nodelay(true)?;
+        match &self.tls {
+            None => start_http(tcp).await,
+            Some((config, name)) => {
+                let connector = TlsConnector::from(Arc::clone(config));
+                start_http(connector.connect(name.clone(), tcp).await?).await
+            }
+        }
+    }
+
+    fn request(&self, body: Vec<u8>) -> Request<Body> {
+        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
+        let authority = self.uri.authority().map_or("", |authority| authority.as_str());
+        // a URL may have a user name before the host, which does not belong in the `Host` header
+        let host = authority.rsplit('@').next().unwrap_or_default();
+        let mut request = Request::new(Body::from(body));
+        *request.method_mut() = Method::POST;
+        // `path` and `host` are parts of a valid URL, so they can be parsed again
+        *request.uri_mut() = path.parse().unwrap_or_default();
+        let headers = request.headers_mut();
+        headers.extend(HeaderValue::try_from(host).ok().map(|host| (HOST, host)));
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert(USER_AGENT, HeaderValue::from_static("jabiru"));
+        headers.extend(self.secret.clone().map(|secret| (AUTHORIZATION, secret)));
+        request
+    }
+}
+
+/// Prepares a new connection to the service for HTTP/1.1 requests. A separate task reads from and
+/// writes to the connection until it is closed.
+async fn start_http(
+    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> io::Result<HttpAuthConnection> {
+    let (sender, connection) = handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
+    spawn(async move {
+        if let Err(error) = connection.await {
+            debug!(%error, "a connection to the service for accounts has ended");
+        }
+    });
+    Ok(sender)
+}
+
+#[async_trait]
+impl AuthBackend for HttpBackend {
+    fn abilities(&self) -> Abilities {
+        Abilities { registers: true, takes_tokens: false }
+    }
+
+    async fn ask(
+        &self,
+        account: &BareJid,
+        operation: AuthOperation<'_>,
+    ) -> Result<AuthAnswer, ServiceError> {
+        let request = AuthRequest {
+            question: operation.name(),
+            account: account.as_str(),
+            password: operation.password(),
+        };
+        let body = serde_json::to_vec(&request).map_err(ServiceError::new)?;
+        let slot = self.pool.acquire().await;
+        // the service may close an idle connection while a request is on its way; the request is
+        // then sent again on a new connection. A registration or removal must not be sent twice,
+        // because the service would refuse the second one, so it never uses an idle connection. The
+        // idle connection is closed instead, to keep within the maximum number of connections
+        let runs_once = matches!(operation, AuthOperation::Register(_) | AuthOperation::Remove);
+        let idle = open_idle_connection(&slot).await;
+        if let Some(mut connection) = idle.filter(|_| !runs_once) {
+            match connection.send_request(self.request(body.clone())).await {
+                Ok(response) => return read_answer(slot, connection, response).await,
+                Err(error) => debug!(%error, "the service for accounts has closed a connection"),
+            }
+        }
+        let mut connection = self.connect().await.map_err(ServiceError::new)?;
+        let response = connection.send_request(self.request(body)).await;
+        read_answer(slot, connection, response.map_err(ServiceError::new)?).await
+    }
+}
+
+/// Takes an idle connection that is still open out of the pool; `None`: there is none.
+async fn open_idle_connection(slot: &PoolSlot<HttpAuthConnection>) -> Option<HttpAuthConnection> {
+    loop {
+        let mut idle = slot.take_idle()?;
+        if idle.ready().await.is_ok() {
+            return Some(idle);
+        }
+    }
+}
+
+/// Reads the service's answer to a request. Then puts the connection back into the pool for the
+/// next request.
+async fn read_answer(
+    slot: PoolSlot<HttpAuthConnection>,
+    connection: HttpAuthConnection,
+    response: Response<Incoming>,
+) -> Result<AuthAnswer, ServiceError> {
+    let (head, body) = response.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(ServiceError(format!("it answers with the status {}", head.status)));
+    }
+    let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX).await.map_err(ServiceError::new)?;
+    let response: AuthResponse = serde_json::from_slice(&body)
+        .map_err(|error| ServiceError(format!("its answer is not understood: {error}")))?;
+    slot.put_back(connection);
+    Ok(match response.answer {
+        AnswerWord::Yes => AuthAnswer::Yes,
+        AnswerWord::No => AuthAnswer::No,
+        AnswerWord::Unknown => AuthAnswer::Unknown,
+        AnswerWord::Unsupported => AuthAnswer::Unsupported,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn question_is_repeated_if_an_idle_connection_was_closed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        // answers the first request of each connection, and closes it at the second one
+        let service = tokio::spawn(async move {
+            loop {
+                let (mut tcp, _) = listener.accept().await.expect("a connection");
+                tokio::spawn(async move {
+                    let mut buffer = [0; 4096];
+                    let _ = tcp.read(&mut buffer).await;
+                    let answer = r#"{"answer":"yes"}"#;
+                    let head =
+                        format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", answer.len());
+                    tcp.write_all((head + answer).as_bytes()).await.expect("it reads");
+                    let _ = tcp.read(&mut buffer).await;
+                });
+            }
+        });
+        let url = format!("http://127.0.0.1:{port}/");
+        let section = config::HttpAuthConfig { url, ..Default::default() };
+        let backend = HttpBackend::new(&section).expect("an address");
+        let romeo = BareJid::parse("romeo@im").expect("an address");
+        for operation in
+            [AuthOperation::Exists, AuthOperation::Exists, AuthOperation::Register("x")]
+        {
+            assert_eq!(backend.ask(&romeo, operation).await, Ok(AuthAnswer::Yes), "{operation:?}");
+        }
+        service.abort();
+    }
+}

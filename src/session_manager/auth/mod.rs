@@ -1,0 +1,579 @@
+//! Accounts that an external service manages instead of this server: a company's directory (LDAP),
+//! an HTTP service, an issuer of signed tokens (JWT), or a program. `AuthBackend` is the common
+//! interface.
+//!
+//! This module sends the requests. `session_manager::accounts::external_accounts` decides when to
+//! send them, and which answers to cache.
+
+pub mod config;
+mod http;
+mod jwt;
+#[cfg(feature = "ldap")]
+mod ldap;
+mod pool;
+mod program;
+mod tls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use tokio::time::timeout;
+use tracing::{info, warn};
+use zeroize::Zeroizing;
+
+use crate::session_manager::auth::config::Config;
+use crate::units::read_text;
+use crate::util::metrics;
+use crate::xmpp::jid::{BareJid, Domain};
+
+/// Number of consecutive failed requests after which no requests are sent to a service for a while.
+/// It is greater than 1, so that one slow answer does not stop all logins.
+const FAILURES_MAX: u32 = 3;
+
+/// Length of the first pause in which a failing service gets no requests. Each further pause is
+/// twice as long as the previous one. During a pause, logins fail at once instead of waiting for
+/// the timeout. Unmeasured default.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// Maximum length of a pause in which a failing service gets no requests. Unmeasured default.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// Minimum interval between two log lines about the same outage of a service.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Minimum interval between the last log line about an outage and the first one about the next
+/// outage. Without it, a service that works only now and then would fill the log.
+const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
+
+/// A search for many entries may take this many times as long as the configured `timeout` for a
+/// request about one account. Unmeasured default.
+const SEARCH_TIMEOUT_FACTOR: u32 = 6;
+
+/// A request to an external service: an operation on an account, or a question about it.
+#[derive(Clone, Copy)]
+pub enum AuthOperation<'a> {
+    /// Asks whether a client may log in to the account with this password or token.
+    LogIn(&'a str),
+    /// Asks whether the account exists.
+    Exists,
+    /// Gives the account this password.
+    SetPassword(&'a str),
+    /// Creates the account with this password.
+    Register(&'a str),
+    /// Removes the account.
+    Remove,
+}
+
+/// What an external service has answered to an [`AuthOperation`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuthAnswer {
+    /// The answer to the question is yes, or the operation was carried out.
+    Yes,
+    /// The answer to the question is no, or the service refuses the operation.
+    No,
+    /// The service does not know the account.
+    Unknown,
+    /// The service does not support this operation.
+    Unsupported,
+}
+
+/// Text for the operator that says why an external service has not answered, or why its settings
+/// cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ServiceError(String);
+
+/// What an external service can do. This depends only on the kind of service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Abilities {
+    /// The service can create accounts.
+    pub registers: bool,
+    /// Clients log in with a signed token instead of a password. Unlike a password, a token is not
+    /// stored for outages of the service, because it expires by itself.
+    pub takes_tokens: bool,
+}
+
+/// A search in an LDAP directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DirectorySearch {
+    /// The DN below which entries are searched; empty: the key `base` in `[auth.ldap]`.
+    pub base: String,
+    /// An LDAP filter (RFC 4515).
+    pub filter: String,
+    /// The names of the attributes to return for each entry.
+    pub attributes: Vec<String>,
+}
+
+/// An entry of an LDAP directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DirectoryEntry {
+    /// The distinguished name of the entry.
+    pub dn: String,
+    /// The values of the requested attributes, by the attribute's name in lower case. Values that
+    /// are not text are left out.
+    pub attributes: BTreeMap<String, Vec<String>>,
+}
+
+/// Which entries a search of a directory returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SearchScope {
+    /// The entry at the base DN of the search, and all entries below it.
+    Subtree,
+    /// Only the entry at the base DN of the search. If there is no such entry, the result is empty.
+    Entry,
+}
+
+/// Interface to one kind of external service that manages accounts.
+#[async_trait]
+trait AuthBackend: fmt::Debug + Send + Sync {
+    /// What the service can do.
+    fn abilities(&self) -> Abilities;
+
+    /// Time limit for the first request after the service was started, because it may need longer
+    /// to start than to answer. Zero: the same limit as for all other requests.
+    fn start_time_max(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Sends an operation on an account to the service, and returns its answer. If the answer takes
+    /// too long, the caller drops the future. The implementation must not take an answer that
+    /// arrives after that for the answer to the next operation.
+    async fn ask(
+        &self,
+        account: &BareJid,
+        operation: AuthOperation<'_>,
+    ) -> Result<AuthAnswer, ServiceError>;
+
+    /// Searches a directory. `None`: the service is no directory.
+    async fn search(
+        &self,
+        search: &DirectorySearch,
+        scope: SearchScope,
+    ) -> Option<Result<Vec<DirectoryEntry>, ServiceError>> {
+        let _ = (search, scope);
+        None
+    }
+
+    /// Describes a search for the directory entries of all accounts of a domain. For each entry,
+    /// the search returns the user name and `attribute`. `None`: the service is no directory.
+    fn accounts_search(&self, domain: &Domain, attribute: &str) -> Option<DirectorySearch> {
+        let _ = (domain, attribute);
+        None
+    }
+
+    /// The accounts that a directory entry describes: one for each user name in the entry.
+    fn accounts_of(&self, entry: &DirectoryEntry, domain: &Domain) -> Vec<BareJid> {
+        let _ = (entry, domain);
+        Vec::new()
+    }
+}
+
+/// The external service for the accounts of some domains, with its settings and its current health.
+#[derive(Debug)]
+pub struct AuthService {
+    /// The kind of service, for the log, such as `LDAP`.
+    name: &'static str,
+    backend: Box<dyn AuthBackend>,
+    timeout: Duration,
+    /// For this time after the service has accepted a password, this server accepts the password
+    /// without asking the service again.
+    pub cache_time: Duration,
+    /// For this time after the service has accepted a password, this server accepts the password if
+    /// the service does not answer. Never less than `cache_time`.
+    pub outage_time: Duration,
+    own_accounts: BTreeSet<String>,
+    health: Mutex<ServiceHealth>,
+}
+
+/// Records whether a service answers. A failing service gets fewer requests, and its outages are
+/// logged.
+#[derive(Debug, Default)]
+struct ServiceHealth {
+    /// Number of failed requests since the last answer.
+    failures: u32,
+    last_answer: Option<Instant>,
+    /// When the present outage began, with the first failed request after the last answer; `None`:
+    /// there is no outage.
+    failing_since: Option<Instant>,
+    last_logged: Option<Instant>,
+    /// End of the pause in which the service gets no requests; `None`: there is no pause.
+    paused_until: Option<Instant>,
+}
+
+/// The external services, by the domain whose accounts they manage.
+#[derive(Debug, Default)]
+pub struct AuthServices(BTreeMap<Box<str>, Arc<AuthService>>);
+
+impl ServiceError {
+    /// Creates an error with the reason in words.
+    pub fn new(text: impl fmt::Display) -> Self {
+        Self(text.to_string())
+    }
+}
+
+/// Shows the name of the operation, and no password.
+impl fmt::Debug for AuthOperation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl AuthOperation<'_> {
+    /// The name of the operation in requests to HTTP services.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::LogIn(_) => "login",
+            Self::Exists => "exists",
+            Self::SetPassword(_) => "set-password",
+            Self::Register(_) => "register",
+            Self::Remove => "remove",
+        }
+    }
+
+    /// The password or token in the request; `None` if it has none.
+    pub fn password(&self) -> Option<&str> {
+        match self {
+            Self::LogIn(password) | Self::SetPassword(password) | Self::Register(password) => {
+                Some(password)
+            }
+            Self::Exists | Self::Remove => None,
+        }
+    }
+}
+
+impl ServiceHealth {
+    fn is_paused(&self, now: Instant) -> bool {
+        self.paused_until.is_some_and(|until| now < until)
+    }
+
+    /// Records the failure of a request that was sent at `started`. Returns the length of the
+    /// outage in seconds if the outage is to be logged now.
+    fn record_failure(&mut self, started: Instant, now: Instant) -> Option<u64> {
+        // if the service has answered another request since `started`, it is only busy, and a pause
+        // would not help
+        if self.last_answer.is_none_or(|answered| answered < started) {
+            self.failures = self.failures.saturating_add(1);
+        }
+        if let Some(extra) = self.failures.checked_sub(FAILURES_MAX) {
+            let pause = PAUSE_MIN.saturating_mul(1 << extra.min(8)).min(PAUSE_MAX);
+            self.paused_until = Some(now + pause);
+        }
+        let interval = if self.failing_since.is_some() { LOG_INTERVAL } else { LOG_INTERVAL_MIN };
+        let since = *self.failing_since.get_or_insert(now);
+        let is_due = self.last_logged.is_none_or(|logged| now - logged >= interval);
+        is_due.then(|| {
+            self.last_logged = Some(now);
+            (now - since).as_secs()
+        })
+    }
+
+    /// Records that the service has answered. If this ends an outage that was logged, returns the
+    /// length of the outage in seconds.
+    fn record_answer(&mut self, now: Instant) -> Option<u64> {
+        (self.last_answer, self.failures, self.paused_until) = (Some(now), 0, None);
+        let since = self.failing_since.take()?;
+        (self.last_logged >= Some(since)).then(|| (now - since).as_secs())
+    }
+}
+
+impl AuthService {
+    fn new(section: &Config, domains: &[&Domain]) -> Result<Self, ServiceError> {
+        let timeout = section.timeout.get();
+        let (name, service): (_, Box<dyn AuthBackend>) = match section {
+            #[cfg(feature = "ldap")]
+            Config { ldap: Some(ldap), .. } => {
+                ("LDAP", Box::new(ldap::LdapBackend::new(ldap.clone(), timeout)?))
+            }
+            Config { http: Some(http), .. } => ("HTTP", Box::new(http::HttpBackend::new(http)?)),
+            Config { jwt: Some(jwt), .. } => ("JWT", Box::new(jwt::JwtBackend::new(jwt)?)),
+            Config { program: Some(program), .. } => {
+                ("program", Box::new(program::ProgramBackend::new(program, timeout)?))
+            }
+            _ => return Err(ServiceError::new("a section [[auth]] names no service")),
+        };
+        let normalized = |name: &String| {
+            let account = BareJid::of_account(name, domains.first()?).ok()?;
+            account.local().map(str::to_owned)
+        };
+        Ok(Self {
+            name,
+            backend: service,
+            timeout,
+            cache_time: section.cache_time.get(),
+            outage_time: section.outage_time.get().max(section.cache_time.get()),
+            own_accounts: section.own_accounts.iter().filter_map(normalized).collect(),
+            health: Mutex::default(),
+        })
+    }
+
+    /// The kind of service, for the log and for operators, such as `LDAP`.
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// What the service can do.
+    pub fn abilities(&self) -> Abilities {
+        self.backend.abilities()
+    }
+
+    /// Sends a request to the service, and waits for the answer as long as `[[auth]] timeout`
+    /// allows.
+    ///
+    /// # Errors
+    /// [`ServiceError`] if the service has not answered. Callers need not log the error.
+    pub async fn ask(
+        &self,
+        account: &BareJid,
+        operation: AuthOperation<'_>,
+    ) -> Result<AuthAnswer, ServiceError> {
+        let answer = self.ask_with_timeout(self.timeout, account, operation).await;
+        metrics::count(
+            metrics::AUTH_ANSWERS,
+            match &answer {
+                Ok(AuthAnswer::Yes) => "yes",
+                Ok(AuthAnswer::No) => "no",
+                Ok(AuthAnswer::Unknown) => "unknown",
+                Ok(AuthAnswer::Unsupported) => "unsupported",
+                Err(_) => "failed",
+            },
+        );
+        answer
+    }
+
+    /// Like [`Self::ask`], but for the first request of this process to the service. Waits longer
+    /// for the answer, because the service may have to start first.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub async fn ask_first(
+        &self,
+        account: &BareJid,
+        operation: AuthOperation<'_>,
+    ) -> Result<AuthAnswer, ServiceError> {
+        let limit = self.timeout.max(self.backend.start_time_max());
+        self.ask_with_timeout(limit, account, operation).await
+    }
+
+    /// Searches the directory: returns the matching entries at the base of the search and below.
+    ///
+    /// # Errors
+    /// [`ServiceError`], also if the service is no directory.
+    pub async fn search(
+        &self,
+        search: &DirectorySearch,
+    ) -> Result<Vec<DirectoryEntry>, ServiceError> {
+        self.search_in(search, SearchScope::Subtree).await
+    }
+
+    /// Reads the entry at the base DN of a search. `None`: there is no such entry, or the filter
+    /// does not match the entry.
+    ///
+    /// # Errors
+    /// As [`Self::search`].
+    pub async fn read_entry(
+        &self,
+        search: &DirectorySearch,
+    ) -> Result<Option<DirectoryEntry>, ServiceError> {
+        Ok(self.search_in(search, SearchScope::Entry).await?.into_iter().next())
+    }
+
+    /// Finds the directory entries of all accounts of a domain. Each entry contains `attribute`,
+    /// and the attribute with the user name, which [`Self::accounts_of`] reads. `None`: the service
+    /// is no directory.
+    pub async fn account_entries(
+        &self,
+        domain: &Domain,
+        attribute: &str,
+    ) -> Option<Result<Vec<DirectoryEntry>, ServiceError>> {
+        let search = self.backend.accounts_search(domain, attribute)?;
+        Some(self.search(&search).await)
+    }
+
+    /// Runs a search. A failed search does not count as a failure of the service, because logins
+    /// may still work.
+    async fn search_in(
+        &self,
+        search: &DirectorySearch,
+        scope: SearchScope,
+    ) -> Result<Vec<DirectoryEntry>, ServiceError> {
+        if self.health().is_paused(Instant::now()) {
+            return Err(paused());
+        }
+        let limit = self.timeout.saturating_mul(SEARCH_TIMEOUT_FACTOR);
+        let found = timeout(limit, self.backend.search(search, scope)).await;
+        let none = || Err(ServiceError::new("this service is no directory"));
+        found.map_or_else(|_| Err(no_answer_within(limit)), |found| found.unwrap_or_else(none))
+    }
+
+    /// The accounts that a directory entry describes: one for each user name in the entry. The
+    /// search for the entry must have requested the attribute
+    /// [`name_attribute`](config::LdapConfig::name_attribute).
+    pub fn accounts_of(&self, entry: &DirectoryEntry, domain: &Domain) -> Vec<BareJid> {
+        self.backend.accounts_of(entry, domain)
+    }
+
+    async fn ask_with_timeout(
+        &self,
+        limit: Duration,
+        account: &BareJid,
+        operation: AuthOperation<'_>,
+    ) -> Result<AuthAnswer, ServiceError> {
+        if self.health().is_paused(Instant::now()) {
+            return Err(paused());
+        }
+        let started = Instant::now();
+        let answer = timeout(limit, self.backend.ask(account, operation)).await;
+        let answer = answer.unwrap_or_else(|_| Err(no_answer_within(limit)));
+        let now = Instant::now();
+        match &answer {
+            Ok(_) => {
+                if let Some(seconds) = self.health().record_answer(now) {
+                    info!(service = self.name, seconds, "the service for accounts answers again");
+                }
+            }
+            Err(error) => {
+                let logged = self.health().record_failure(started, now);
+                if let Some(seconds) = logged {
+                    warn!(
+                        service = self.name,
+                        %error,
+                        seconds,
+                        "the service for accounts has not answered: accounts with a cached password can still log in"
+                    );
+                }
+            }
+        }
+        answer
+    }
+
+    fn health(&self) -> std::sync::MutexGuard<'_, ServiceHealth> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AuthServices {
+    /// Prepares the services of the given `[[auth]]` sections. Reads the files named there, but
+    /// does not connect to the services yet.
+    ///
+    /// # Errors
+    /// What is wrong with a section.
+    pub fn new(sections: &[Config], served: &[Domain]) -> Result<Self, ServiceError> {
+        let mut all = BTreeMap::new();
+        for section in sections {
+            let domains = section.domains(served, sections);
+            let service = Arc::new(AuthService::new(section, &domains)?);
+            for domain in domains {
+                all.insert(domain.as_str().into(), Arc::clone(&service));
+            }
+        }
+        Ok(Self(all))
+    }
+
+    /// Whether this server manages all accounts itself, because there is no external service.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The external service for this account; `None` if this server manages the account.
+    pub fn for_account(&self, account: &BareJid) -> Option<&Arc<AuthService>> {
+        let service = self.0.get(account.domain())?;
+        let is_own = |name: &str| service.own_accounts.contains(name);
+        (!account.local().is_none_or(is_own)).then_some(service)
+    }
+
+    /// The domains that have an external service, each with its service.
+    pub fn domains(&self) -> impl Iterator<Item = (&str, &Arc<AuthService>)> {
+        self.0.iter().map(|(domain, service)| (&**domain, service))
+    }
+}
+
+fn paused() -> ServiceError {
+    ServiceError::new("it has not answered, and is asked again in a moment")
+}
+
+fn no_answer_within(limit: Duration) -> ServiceError {
+    ServiceError(format!("no answer within {limit:?}"))
+}
+
+/// Whether a text is an LDAP filter (RFC 4515). A program built without LDAP accepts any text that
+/// is not empty.
+pub fn is_ldap_filter(text: &str) -> bool {
+    #[cfg(feature = "ldap")]
+    let is_filter = ldap3::parse_filter(text).is_ok();
+    #[cfg(not(feature = "ldap"))]
+    let is_filter = !text.is_empty();
+    is_filter
+}
+
+/// Whether an external service means this account by `name`, which is a user name or `user@domain`.
+fn names_account(account: &BareJid, name: &str) -> bool {
+    let domain = Domain::parse(account.domain());
+    let named = match name.contains('@') {
+        true => BareJid::parse(name).ok(),
+        false => domain.ok().and_then(|domain| BareJid::of_account(name, &domain).ok()),
+    };
+    named.as_ref() == Some(account)
+}
+
+/// Reads the secret in the first line of a file.
+fn read_secret(path: &Path) -> Result<Zeroizing<String>, ServiceError> {
+    let text = read_text(path).map(Zeroizing::new);
+    let text = text.map_err(|error| unreadable(path, &error))?;
+    match text.lines().next().map(str::trim) {
+        Some(line) if !line.is_empty() => Ok(Zeroizing::new(line.to_owned())),
+        _ => Err(ServiceError(format!("{} is empty", path.display()))),
+    }
+}
+
+fn unreadable(path: &Path, error: &dyn fmt::Display) -> ServiceError {
+    ServiceError(format!("cannot read {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_that_fails_gets_longer_and_longer_pauses() {
+        let (mut health, begin) = (ServiceHealth::default(), Instant::now());
+        let after = |millis| begin + Duration::from_millis(millis);
+        assert_eq!(health.record_failure(begin, begin), Some(0), "the first failure is logged");
+        assert_eq!(health.record_failure(begin, begin), None);
+        assert!(!health.is_paused(begin), "two failures may be chance");
+        health.record_failure(begin, begin);
+        assert!(health.is_paused(after(999)) && !health.is_paused(after(1_000)));
+        let again = health.record_failure(after(60_000), after(61_000));
+        assert_eq!(again, Some(61), "an outage is logged again");
+        assert!(health.is_paused(after(62_999)) && !health.is_paused(after(63_000)));
+        assert_eq!(health.record_answer(after(70_000)), Some(70));
+        assert_eq!(health.record_answer(after(70_000)), None);
+        for _ in 0..FAILURES_MAX {
+            health.record_failure(after(69_000), after(74_000));
+        }
+        assert!(!health.is_paused(after(74_000)), "it is busy, and answers others");
+    }
+
+    #[tokio::test]
+    async fn first_question_waits_until_a_program_has_started() {
+        let script = "sleep 0.4; printf '\\0\\2\\0\\1'; cat > /dev/null";
+        let command = ["/bin/sh", "-c", script].map(str::to_owned).to_vec();
+        let program = config::AuthProgramConfig { command, ..Default::default() };
+        let timeout = "100ms".parse().expect("a duration");
+        let section = Config { program: Some(program), timeout, ..Config::default() };
+        let served = [Domain::parse("im").expect("a domain")];
+        let services = AuthServices::new(&[section], &served).expect("a program");
+        let romeo = BareJid::parse("romeo@im").expect("an address");
+        let service = services.for_account(&romeo).expect("it knows all accounts");
+        let answer = service.ask_first(&romeo, AuthOperation::Exists).await;
+        assert_eq!(answer, Ok(AuthAnswer::Yes));
+    }
+
+    #[test]
+    fn debug_output_has_no_password() {
+        assert_eq!(format!("{:?}", AuthOperation::LogIn("r0m30")), "login");
+    }
+}

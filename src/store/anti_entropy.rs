@@ -1,0 +1,502 @@
+//! Anti-entropy: fetches durable rows that this node missed. The rows are divided into buckets by a
+//! hash of their keys, and the buckets into groups. Two nodes compare checksums: first those of the
+//! groups, then those of the buckets in differing groups. Then this node fetches the rows of the
+//! differing buckets. It compares its rows with those of each other node when that node becomes a
+//! member of the cluster, and then at a regular interval. Only one comparison runs at a time. A
+//! node that lacks most rows first copies the tables (`table_copy`).
+//!
+//! Rows are fetched in pages, one after the other. The next pages are fetched while earlier ones
+//! wait for the disk, so that a slow disk writes many pages with one sync. About 32 MiB of fetched
+//! rows may wait at a time.
+
+use bytes::Bytes;
+
+use crate::cluster::node::{NodeId, NodeState};
+use crate::store::checksums::BucketChecksums;
+use crate::store::clock::ClockReading;
+use crate::store::comparison::{
+    Comparison, ComparisonStep, PagePosition, announce_keys, announce_new_rows,
+};
+use crate::store::comparison_schedule::{REFUSED_PAUSE_MILLIS, RETRY_PAUSE_MILLIS};
+use crate::store::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX};
+use crate::store::engine::{StoreError, StoredRows};
+use crate::store::events::{DurableAction, DurableLogMessage};
+use crate::store::intent::{BucketCursor, DiscardRange, IncomingRows, Intent, IntentOutcome};
+use crate::store::layout::GROUP_BUCKETS;
+use crate::store::page_size::PageSize;
+use crate::store::pending::{FetchedPage, PendingIntent, PendingRowRequest};
+use crate::store::requests::{
+    BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
+    GroupChecksumsAnswer, GroupChecksumsRequest, KeyRangesAnswer, KeyRangesRequest, StoreSummary,
+    decode, decode_with_addition, encode, topic,
+};
+use crate::store::row_announcement::RowAnnouncement;
+use crate::store::sync_history::{FreshnessRank, NodeFreshness, StaleNode};
+
+/// While at least this many bytes of fetched rows wait for the disk, no further page of rows is
+/// requested.
+const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
+
+impl DurableCore {
+    /// Starts the comparison with another node that has been due for the longest time, unless none
+    /// is due or one is running.
+    pub(super) fn start_next_comparison(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
+        if self.comparisons.running.is_some() {
+            return;
+        }
+        let due = self.comparisons.due.iter().min_by_key(|(_, due)| **due);
+        let Some(node) = due.filter(|(_, due)| **due <= at.steady).map(|(node, _)| *node) else {
+            return;
+        };
+        self.comparisons.serial += 1;
+        self.comparisons.must_repeat = false;
+        let serial = self.comparisons.serial;
+        self.comparisons.running = Some(Comparison {
+            node,
+            serial,
+            has_missed_rows: false,
+            step: ComparisonStep::GroupChecksums,
+            peer_freshness: None,
+            stale_node: StaleNode::Neither,
+            horizon: 0,
+            peer_summary: None,
+            has_found_difference: false,
+            differing_buckets: Vec::new(),
+            buckets_done: 0,
+            next_page: None,
+            page_size: PageSize::default(),
+            unwritten_pages: 0,
+            unwritten_bytes: 0,
+            is_copying: false,
+            fetched_rows: 0,
+            announcement: RowAnnouncement::default(),
+            discarded_rows: 0,
+        });
+        self.request_group_checksums(at, serial, node, out);
+    }
+
+    fn request_group_checksums(
+        &mut self,
+        at: ClockReading,
+        serial: u64,
+        node: NodeId,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let body = encode(&GroupChecksumsRequest { wall: at.wall });
+        self.send_request(
+            PendingRowRequest::Compare(serial),
+            node,
+            topic::GROUP_CHECKSUMS,
+            body,
+            QUICK_ANSWER_TIME_MAX,
+            out,
+        );
+    }
+
+    /// Answers a request of another node for checksums, with which that node compares its rows with
+    /// those of this node. `None`: the request is malformed.
+    pub(super) fn answer_comparison_request(
+        &mut self,
+        at: ClockReading,
+        checksums: &BucketChecksums,
+        from: NodeId,
+        topic: u8,
+        body: &[u8],
+    ) -> Option<Bytes> {
+        match topic {
+            topic::GROUP_CHECKSUMS => {
+                let GroupChecksumsRequest { wall } = decode(body)?;
+                self.clock.record_peer_time(at, from, wall);
+                let answer = GroupChecksumsAnswer {
+                    wall: at.wall,
+                    freshness: self.freshness(at),
+                    horizon: self.horizon(at),
+                    groups: checksums.groups().to_vec(),
+                };
+                Some(encode(&(answer, StoreSummary { rows: checksums.row_count() })))
+            }
+            topic::BUCKET_CHECKSUMS => {
+                let BucketChecksumsRequest { groups } = decode(body)?;
+                let bucket_checksums = |group: u8| (group, checksums.group(group).to_vec());
+                Some(encode(&BucketChecksumsAnswer {
+                    groups: groups.into_iter().map(bucket_checksums).collect(),
+                }))
+            }
+            _ => None,
+        }
+    }
+
+    /// Continues the comparison with the number `serial` after an answer of the other node, unless
+    /// the comparison has ended. `answer` is `None` if the request failed.
+    pub(super) fn handle_comparison_answer(
+        &mut self,
+        at: ClockReading,
+        checksums: &BucketChecksums,
+        serial: u64,
+        answer: Option<Bytes>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let Some(mut comparison) = self.comparisons.take_running(serial) else { return };
+        let step = std::mem::replace(&mut comparison.step, ComparisonStep::Rows(None));
+        let action = match (step, answer) {
+            (_, None) | (ComparisonStep::Rows(None), _) => None,
+            (ComparisonStep::GroupChecksums, Some(answer)) => decode_with_addition(&answer)
+                .and_then(|(answer, summary)| {
+                    comparison.peer_summary = summary;
+                    self.handle_group_checksums(at, checksums, &mut comparison, answer)
+                }),
+            (ComparisonStep::BucketChecksums, Some(answer)) => {
+                self.handle_bucket_checksums(checksums, &mut comparison, &answer)
+            }
+            (ComparisonStep::Rows(Some(position)), Some(answer)) => {
+                comparison.page_size.record_answer(at);
+                self.handle_page(at, &mut comparison, position, &answer, out)
+            }
+        };
+        self.continue_comparison(at, comparison, action, out);
+    }
+
+    /// Passes a fetched page of rows to the commit thread. Returns the next step of the comparison;
+    /// `None`: the other node's answer is malformed.
+    fn handle_page(
+        &mut self,
+        at: ClockReading,
+        comparison: &mut Comparison,
+        position: PagePosition,
+        answer: &[u8],
+        out: &mut Vec<DurableAction>,
+    ) -> Option<ComparisonAction> {
+        let (incoming, uncopied) = match position {
+            PagePosition::Buckets(from) => {
+                let BucketRowsAnswer { rows, next } = decode(answer)?;
+                let incoming =
+                    self.incoming_rows_for_comparison(at, comparison, from, next.clone(), rows);
+                comparison.next_page = match next {
+                    Some(next) => Some(PagePosition::Buckets(next)),
+                    None => {
+                        comparison.buckets_done += comparison.chunk().len();
+                        comparison.first_page_of_chunk()
+                    }
+                };
+                (incoming, None)
+            }
+            PagePosition::Ranges(_) => {
+                let KeyRangesAnswer { rows, rest } = decode(answer)?;
+                let is_sender_stale = comparison.stale_node == StaleNode::Remote;
+                let incoming = IncomingRows { is_sender_stale, ..self.incoming_rows(at, rows) };
+                comparison.next_page =
+                    (!rest.is_empty()).then(|| PagePosition::Ranges(rest.clone()));
+                (incoming, Some(rest))
+            }
+        };
+        let bytes = incoming.rows.iter().map(|(key, row)| key.len() + row.len()).sum();
+        comparison.unwritten_pages += 1;
+        comparison.unwritten_bytes += bytes;
+        let page = FetchedPage { serial: comparison.serial, bytes, uncopied };
+        self.submit_intent(PendingIntent::Compare(page), Intent::Merge(incoming), out);
+        Some(ComparisonAction::FetchRows)
+    }
+
+    /// How current this node's rows are. Two nodes compare this to find out whether one of them was
+    /// away for longer than tombstones are kept. Computed with the clock that is furthest ahead, so
+    /// that this node's absence is not underestimated.
+    fn freshness(&mut self, at: ClockReading) -> NodeFreshness {
+        let (now, tombstones_kept) = (self.clock.latest(at), self.settings.tombstones_kept);
+        self.history.judge_downtime(now.saturating_sub(at.steady), tombstones_kept);
+        self.history.freshness(&self.name, now, tombstones_kept)
+    }
+
+    /// Called when the commit thread has written a page of fetched rows, or has failed to write it.
+    /// Continues the comparison that has fetched the page, unless it has ended.
+    pub(super) fn handle_page_written(
+        &mut self,
+        at: ClockReading,
+        page: FetchedPage,
+        result: Result<IntentOutcome, StoreError>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let outcome = match result {
+            Ok(IntentOutcome::Merged(outcome)) => Some(outcome),
+            Ok(_) => None,
+            Err(error) => {
+                out.push(DurableAction::Log(DurableLogMessage::NotStored(error)));
+                None
+            }
+        };
+        if let (Some(uncopied), Some(_)) = (page.uncopied, &outcome) {
+            self.comparisons.copy.record_copied(uncopied);
+        }
+        let Some(mut comparison) = self.comparisons.take_running(page.serial) else {
+            // the comparison has failed or was cancelled while this page was being written
+            let keys = outcome.map(|outcome| outcome.new_value_keys).unwrap_or_default();
+            return announce_keys(keys, out);
+        };
+        let Some(outcome) = outcome else {
+            return self.continue_comparison(at, comparison, None, out);
+        };
+        comparison.unwritten_pages = comparison.unwritten_pages.saturating_sub(1);
+        comparison.unwritten_bytes = comparison.unwritten_bytes.saturating_sub(page.bytes);
+        comparison.fetched_rows += outcome.stored_rows;
+        // a node that joins has no clients and is the home node of no account
+        if !self.is_joining() {
+            comparison.announcement.add(outcome.new_value_keys);
+        }
+        if comparison.announcement.is_full() {
+            announce_new_rows(&mut comparison, out);
+        }
+        comparison.discarded_rows += outcome.discarded_rows;
+        self.report_future_rows(at, comparison.node, outcome.future_rows, out);
+        self.continue_comparison(at, comparison, Some(ComparisonAction::FetchRows), out);
+    }
+
+    fn handle_group_checksums(
+        &mut self,
+        at: ClockReading,
+        checksums: &BucketChecksums,
+        comparison: &mut Comparison,
+        answer: GroupChecksumsAnswer,
+    ) -> Option<ComparisonAction> {
+        let GroupChecksumsAnswer { wall, freshness, horizon, groups } = answer;
+        self.clock.record_peer_time(at, comparison.node, wall);
+        if !self.clock.is_in_sync(at, wall) {
+            // The comparison is tried again after a pause. By then, this node may know the clocks
+            // of more nodes, or a clock may have been corrected.
+            return None;
+        }
+        comparison.stale_node = self.freshness(at).stale_node(&freshness);
+        comparison.peer_freshness = Some(freshness);
+        comparison.horizon = horizon;
+        let groups = checksums.differing_groups(&groups);
+        if groups.is_empty() {
+            return Some(ComparisonAction::Done);
+        }
+        Some(ComparisonAction::RequestBucketChecksums(groups))
+    }
+
+    /// Finds the buckets whose checksums differ between the two nodes. Their rows are fetched next,
+    /// or whole tables if there are many such buckets. Returns the next step of the comparison;
+    /// `None`: the other node's answer is malformed.
+    fn handle_bucket_checksums(
+        &self,
+        checksums: &BucketChecksums,
+        comparison: &mut Comparison,
+        answer: &[u8],
+    ) -> Option<ComparisonAction> {
+        let BucketChecksumsAnswer { groups } = decode(answer)?;
+        let must_discard = comparison.stale_node == StaleNode::Local;
+        comparison.differing_buckets.clear();
+        for (group, peer_checksums) in &groups {
+            let differing = checksums.differing_buckets(*group, peer_checksums);
+            comparison.has_found_difference |= !differing.is_empty();
+            // a bucket without rows has the checksum 0: there is nothing to fetch
+            let has_rows = |bucket: &u16| {
+                let checksum = peer_checksums.get(usize::from(*bucket) % GROUP_BUCKETS);
+                checksum.is_some_and(|checksum| *checksum != 0)
+            };
+            let fetched = differing.into_iter().filter(|bucket| must_discard || has_rows(bucket));
+            comparison.differing_buckets.extend(fetched);
+        }
+        let ranges = self.comparisons.copy.ranges_to_copy(
+            checksums.row_count(),
+            comparison.peer_summary,
+            comparison.differing_buckets.len(),
+        );
+        // only the comparison of buckets finds the rows that a stale node has to discard
+        let ranges = ranges.filter(|_| !must_discard);
+        comparison.is_copying = ranges.is_some();
+        comparison.next_page =
+            ranges.map(PagePosition::Ranges).or_else(|| comparison.first_page_of_chunk());
+        Some(ComparisonAction::FetchRows)
+    }
+
+    fn incoming_rows_for_comparison(
+        &self,
+        at: ClockReading,
+        comparison: &Comparison,
+        from: BucketCursor,
+        next: Option<BucketCursor>,
+        rows: StoredRows,
+    ) -> IncomingRows {
+        let discard = (comparison.stale_node == StaleNode::Local).then(|| DiscardRange {
+            buckets: comparison.chunk().to_vec(),
+            from,
+            next,
+            horizon: comparison.horizon,
+        });
+        let is_sender_stale = comparison.stale_node == StaleNode::Remote;
+        IncomingRows { is_sender_stale, discard, ..self.incoming_rows(at, rows) }
+    }
+
+    fn continue_comparison(
+        &mut self,
+        at: ClockReading,
+        mut comparison: Comparison,
+        action: Option<ComparisonAction>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let serial = comparison.serial;
+        match action {
+            Some(ComparisonAction::RequestBucketChecksums(groups)) => {
+                let node = comparison.node;
+                comparison.step = ComparisonStep::BucketChecksums;
+                self.comparisons.running = Some(comparison);
+                self.send_request(
+                    PendingRowRequest::Compare(serial),
+                    node,
+                    topic::BUCKET_CHECKSUMS,
+                    encode(&BucketChecksumsRequest { groups }),
+                    QUICK_ANSWER_TIME_MAX,
+                    out,
+                );
+            }
+            Some(ComparisonAction::FetchRows) => self.fetch_rows(at, comparison, out),
+            Some(ComparisonAction::Done) => {
+                // Announced only when all rows are here. Clients that fetch messages earlier would
+                // get only some of them, and out of order.
+                announce_new_rows(&mut comparison, out);
+                self.finish_comparison(at, &comparison, out);
+            }
+            None => {
+                announce_new_rows(&mut comparison, out);
+                self.comparisons.due.insert(comparison.node, at.steady + RETRY_PAUSE_MILLIS);
+                self.start_next_comparison(at, out);
+            }
+        }
+    }
+
+    fn is_joining(&self) -> bool {
+        self.members.get(self.me).is_some_and(|me| me.state == NodeState::Joining)
+    }
+
+    /// Requests the next page of rows, unless a page is requested already or too many fetched rows
+    /// wait for the disk. When all pages are written, ends the comparison. Exception: after a copy
+    /// of whole tables, the comparison begins again, because rows may have changed during the copy.
+    fn fetch_rows(
+        &mut self,
+        at: ClockReading,
+        mut comparison: Comparison,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let (serial, node) = (comparison.serial, comparison.node);
+        let is_requested = matches!(comparison.step, ComparisonStep::Rows(Some(_)));
+        let has_room = comparison.unwritten_bytes < UNWRITTEN_BYTES_MAX;
+        if !is_requested
+            && has_room
+            && let Some(position) = comparison.next_page.take()
+        {
+            let limit = comparison.page_size.request(at);
+            let (topic, body) = match &position {
+                PagePosition::Buckets(from) => {
+                    let buckets = comparison.chunk().to_vec();
+                    let request = BucketRowsRequest { buckets, from: from.clone() };
+                    (topic::ROWS, encode(&(request, limit)))
+                }
+                PagePosition::Ranges(ranges) => {
+                    let request = KeyRangesRequest { ranges: ranges.clone() };
+                    (topic::KEY_RANGES, encode(&(request, limit)))
+                }
+            };
+            comparison.step = ComparisonStep::Rows(Some(position));
+            self.comparisons.running = Some(comparison);
+            let request = PendingRowRequest::Compare(serial);
+            self.send_request(request, node, topic, body, PAGE_TIME_MAX, out);
+        } else if is_requested || comparison.next_page.is_some() || comparison.unwritten_pages > 0 {
+            self.comparisons.running = Some(comparison);
+        } else if std::mem::take(&mut comparison.is_copying) {
+            comparison.has_found_difference = false;
+            comparison.step = ComparisonStep::GroupChecksums;
+            self.comparisons.running = Some(comparison);
+            self.request_group_checksums(at, serial, node, out);
+        } else {
+            self.continue_comparison(at, comparison, Some(ComparisonAction::Done), out);
+        }
+    }
+
+    /// Called when a comparison has succeeded: this node now has all rows of the other node.
+    /// Schedules the next comparison with that node.
+    fn finish_comparison(
+        &mut self,
+        at: ClockReading,
+        comparison: &Comparison,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let interval =
+            u64::try_from(self.settings.comparison_interval.as_millis()).unwrap_or(u64::MAX);
+        let pause = match std::mem::take(&mut self.comparisons.must_repeat) {
+            true => 0,
+            false if comparison.has_missed_rows => RETRY_PAUSE_MILLIS,
+            false if self.comparisons.has_refused => interval.min(REFUSED_PAUSE_MILLIS),
+            false => interval,
+        };
+        self.comparisons.due.insert(comparison.node, at.steady.saturating_add(pause));
+        let from = comparison.node;
+        if comparison.stale_node == StaleNode::Local {
+            out.push(DurableAction::Log(DurableLogMessage::Discarded {
+                from,
+                rows: comparison.discarded_rows,
+            }));
+        }
+        if comparison.fetched_rows > 0 {
+            out.push(DurableAction::Log(DurableLogMessage::Fetched {
+                from,
+                rows: comparison.fetched_rows,
+            }));
+        }
+        if comparison.has_found_difference {
+            // the other node may lack rows that this node has: ask it to compare too
+            self.nodes_behind.insert(from, at.steady);
+            self.notify_nodes_behind(at, out);
+        }
+        let before = self.freshness(at);
+        self.record_in_sync(at, comparison);
+        let after = self.freshness(at);
+        if after.rank == FreshnessRank::Good
+            && !std::mem::replace(&mut self.comparisons.has_been_in_sync, true)
+        {
+            out.push(DurableAction::Log(DurableLogMessage::InSync));
+        }
+        // A changed freshness is written to the disk at once. Otherwise, after a restart, this node
+        // might not notice that it was away for too long.
+        let has_changed = (before.rank, before.known_nodes) != (after.rank, after.known_nodes);
+        self.save_history(at, has_changed, out);
+        self.start_next_comparison(at, out);
+    }
+
+    fn record_in_sync(&mut self, at: ClockReading, comparison: &Comparison) {
+        let Some(peer_freshness) = &comparison.peer_freshness else { return };
+        let (freshness, now) = (self.freshness(at), self.clock.now(at));
+        if let Some(member) = self.members.get(comparison.node) {
+            let visible_names = self.members.others().map(|member| member.node.name.clone());
+            self.history.remember_node(&member.node.name, visible_names);
+        }
+        if !comparison.has_missed_rows {
+            self.comparisons.caught_up_with.insert(comparison.node);
+        }
+        let has_caught_up = self
+            .members
+            .others()
+            .all(|member| self.comparisons.caught_up_with.contains(&member.node.id));
+        match (comparison.stale_node, freshness.rank) {
+            (StaleNode::Local, _) => {
+                // from now on this node's rows are as current as those of the other node
+                self.history.downtime = None;
+                self.history.record_sync(peer_freshness.age.map(|age| now.saturating_sub(age)));
+            }
+            (StaleNode::Neither, FreshnessRank::New | FreshnessRank::Alone)
+                if has_caught_up || peer_freshness.rank == FreshnessRank::Good =>
+            {
+                self.history.record_sync(Some(now));
+            }
+            (_, FreshnessRank::Good) => self.history.record_sync(Some(now)),
+            _ => {}
+        }
+    }
+}
+
+/// The next step of a comparison.
+enum ComparisonAction {
+    /// Request the checksums of the buckets in these groups.
+    RequestBucketChecksums(Vec<u8>),
+    FetchRows,
+    Done,
+}

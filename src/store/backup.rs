@@ -1,0 +1,560 @@
+//! Writes backups: one file with all rows of the durable tables at one point in time. The module
+//! `restore` reads backups. The list of nodes is left out, because an old list could exclude
+//! present nodes from the cluster. The login tokens of devices (XEP-0484) and the stored answers of
+//! authentication services are left out, because revoked tokens and old passwords must not work
+//! again. The file contains its version and ends with a checksum, so a truncated or modified file
+//! is refused before anything is restored.
+//!
+//! Format, version 1:
+//!
+//! - a line of text,
+//! - parts: for each, its length in bytes (u32, little endian) and a list of rows in postcard
+//!   encoding; a row consists of table, key, value and time,
+//! - the end: a length of 0, the number of rows (u64), and the SHA-256 of all bytes before it.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tokio::sync::mpsc;
+use tracing::info;
+
+use crate::store::change::ChangeError;
+use crate::store::engine::{StoreError, StoreReader};
+use crate::store::row::{DurableRow, millis_from_hlc};
+use crate::store::row_owners::RowOwnerCache;
+use crate::store::{DurableTables, Table, owner_of};
+
+/// The first line of a backup.
+const HEADER: &[u8] = b"jabiru backup 1\n";
+
+/// The beginning of the first line of a backup, which is the same in all versions.
+const HEADER_PREFIX: &[u8] = b"jabiru backup ";
+
+/// Maximum number of rows of the durable tables that are written to one part of a backup.
+const PART_ROWS: usize = 512;
+
+/// When a backup is read, a part with more bytes than this counts as damaged. This version writes
+/// much smaller parts.
+const PART_BYTES_MAX: u32 = 512 << 20;
+
+/// When a backup is written, a part ends as soon as its rows have at least this many bytes.
+const PART_BYTES: usize = 1 << 20;
+
+/// Marks the rows in the table `Last` that record to which addresses an account has sent messages
+/// (`features::abuse::contacted`). The key of such a row consists of the account, a NUL, this text and the
+/// address.
+pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
+
+/// Marks the rows in the table `Last` that contain an account's credentials for SCRAM-SHA-512
+/// (`session_manager::accounts::sha512_keys`). The key of such a row begins with the account, a NUL
+/// and this text.
+pub const SHA512_KEYS: &[u8] = b"scram-sha-512";
+
+/// How many rows a backup contains, and how many it lacks because they are damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupSummary {
+    /// Number of rows in the backup.
+    pub rows: u64,
+    /// Number of rows that are missing in the backup, because they are damaged on this node's disk.
+    pub damaged: u64,
+}
+
+/// Why a backup was not written or not restored.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file cannot be read or written.
+    #[error("{path}: {source}")]
+    File {
+        /// Path of the file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The file is not a backup.
+    #[error("{0} is no backup of Jabiru; nothing was changed")]
+    NotABackup(PathBuf),
+    /// Another version of Jabiru has written the file, in a format that this version cannot read.
+    #[error("{0} was written by another version of Jabiru; nothing was changed")]
+    OtherVersion(PathBuf),
+    /// The file is truncated or was modified.
+    #[error("{0} is damaged or not complete; nothing was changed")]
+    Damaged(PathBuf),
+    /// The store cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A row could not be restored.
+    #[error(
+        "stopped after {restored} rows: {source}; the restored rows stay, and the command can be repeated"
+    )]
+    Change {
+        /// How many rows were restored before the error.
+        restored: u64,
+        /// Why a row could not be restored.
+        source: ChangeError,
+    },
+    /// The node is stopping.
+    #[error("this node is stopping")]
+    Stopping,
+}
+
+/// The part of a backup that does not come from the durable tables: archived messages, which are
+/// kept in a separate log. They arrive in pages. The first error ends the backup.
+#[derive(Debug)]
+pub struct FurtherBackupRows(mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>);
+
+impl FurtherBackupRows {
+    /// Takes the pages from the channel `pages`. They are complete when its sender is dropped.
+    pub fn new(pages: mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>) -> Self {
+        Self(pages)
+    }
+
+    /// No further rows, for a backup of the durable tables only.
+    pub fn none() -> Self {
+        Self(mpsc::channel(1).1)
+    }
+}
+
+/// A row of a durable table, as it is written to a backup. Messages from the log of the archives
+/// have the same form.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BackupRow {
+    pub(super) table: Table,
+    pub(super) key: Vec<u8>,
+    pub(super) value: Bytes,
+    /// When the row was written, in milliseconds since 1970. If the row belongs to an account, this
+    /// is not before the account's creation: otherwise the row would count as left by a former
+    /// account of the same name.
+    pub(super) time: u64,
+}
+
+impl BackupRow {
+    /// Creates a row of a backup from its table, key and value. `time`: when the row was written,
+    /// in milliseconds since 1970. For a row that belongs to an account, this must not be before
+    /// the account's creation.
+    pub fn new(table: Table, key: Vec<u8>, value: Bytes, time: u64) -> Self {
+        Self { table, key, value, time }
+    }
+}
+
+impl DurableTables {
+    /// Writes a backup with all present rows and `further_rows`. It is written to `file` if the
+    /// caller has opened one, and otherwise to a new file at `path`, which replaces an existing
+    /// one. `path` also appears in errors and in the log.
+    ///
+    /// # Errors
+    /// [`BackupError`].
+    pub async fn back_up(
+        self: &Arc<Self>,
+        path: PathBuf,
+        file: Option<File>,
+        mut further_rows: FurtherBackupRows,
+    ) -> Result<BackupSummary, BackupError> {
+        let durable = Arc::clone(self);
+        let write = move || {
+            let snapshot = durable.store.snapshot()?;
+            let failed = |source| BackupError::File { path: path.clone(), source };
+            let mut write = |file: &File| {
+                let next_page = || further_rows.0.blocking_recv();
+                write_backup(&*snapshot, next_page, BufWriter::new(file), &failed)
+            };
+            let summary = match file {
+                Some(file) => write(&file)?,
+                None => replace_file(&path, failed, write)?,
+            };
+            info!(file = %path.display(), rows = summary.rows, "backup written");
+            Ok(summary)
+        };
+        tokio::task::spawn_blocking(write).await.unwrap_or(Err(BackupError::Stopping))
+    }
+}
+
+/// Writes a file that only the user of this process may read. An existing file at `path` is
+/// replaced when the new one is complete. If `write` leaves the file empty, `path` stays as it is.
+///
+/// # Errors
+/// The errors of `write`, and errors of the operating system, which `failed` converts.
+pub fn replace_file<T, E>(
+    path: &Path,
+    failed: impl Fn(io::Error) -> E,
+    write: impl FnOnce(&File) -> Result<T, E>,
+) -> Result<T, E> {
+    let mut new_path = path.as_os_str().to_owned();
+    new_path.push(".new");
+    match fs::remove_file(&new_path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+        _ => {}
+    }
+    let mut options = fs::OpenOptions::new();
+    let file = options.write(true).create_new(true).mode(0o600).open(&new_path).map_err(&failed)?;
+    let written = write(&file).and_then(|result| {
+        file.sync_all().map_err(&failed)?;
+        if file.metadata().map_err(&failed)?.len() > 0 {
+            fs::rename(&new_path, path).map_err(&failed)?;
+            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+            let folder = File::open(folder.unwrap_or(Path::new("."))).map_err(&failed)?;
+            folder.sync_all().map_err(&failed)?;
+        }
+        Ok(result)
+    });
+    // if the new file still has its temporary name, it is incomplete or empty
+    let _ = fs::remove_file(&new_path);
+    written
+}
+
+/// A writer that computes the checksum of everything written.
+struct ChecksumWriter<W> {
+    inner: W,
+    hasher: Sha256,
+}
+
+impl<W: Write> ChecksumWriter<W> {
+    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.inner.write_all(bytes)
+    }
+
+    fn write_part(&mut self, rows: &[BackupRow]) -> io::Result<()> {
+        let part = postcard::to_stdvec(rows).map_err(io::Error::other)?;
+        let length = u32::try_from(part.len()).map_err(io::Error::other)?;
+        self.put(&length.to_le_bytes())?;
+        self.put(&part)
+    }
+
+    /// Writes the end of the file: the number of rows and the checksum.
+    fn write_end(&mut self, rows: u64) -> io::Result<()> {
+        self.put(&0u32.to_le_bytes())?;
+        self.put(&rows.to_le_bytes())?;
+        let sum = self.hasher.clone().finalize();
+        self.inner.write_all(&sum)?;
+        self.inner.flush()
+    }
+}
+
+fn write_backup(
+    reader: &dyn StoreReader,
+    mut next_further_page: impl FnMut() -> Option<Result<Vec<BackupRow>, StoreError>>,
+    file: impl Write,
+    failed: &impl Fn(io::Error) -> BackupError,
+) -> Result<BackupSummary, BackupError> {
+    let mut out = ChecksumWriter { inner: file, hasher: Sha256::new() };
+    let mut summary = BackupSummary { rows: 0, damaged: 0 };
+    out.put(HEADER).map_err(failed)?;
+    // the list of nodes is left out, because an old list could exclude present nodes
+    for table in Table::ALL.iter().filter(|table| **table != Table::Nodes) {
+        let (prefix, mut from) = ([table.prefix()], Vec::new());
+        let mut owners = RowOwnerCache::default();
+        loop {
+            let rows = reader.scan(&prefix, &from, PART_ROWS)?;
+            let is_last = rows.len() < PART_ROWS;
+            let mut part = Vec::new();
+            let mut bytes = 0;
+            for (key, stored) in rows {
+                from = [&key, &[0][..]].concat();
+                let Some(row) = DurableRow::decode(&stored) else {
+                    summary.damaged += 1;
+                    continue;
+                };
+                let is_login = is_login_row(*table, &key[prefix.len()..]);
+                // rows left by a former account of this name are not needed
+                if row.value.is_none() || is_login || !owners.is_owned(reader, &key, &row)? {
+                    continue;
+                }
+                let Some(value) = row.value else { continue };
+                bytes += stored.len();
+                let key = key.get(1..).unwrap_or_default().to_vec();
+                let mut time = millis_from_hlc(row.stamp.time);
+                if table.belongs_to_accounts()
+                    && let Some(account) = owners.account_times(reader, owner_of(&key))?
+                    && account.incarnation > 0
+                {
+                    // The clock may have been ahead when the account was created. Then the row has
+                    // an earlier time than its account, and would count as a row of a former
+                    // account.
+                    time = time.max(millis_from_hlc(account.incarnation) + 1);
+                }
+                part.push(BackupRow { table: *table, key, value, time });
+                if bytes >= PART_BYTES {
+                    out.write_part(&part).map_err(failed)?;
+                    summary.rows += part.len() as u64;
+                    (part, bytes) = (Vec::new(), 0);
+                }
+            }
+            if !part.is_empty() {
+                out.write_part(&part).map_err(failed)?;
+                summary.rows += part.len() as u64;
+            }
+            if is_last {
+                break;
+            }
+        }
+    }
+    while let Some(page) = next_further_page() {
+        let page = page?;
+        if !page.is_empty() {
+            out.write_part(&page).map_err(failed)?;
+            summary.rows += page.len() as u64;
+        }
+    }
+    out.write_end(summary.rows).map_err(failed)?;
+    Ok(summary)
+}
+
+/// Whether a row is a login token or the stored answer of an authentication service, which backups
+/// leave out. The other rows of the table `Last` are an account's last activity, the addresses that
+/// it has sent messages to, and its credentials for SCRAM-SHA-512.
+fn is_login_row(table: Table, key: &[u8]) -> bool {
+    let rest = key.get(owner_of(key).len() + 1..);
+    let is_kept = |rest: &[u8]| rest.starts_with(CONTACTED_PREFIX) || rest.starts_with(SHA512_KEYS);
+    table == Table::Last && rest.is_some_and(|rest| !is_kept(rest))
+}
+
+/// Reads a backup from its start to its end, and calls `on_part` with the rows of each part. If
+/// `on_part` returns `false`, reading stops without an error, and the checksum is not verified.
+/// `path` is used only in errors.
+pub(super) fn read_backup_file(
+    mut file: &File,
+    path: &Path,
+    on_part: impl FnMut(Vec<BackupRow>) -> bool,
+) -> Result<(), BackupError> {
+    let failed = |source| BackupError::File { path: path.to_owned(), source };
+    file.rewind().map_err(failed)?;
+    match read_backup(BufReader::new(file), on_part) {
+        Ok(()) => Ok(()),
+        Err(BackupReadError::NotABackup) => Err(BackupError::NotABackup(path.to_owned())),
+        Err(BackupReadError::OtherVersion) => Err(BackupError::OtherVersion(path.to_owned())),
+        Err(BackupReadError::Damaged) => Err(BackupError::Damaged(path.to_owned())),
+        Err(BackupReadError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Err(BackupError::Damaged(path.to_owned()))
+        }
+        Err(BackupReadError::Io(error)) => Err(failed(error)),
+    }
+}
+
+enum BackupReadError {
+    NotABackup,
+    OtherVersion,
+    Damaged,
+    Io(io::Error),
+}
+
+impl From<io::Error> for BackupReadError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+fn read_backup(
+    mut file: impl Read,
+    mut on_part: impl FnMut(Vec<BackupRow>) -> bool,
+) -> Result<(), BackupReadError> {
+    let mut hasher = Sha256::new();
+    let mut header = Vec::new();
+    file.by_ref().take(HEADER.len() as u64).read_to_end(&mut header)?;
+    match header.as_slice() {
+        HEADER => hasher.update(HEADER),
+        header if header.starts_with(HEADER_PREFIX) => return Err(BackupReadError::OtherVersion),
+        _ => return Err(BackupReadError::NotABackup),
+    }
+    let mut rows = 0u64;
+    loop {
+        let mut length = [0; 4];
+        file.read_exact(&mut length)?;
+        hasher.update(length);
+        let length = u32::from_le_bytes(length);
+        if length == 0 {
+            break;
+        }
+        if length > PART_BYTES_MAX {
+            return Err(BackupReadError::Damaged);
+        }
+        // memory is allocated only for bytes that are in the file, whatever length it states
+        let mut part = Vec::new();
+        file.by_ref().take(length.into()).read_to_end(&mut part)?;
+        hasher.update(&part);
+        let part: Vec<BackupRow> =
+            postcard::from_bytes(&part).map_err(|_| BackupReadError::Damaged)?;
+        rows += part.len() as u64;
+        if !on_part(part) {
+            return Ok(());
+        }
+    }
+    let mut row_count = [0; 8];
+    file.read_exact(&mut row_count)?;
+    hasher.update(row_count);
+    let mut checksum = Vec::new();
+    file.read_to_end(&mut checksum)?;
+    let is_intact =
+        u64::from_le_bytes(row_count) == rows && checksum == hasher.finalize().as_slice();
+    if is_intact { Ok(()) } else { Err(BackupReadError::Damaged) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::node::NodeId;
+    use crate::store::engine::memory::MemoryStore;
+    use crate::store::engine::{Store, StoreWrite};
+    use crate::store::fields::FieldTimes;
+    use crate::store::incarnation::change_id;
+    use crate::store::layout::row_key;
+    use crate::store::row::{RowTimestamp, hlc_from_millis};
+
+    fn backup(rows: u32) -> (Vec<u8>, BackupSummary) {
+        let store = MemoryStore::default();
+        for row in 0..rows {
+            let stamp = RowTimestamp::after(None, hlc_from_millis(5), NodeId::new(1, 1));
+            // every tenth row was removed
+            let value = (row % 10 != 0).then(|| Bytes::from(vec![7; 3_000]));
+            let key = row_key(Table::Vcard, format!("u{row}@im").as_bytes());
+            let stored = DurableRow { stamp, change_id: 1, value }.encode();
+            store.write(&[StoreWrite::Put(key, stored)]).expect("written");
+        }
+        let mut file = Vec::new();
+        let failed = |source| BackupError::File { path: "x".into(), source };
+        let summary = write_backup(&store, || None, &mut file, &failed).expect("written");
+        (file, summary)
+    }
+
+    #[test]
+    fn backup_is_read_as_it_was_written() {
+        let (file, summary) = backup(1_500);
+        assert_eq!(summary, BackupSummary { rows: 1_350, damaged: 0 });
+        let mut rows = Vec::new();
+        let read = read_backup(&*file, |part| {
+            rows.extend(part);
+            true
+        });
+        assert!(read.is_ok());
+        assert_eq!(rows.len(), 1_350);
+        assert!(rows.iter().all(|row| row.table == Table::Vcard && row.value.len() == 3_000));
+        assert!(rows.iter().any(|row| row.key == b"u11@im" && row.time == 5));
+    }
+
+    #[test]
+    fn backup_leaves_out_rows_of_former_accounts() {
+        let store = MemoryStore::default();
+        let put = |table, key: &str, time, change_id, value: Bytes| {
+            let stamp = RowTimestamp::after(None, hlc_from_millis(time), NodeId::new(1, 1));
+            let stored = DurableRow { stamp, change_id, value: Some(value) }.encode();
+            store
+                .write(&[StoreWrite::Put(row_key(table, key.as_bytes()), stored)])
+                .expect("written");
+        };
+        // the clock was ahead when the second account was created
+        let [first, second] = [hlc_from_millis(10), hlc_from_millis(900)];
+        let mut times = FieldTimes { incarnation: second, ..FieldTimes::default() };
+        times.add_former_incarnation(first);
+        put(Table::Accounts, "romeo@im", 20, 1, times.append_to(b"keys".to_vec()));
+        put(Table::Roster, "romeo@im\0own", 25, change_id(second, 7), "x".into());
+        put(Table::Roster, "romeo@im\0former", 30, change_id(first, 7), "x".into());
+        let mut file = Vec::new();
+        let failed = |source| BackupError::File { path: "x".into(), source };
+        let further = || {
+            let (key, value) = (b"romeo@im\0message".to_vec(), "x".into());
+            vec![BackupRow::new(Table::Archive, key, value, 950)]
+        };
+        let mut pages = [Vec::new(), further()].into_iter().map(Ok);
+        write_backup(&store, || pages.next(), &mut file, &failed).expect("written");
+        let mut rows = Vec::new();
+        let read = read_backup(&*file, |part| {
+            rows.extend(part);
+            true
+        });
+        assert!(read.is_ok());
+        let [account, own, further] = &rows[..] else { panic!("{rows:?}") };
+        assert_eq!((further.table, further.time), (Table::Archive, 950));
+        assert_eq!((account.table, account.time), (Table::Accounts, 20));
+        assert_eq!(own.key, b"romeo@im\0own");
+        assert!(
+            hlc_from_millis(own.time) > second,
+            "otherwise it would count as a row of the former account"
+        );
+    }
+
+    #[test]
+    fn backup_leaves_out_login_rows() {
+        for (key, is_left_out) in [
+            ("romeo@im", false),
+            ("romeo@im\0wrote nurse@example.net", false),
+            ("romeo@im\0scram-sha-512", false),
+            ("romeo@im\0scram-sha-512 1", false),
+            ("romeo@im\0token 1", true),
+            ("romeo@im\0directory", true),
+        ] {
+            assert_eq!(is_login_row(Table::Last, key.as_bytes()), is_left_out, "{key:?}");
+        }
+        assert!(!is_login_row(Table::Roster, b"romeo@im\0token 1"));
+    }
+
+    #[test]
+    fn backup_wire_format() {
+        let mut wire_format = crate::util::wire_format::WireFormatTest::load("durable", "backup");
+        let value = Bytes::from_static(b"value");
+        let row_of = |table: &Table| {
+            vec![BackupRow {
+                table: *table,
+                key: b"romeo@im".to_vec(),
+                value: value.clone(),
+                time: 300,
+            }]
+        };
+        // one file with the first tables, and one for each table that was added later
+        let (first, later) = Table::ALL.split_at(10);
+        let parts: Vec<_> = first.iter().map(row_of).collect();
+        let encode = |parts: &Vec<Vec<BackupRow>>| {
+            let mut out = ChecksumWriter { inner: Vec::new(), hasher: Sha256::new() };
+            out.put(HEADER).expect("written");
+            parts.iter().for_each(|part| out.write_part(part).expect("written"));
+            let rows = parts.iter().map(|part| part.len() as u64).sum();
+            out.write_end(rows).expect("written");
+            out.inner
+        };
+        let read = |file: &[u8]| {
+            let mut parts = Vec::new();
+            let read = read_backup(file, |part| {
+                parts.push(part);
+                true
+            });
+            read.is_ok().then_some(parts)
+        };
+        wire_format.check_codec("a row of each table", &parts, encode, read);
+        for table in later {
+            wire_format.check_codec(
+                &format!("a row of {table:?}"),
+                &vec![row_of(table)],
+                encode,
+                read,
+            );
+        }
+        wire_format.check_encoding("head", HEADER);
+        wire_format.finish();
+    }
+
+    #[test]
+    fn modified_or_truncated_backup_is_refused() {
+        let (file, _) = backup(30);
+        let is_intact = |file: &[u8]| read_backup(file, |_| true).is_ok();
+        assert!(is_intact(&file));
+        for at in (0..file.len()).step_by(97).chain(file.len() - 45..file.len()) {
+            let mut changed = file.clone();
+            changed[at] ^= 0x10;
+            assert!(!is_intact(&changed), "byte {at} was changed");
+            assert!(!is_intact(&file[..at]), "only {at} bytes");
+        }
+        assert!(!is_intact(&[&file[..], b"x"].concat()));
+        assert!(matches!(
+            read_backup(&b"PK\x03\x04"[..], |_| true),
+            Err(BackupReadError::NotABackup)
+        ));
+        assert!(matches!(
+            read_backup(&b"jabiru backup 9\n"[..], |_| true),
+            Err(BackupReadError::OtherVersion)
+        ));
+    }
+}

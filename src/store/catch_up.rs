@@ -1,0 +1,56 @@
+//! Tells whether this node has fetched all durable rows of the other nodes since they joined or
+//! returned to the cluster. Operations that need all rows of an account wait for this.
+
+use std::sync::PoisonError;
+
+use crate::cluster::node::NodeId;
+use crate::store::DurableTables;
+use crate::store::core::DurableCore;
+use crate::store::events::DurableEvent;
+
+impl DurableCore {
+    /// Whether this node has fetched all rows of `node` since that node joined or returned to the
+    /// cluster.
+    pub fn has_caught_up_with(&self, node: NodeId) -> bool {
+        self.comparisons.caught_up_with.contains(&node)
+    }
+
+    /// Whether this node has fetched all rows of each other member of the cluster since that member
+    /// joined or returned. Members whose clocks are too far from cluster time do not count, because
+    /// they exchange no rows with this node.
+    pub fn has_caught_up(&self) -> bool {
+        let deviations = self.clock.deviations();
+        let is_deviating = |id| deviations.iter().any(|(deviating, _)| *deviating == id);
+        let mut others = self.members.others().map(|member| member.node.id);
+        others.all(|node| self.has_caught_up_with(node) || is_deviating(node))
+    }
+}
+
+impl DurableTables {
+    /// Whether this node has fetched all rows of `node` since that node joined or returned to the
+    /// cluster.
+    pub fn has_caught_up_with(&self, node: NodeId) -> bool {
+        // the core may not know yet that the node was lost and has come back
+        let members = self.cluster.members();
+        let core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
+        members.get(node).is_some_and(|member| core.comparisons.has_caught_up_with_member(member))
+    }
+
+    /// Whether this node has fetched all rows of all other members of the cluster. Members whose
+    /// clocks are too far from cluster time do not count.
+    pub fn has_caught_up(&self) -> bool {
+        self.core.lock().unwrap_or_else(PoisonError::into_inner).has_caught_up()
+    }
+
+    /// The nodes that exchange no rows with this node, because their clocks are too far from
+    /// cluster time. For each, returns how many milliseconds its clock is ahead of the local one.
+    pub fn clock_deviations(&self) -> Vec<(NodeId, i64)> {
+        self.core.lock().unwrap_or_else(PoisonError::into_inner).clock.deviations()
+    }
+
+    /// Starts fetching all rows that another node has at this moment; [`Self::has_caught_up_with`]
+    /// returns `true` when this is complete.
+    pub fn start_catch_up(&self, node: NodeId) {
+        self.handle_event(DurableEvent::CatchUp { node });
+    }
+}

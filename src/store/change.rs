@@ -1,0 +1,166 @@
+//! A change of a durable row: its contents, preconditions and errors. `core` processes it. In some
+//! tables, the value of a row is followed by **field times**: they say when each field of the value
+//! was last written (`fields`).
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::store::Table;
+use crate::store::engine::StoreError;
+use crate::store::fields::{FieldCodec, without_field_times};
+use crate::store::merge::encode_edit;
+
+/// Maximum size in bytes of all rows of one change together, without their field times. A larger
+/// change is refused, because its rows might not fit into one request to another node.
+pub const CHANGE_BYTES_MAX: usize = 512 << 10;
+
+/// A condition on the row before the change. If it is not met, the change is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Precondition {
+    /// No precondition.
+    Any,
+    /// The row does not exist.
+    Absent,
+    /// The row exists.
+    Present,
+}
+
+/// The answer to a caller whose change was made: how many nodes have written it to their disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeConfirmation {
+    /// How many nodes have the changed rows on their disks.
+    pub nodes: u32,
+    /// How many nodes did not acknowledge in time; they get the rows later.
+    pub late: u32,
+}
+
+/// Why a change was not made.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ChangeError {
+    /// The row exists already, contrary to the precondition of the change.
+    #[error("there is one already")]
+    Exists,
+    /// The change requires an existing row, and there is none. The row may have been removed after
+    /// the caller had read it.
+    #[error("there is none")]
+    Missing,
+    /// The store failed, or the change cannot be made for another reason, which the text states.
+    #[error("{0}")]
+    Store(String),
+    /// Another node has changed a row from which this change was computed. The caller must read the
+    /// row again.
+    #[error("another node has changed it at the same time")]
+    Conflict,
+}
+
+impl From<StoreError> for ChangeError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error.to_string())
+    }
+}
+
+/// One row to be written or removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DurableChange {
+    pub(super) table: Table,
+    pub(super) key: Vec<u8>,
+    pub(super) value: Option<Bytes>,
+    pub(super) precondition: Precondition,
+    /// The value from which the caller has computed the new one, as set by [`Self::based_on`]. Only
+    /// the fields that differ between the two values are changed. [`Self::record_changed_fields`]
+    /// appends the list of these fields to the new value, and sets `base_value` to `None`.
+    #[serde(skip)]
+    pub(super) base_value: Option<Bytes>,
+    /// Whether the change fails if another node changes the row at the same time
+    /// ([`Self::fail_on_conflict`]).
+    #[serde(skip)]
+    pub(super) fails_on_conflict: bool,
+}
+
+impl DurableChange {
+    /// A change that writes a row or replaces it.
+    pub fn put(table: Table, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Self {
+        let (key, value) = (key.into(), Some(value.into()));
+        Self {
+            table,
+            key,
+            value,
+            precondition: Precondition::Any,
+            base_value: None,
+            fails_on_conflict: false,
+        }
+    }
+
+    /// A change that removes a row.
+    pub fn remove(table: Table, key: impl Into<Vec<u8>>) -> Self {
+        let key = key.into();
+        Self {
+            table,
+            key,
+            value: None,
+            precondition: Precondition::Any,
+            base_value: None,
+            fails_on_conflict: false,
+        }
+    }
+
+    /// Returns the table and the key of the changed row, and `true` if the change removes the row.
+    pub fn summary(&self) -> (Table, &[u8], bool) {
+        (self.table, &self.key, self.value.is_none())
+    }
+
+    /// The new value; `None`: the row is removed.
+    pub fn value(&self) -> Option<&Bytes> {
+        self.value.as_ref()
+    }
+
+    /// Whether the change has no precondition.
+    pub(super) fn is_unconditional(&self) -> bool {
+        self.precondition == Precondition::Any
+    }
+
+    /// The size of key and value in bytes.
+    pub fn size_bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// The size of key and value in bytes, without the field times behind the value.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, |value| without_field_times(value).len())
+    }
+
+    /// Changes only those fields of the row in which the new value differs from `base_value`, the
+    /// value that the caller has read. Concurrent changes of other fields stay. Only for tables
+    /// with a [`FieldCodec`]. The change fails with [`ChangeError::Missing`] if the row has been
+    /// removed in the meantime.
+    #[must_use]
+    pub fn based_on(self, base_value: Bytes) -> Self {
+        Self { base_value: Some(base_value), ..self }
+    }
+
+    /// Declares that the new value was computed from the present one. If another node changes the
+    /// row at the same time, this change fails with [`ChangeError::Conflict`], and the caller has
+    /// to read the row and compute the value again. Without this declaration, this change is
+    /// repeated and overwrites the other node's change.
+    #[must_use]
+    pub fn fail_on_conflict(self) -> Self {
+        Self { fails_on_conflict: true, ..self }
+    }
+
+    /// For a change made with [`Self::based_on`]: compares the new value with the value that the
+    /// caller has read, and appends the list of changed fields to the new value. `now`: the time of
+    /// the change, as a row timestamp ([`RowTimestamp::time`](super::row::RowTimestamp::time)).
+    /// [`DurableTables::change`](super::DurableTables::change) calls this.
+    pub fn record_changed_fields(&mut self, field_codecs: &[FieldCodec], now: u64) {
+        let codec = field_codecs.iter().find(|codec| codec.table == self.table);
+        let (Some(base_value), Some(codec)) = (self.base_value.take(), codec) else { return };
+        let edit = self.value.as_ref().and_then(|new| encode_edit(codec, &base_value, new, now));
+        self.value = edit.or(self.value.take());
+    }
+
+    /// Sets the precondition of the change; by default there is none.
+    #[must_use]
+    pub fn with_precondition(self, precondition: Precondition) -> Self {
+        Self { precondition, ..self }
+    }
+}

@@ -1,0 +1,90 @@
+//! Records which nodes have stored a batch of changed rows that this node has sent to all others,
+//! and decides when the callers that requested the changes get their answers. `replication` sends
+//! the rows and evaluates the answers of the other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::members::{ClusterMember, ClusterMembers};
+use crate::cluster::node::{NodeId, NodeState};
+use crate::store::change::ChangeConfirmation;
+use crate::store::clock::ClockReading;
+use crate::store::engine::{StoreError, StoredRows};
+use crate::store::pending::ChangeOrigin;
+
+/// How long a change that is on enough disks waits for the acknowledgements of all other nodes,
+/// counted from the time when its rows were sent. Nodes that take longer are counted as late, and
+/// asked to compare their rows with those of this node.
+pub(super) const ACKNOWLEDGE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// How many disks must have a change before it is confirmed. Fewer suffice if fewer nodes have a
+/// working disk, or if the other nodes do not answer in time.
+const DISKS_MIN: u32 = 2;
+
+/// A batch of changed rows that were sent to the other nodes in one request, and which nodes have
+/// stored them.
+#[derive(Debug)]
+pub(super) struct ChangeReplication {
+    pub(super) origins: Vec<(ChangeOrigin, StoredRows)>,
+    /// When the rows were sent, by the steady clock.
+    pub(super) since: u64,
+    /// Whether the write to the local disk is still in progress.
+    pub(super) is_unwritten: bool,
+    /// Nodes that have not acknowledged the rows yet.
+    pub(super) unanswered_nodes: BTreeSet<NodeId>,
+    pub(super) confirmation: ChangeConfirmation,
+    pub(super) later_rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Why the local disk could not write the rows; `None`: it has not failed.
+    pub(super) disk_error: Option<StoreError>,
+    /// The members of the cluster when the rows were sent.
+    pub(super) members: Arc<ClusterMembers>,
+}
+
+/// Whether [`ACKNOWLEDGE_TIME_MAX`] has passed since `since`, the time when rows were sent. After
+/// that, a change waits only for the minimum number of disks, and no longer for all nodes.
+pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
+    Duration::from_millis(at.steady.saturating_sub(since)) >= ACKNOWLEDGE_TIME_MAX
+}
+
+impl ChangeReplication {
+    /// Whether the callers that requested the changes can be answered. Two conditions must be met:
+    ///
+    /// - The local disk has finished, because the next change of a row reads the row from it. A
+    ///   node that can no longer be the home node of any account does not wait for its disk.
+    /// - All other nodes have answered. If enough disks have the rows, no answer is needed from
+    ///   nodes that are joining, are late, or were late a short time ago (`slow_nodes`).
+    pub(super) fn has_ended(
+        &self,
+        at: ClockReading,
+        slow_nodes: &BTreeMap<NodeId, u64>,
+        has_lost_home_role: bool,
+    ) -> bool {
+        if self.is_unwritten && !(has_lost_home_role && self.confirmation.nodes > 0) {
+            return false;
+        }
+        // a joining node may have the only other disk
+        let has_second_disk = self.confirmation.nodes >= DISKS_MIN;
+        let is_slow = |node: &NodeId| {
+            slow_nodes.get(node).is_some_and(|until| at.steady < *until)
+                || has_second_disk && self.is_joining(*node)
+        };
+        let is_waited_for =
+            !has_waited(at, self.since) && !self.unanswered_nodes.iter().all(is_slow);
+        self.unanswered_nodes.is_empty()
+            || self.confirmation.nodes >= self.disks_min() && !is_waited_for
+    }
+
+    /// Whether `node` was joining the cluster, or had a failing disk, when the rows were sent.
+    pub(super) fn is_joining(&self, node: NodeId) -> bool {
+        self.members.get(node).is_some_and(|member| member.state == NodeState::Joining)
+    }
+
+    /// How many disks must have the rows before the change is confirmed. Nodes whose disk fails
+    /// report the state `Joining` and do not count.
+    fn disks_min(&self) -> u32 {
+        let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
+        let others = self.members.others().filter(has_working_disk).count();
+        u32::try_from(others + 1).unwrap_or(u32::MAX).min(DISKS_MIN)
+    }
+}

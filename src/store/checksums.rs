@@ -1,0 +1,282 @@
+//! Checksums of a node's rows, which are divided into buckets by a hash of their keys. Each bucket
+//! has one checksum. The checksums do not depend on the order of the rows, so two nodes with the
+//! same rows have the same checksums. A starting node need not read all rows to compute them: the
+//! store contains the checksums of each group of buckets as of an earlier commit, and a journal of
+//! the changes by later commits. `commit_planner` decides when the checksums of each group are
+//! written.
+
+use std::collections::BTreeMap;
+use std::hash::Hasher;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::hash::SipHasher;
+use crate::store::engine::{StoreError, StoreReader, StoreWrite};
+use crate::store::layout::{
+    BUCKETS, COUNT_KEY, GROUP_BUCKETS, GROUPS, JOURNAL_PREFIX, checksums_key, group_of,
+    parse_journal_key,
+};
+
+/// Number of journal entries that are read from the store at a time.
+const READ_ENTRIES: usize = 256;
+
+/// The checksums of all buckets of a node's rows, and the number of rows.
+#[derive(Debug, Clone)]
+pub struct BucketChecksums {
+    buckets: Vec<u64>,
+    /// For each group, the sum of its buckets' checksums.
+    groups: Vec<u64>,
+    rows: u64,
+}
+
+/// How one commit changes the checksums and the number of rows.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub struct ChecksumDelta {
+    /// For each changed bucket, the number to add to its checksum, wrapping.
+    pub buckets: BTreeMap<u16, u64>,
+    /// The change of the number of rows.
+    pub rows: i64,
+}
+
+/// Which commits the store's checksums include. The store contains the checksums of each group of
+/// buckets as of an earlier commit, and a journal of the changes by later commits.
+#[derive(Debug, Clone)]
+pub struct JournalExtent {
+    /// The numbers of the commits whose changes are in the journal.
+    pub journal: Range<u64>,
+    /// For each group: the first commit that its stored checksums do not include.
+    groups: Vec<u64>,
+}
+
+impl Default for JournalExtent {
+    fn default() -> Self {
+        Self { journal: 0..0, groups: vec![0; GROUPS] }
+    }
+}
+
+impl JournalExtent {
+    fn first_commit_after(&self, group: u8) -> u64 {
+        self.groups.get(usize::from(group)).copied().unwrap_or(0)
+    }
+
+    /// The group whose stored checksums are the oldest; it is written next.
+    pub fn oldest_group(&self) -> u8 {
+        (0..=u8::MAX).min_by_key(|group| self.first_commit_after(*group)).unwrap_or(0)
+    }
+
+    /// Records that the stored checksums of `group` include all commits before `as_of`. Returns the
+    /// numbers of the journal entries that are no longer needed.
+    pub fn record_group_written(&mut self, group: u8, as_of: u64) -> Range<u64> {
+        if let Some(first_commit) = self.groups.get_mut(usize::from(group)) {
+            *first_commit = as_of;
+        }
+        let begin = self.journal.start;
+        self.journal.start =
+            self.first_commit_after(self.oldest_group()).clamp(begin, self.journal.end);
+        begin..self.journal.start
+    }
+}
+
+impl Default for BucketChecksums {
+    fn default() -> Self {
+        Self { buckets: vec![0; BUCKETS], groups: vec![0; GROUPS], rows: 0 }
+    }
+}
+
+impl ChecksumDelta {
+    /// Adds a change of one row in `bucket`. `old` and `new` are the hashes of the row
+    /// ([`row_hash`]) before and after the change; `None`: the row did not exist, or no longer
+    /// exists.
+    pub fn replace(&mut self, bucket: u16, old: Option<u64>, new: Option<u64>) {
+        let sum = self.buckets.entry(bucket).or_default();
+        *sum = sum.wrapping_sub(old.unwrap_or(0)).wrapping_add(new.unwrap_or(0));
+        self.rows += i64::from(new.is_some()) - i64::from(old.is_some());
+    }
+}
+
+impl BucketChecksums {
+    /// Reads the checksums from a store. The returned [`JournalExtent`] says which commits the
+    /// stored checksums and the journal include.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn read(reader: &dyn StoreReader) -> Result<(Self, JournalExtent), StoreError> {
+        let (mut checksums, mut extent) = (Self::default(), JournalExtent::default());
+        for (group, as_of) in (0..=u8::MAX).zip(&mut extent.groups) {
+            let Some(stored) = reader.get(&checksums_key(group))? else { continue };
+            let words = decode_words(&stored);
+            *as_of = words.get(GROUP_BUCKETS).copied().unwrap_or(0);
+            let buckets = (0..).map(|at: u16| (u16::from(group) << 8) + at).zip(words);
+            checksums
+                .add(&ChecksumDelta { buckets: buckets.take(GROUP_BUCKETS).collect(), rows: 0 });
+        }
+        let count = decode_words(&reader.get(COUNT_KEY)?.unwrap_or_default());
+        checksums.rows = count.first().copied().unwrap_or(0);
+        let counted = count.get(1).copied().unwrap_or(0);
+        let mut from = Vec::new();
+        loop {
+            let entries = reader.scan(JOURNAL_PREFIX, &from, READ_ENTRIES)?;
+            for (key, entry) in &entries {
+                let number = parse_journal_key(key).unwrap_or(0);
+                if extent.journal.is_empty() {
+                    extent.journal.start = number;
+                }
+                extent.journal.end = number + 1;
+                let damaged = |_| StoreError {
+                    place: "journal".into(),
+                    reason: "an entry of it cannot be read".into(),
+                };
+                let mut delta: ChecksumDelta = postcard::from_bytes(entry).map_err(damaged)?;
+                delta
+                    .buckets
+                    .retain(|bucket, _| number >= extent.first_commit_after(group_of(*bucket)));
+                if number < counted {
+                    delta.rows = 0;
+                }
+                checksums.add(&delta);
+            }
+            match entries.last() {
+                Some((last, _)) if entries.len() == READ_ENTRIES => {
+                    from = [last, &[0][..]].concat();
+                }
+                _ => break,
+            }
+        }
+        // the number of a commit that a group's checksums include must not be used again
+        let next = extent.groups.iter().copied().max().unwrap_or(0);
+        if extent.journal.is_empty() {
+            extent.journal = next..next;
+        }
+        Ok((checksums, extent))
+    }
+
+    /// Returns the writes that store the checksums of `group`, and the number of rows in all
+    /// groups. `last`: the changes by the latest commit, which `self` does not include yet.
+    /// `as_of`: the number of the latest commit plus one.
+    pub fn encode_group(&self, group: u8, last: &ChecksumDelta, as_of: u64) -> [StoreWrite; 2] {
+        let added = |bucket| last.buckets.get(&bucket).copied().unwrap_or(0);
+        let buckets = (u16::from(group) << 8..=u16::MAX).zip(self.group(group));
+        let sums = buckets.map(|(bucket, sum)| sum.wrapping_add(added(bucket)));
+        let rows = self.rows.saturating_add_signed(last.rows);
+        let bytes =
+            |words: &mut dyn Iterator<Item = u64>| words.flat_map(u64::to_le_bytes).collect();
+        [
+            StoreWrite::Put(checksums_key(group), bytes(&mut sums.chain([as_of]))),
+            StoreWrite::Put(COUNT_KEY.to_vec(), bytes(&mut [rows, as_of].into_iter())),
+        ]
+    }
+
+    /// Adds the changes of a commit.
+    pub fn add(&mut self, delta: &ChecksumDelta) {
+        for (bucket, change) in &delta.buckets {
+            let group = self.groups.get_mut(usize::from(group_of(*bucket)));
+            for sum in group.into_iter().chain(self.buckets.get_mut(usize::from(*bucket))) {
+                *sum = sum.wrapping_add(*change);
+            }
+        }
+        self.rows = self.rows.saturating_add_signed(delta.rows);
+    }
+
+    /// The number of rows, including tombstones.
+    pub fn row_count(&self) -> u64 {
+        self.rows
+    }
+
+    /// The checksum of one bucket.
+    pub fn bucket(&self, bucket: u16) -> u64 {
+        self.buckets.get(usize::from(bucket)).copied().unwrap_or(0)
+    }
+
+    /// A checksum over all rows, which is equal on two nodes that have the same rows.
+    pub fn digest(&self) -> u64 {
+        let mut sip = SipHasher::default();
+        self.groups.iter().for_each(|sum| sip.write(&sum.to_le_bytes()));
+        sip.finish()
+    }
+
+    /// The checksums of all groups.
+    pub fn groups(&self) -> &[u64] {
+        &self.groups
+    }
+
+    /// The checksums of all buckets in a group.
+    pub fn group(&self, group: u8) -> &[u64] {
+        let begin = usize::from(group) * GROUP_BUCKETS;
+        self.buckets.get(begin..begin + GROUP_BUCKETS).unwrap_or_default()
+    }
+
+    /// The groups whose checksums differ from those of another node. `other`: the checksums of all
+    /// groups of that node.
+    pub fn differing_groups(&self, other: &[u64]) -> Vec<u8> {
+        let pairs = (0..=u8::MAX).zip(self.groups.iter().zip(other));
+        pairs.filter(|(_, (own, other))| own != other).map(|(group, _)| group).collect()
+    }
+
+    /// The buckets of `group` whose checksums differ from those of another node. `other`: that
+    /// node's checksums of the buckets in this group.
+    pub fn differing_buckets(&self, group: u8, other: &[u64]) -> Vec<u16> {
+        let first = u16::from(group) << 8;
+        let pairs = (0..GROUP_BUCKETS as u16).zip(self.group(group).iter().zip(other));
+        let differing = pairs.filter(|(_, (own, other))| own != other);
+        differing.map(|(at, _)| first + at).filter(|bucket| group_of(*bucket) == group).collect()
+    }
+}
+
+fn decode_words(stored: &[u8]) -> Vec<u64> {
+    stored.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect()
+}
+
+/// The hash of a row, which is added to the checksum of its bucket. `stored_key`: the row's key in
+/// the store. `stored`: the encoded row.
+pub fn row_hash(stored_key: &[u8], stored: &[u8]) -> u64 {
+    let mut sip = SipHasher::default();
+    sip.write(&(stored_key.len() as u64).to_le_bytes());
+    sip.write(stored_key);
+    sip.write(stored);
+    sip.finish()
+}
+
+const _: () = assert!(GROUPS == 1 + u8::MAX as usize);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::engine::Store;
+    use crate::store::engine::memory::MemoryStore;
+
+    #[test]
+    fn differing_groups_and_buckets_are_found() {
+        let (mut one, mut other) = (BucketChecksums::default(), BucketChecksums::default());
+        let mut delta = ChecksumDelta::default();
+        delta.replace(0x0102, None, Some(7));
+        one.add(&delta);
+        other.add(&delta);
+        assert_eq!(one.digest(), other.digest());
+        let mut delta = ChecksumDelta::default();
+        delta.replace(0xff01, None, Some(9));
+        delta.replace(0x0102, Some(7), Some(8));
+        other.add(&delta);
+        assert_eq!(one.differing_groups(other.groups()), [0x01, 0xff]);
+        assert_eq!(one.differing_buckets(0xff, other.group(0xff)), [0xff01]);
+        assert_eq!((one.row_count(), other.row_count()), (1, 2));
+    }
+
+    #[test]
+    fn checksums_are_read_as_they_were_written() {
+        let store = MemoryStore::default();
+        let mut checksums = BucketChecksums::default();
+        let mut delta = ChecksumDelta::default();
+        delta.replace(3, None, Some(1));
+        delta.replace(u16::MAX, None, Some(u64::MAX));
+        checksums.add(&delta);
+        for group in 0..=u8::MAX {
+            store
+                .write(&checksums.encode_group(group, &ChecksumDelta::default(), 7))
+                .expect("written");
+        }
+        let (read, extent) = BucketChecksums::read(&store).expect("readable");
+        assert_eq!((read.digest(), read.row_count()), (checksums.digest(), 2));
+        assert!(extent.journal.is_empty() && extent.groups.iter().all(|as_of| *as_of == 7));
+    }
+}

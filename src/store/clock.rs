@@ -1,0 +1,201 @@
+//! Cluster time: the time of day that the nodes agree on, so that a node with a wrong clock follows
+//! the others.
+//!
+//! Cluster time is the median of all clocks that differ little from each other. A clock that is far
+//! from the majority is wrong and does not count. Without a majority, as in a cluster of two nodes,
+//! it cannot be known which clock is wrong: each node uses its own clock, and the nodes exchange no
+//! rows until an operator corrects one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::cluster::node::NodeId;
+use crate::store::row::hlc_from_millis;
+
+/// How far a row's timestamp may be ahead of cluster time. Rows with a later timestamp are refused,
+/// because later changes could not replace them.
+pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Rows with timestamps in the future are refused. If a timestamp is more than this ahead, the node
+/// that sent the row gives it a new one. Otherwise the row keeps its timestamp, and is accepted
+/// when that time has come. Unmeasured default.
+pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
+
+/// The system clock counts as having been set if, from one event to the next, it advances by this
+/// many milliseconds more or less than the steady clock.
+const LEAP_MILLIS_MIN: i64 = 1_000;
+
+/// What this node's two clocks show at one moment.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClockReading {
+    /// Milliseconds since the start of the process; never goes back.
+    pub steady: u64,
+    /// Milliseconds since 1970, by the system clock, which may be wrong and may be changed.
+    pub wall: u64,
+}
+
+/// Computes cluster time from the local clock and those of the other nodes.
+#[derive(Debug)]
+pub struct ClusterClock {
+    /// Maximum difference between a clock and cluster time, in milliseconds. A node whose clock
+    /// differs by more exchanges no rows with the others.
+    deviation_millis_max: u64,
+    /// How many milliseconds the clock of each other node is ahead of the local one.
+    offsets_millis: BTreeMap<NodeId, i64>,
+    last_reading: Option<ClockReading>,
+}
+
+impl ClusterClock {
+    /// Creates a clock that knows no other node's time yet. `deviation_max`: how far a node's clock
+    /// may be from cluster time.
+    pub fn new(deviation_max: Duration) -> Self {
+        let deviation_millis_max = u64::try_from(deviation_max.as_millis()).unwrap_or(u64::MAX);
+        Self { deviation_millis_max, offsets_millis: BTreeMap::new(), last_reading: None }
+    }
+
+    /// If the local system clock was set since the last call, corrects the recorded differences
+    /// between this clock and those of the other nodes. Must be called at every event.
+    pub fn adjust_to_leap(&mut self, at: ClockReading) {
+        if let Some(last) = self.last_reading {
+            let leap = difference(at.wall, last.wall) - difference(at.steady, last.steady);
+            if leap.abs() > LEAP_MILLIS_MIN {
+                self.offsets_millis
+                    .values_mut()
+                    .for_each(|offset| *offset = offset.saturating_sub(leap));
+            }
+        }
+        self.last_reading = Some(at);
+    }
+
+    /// Records the difference between the local clock and that of another node. `wall`: the time of
+    /// the other clock, which that node has just sent.
+    pub fn record_peer_time(&mut self, at: ClockReading, node: NodeId, wall: u64) {
+        self.offsets_millis.insert(node, difference(wall, at.wall));
+    }
+
+    /// Forgets the clocks of all nodes for which `is_member` returns `false`.
+    pub fn retain_nodes(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.offsets_millis.retain(|node, _| is_member(*node));
+    }
+
+    /// Cluster time in milliseconds since 1970: the median of the nodes' clocks, without those that
+    /// differ too much from the others. If there are only two clocks, the one that is behind
+    /// counts, because timestamps that are too early do no harm.
+    pub fn now(&self, at: ClockReading) -> u64 {
+        at.wall.saturating_add_signed(median(&self.agreeing_offsets()))
+    }
+
+    /// The time of the clock that is furthest ahead, among the clocks of all nodes that are close
+    /// enough to cluster time. Used to judge how long a node was away, so that this period is never
+    /// underestimated.
+    pub fn latest(&self, at: ClockReading) -> u64 {
+        at.wall.saturating_add_signed(self.agreeing_offsets().last().copied().unwrap_or(0))
+    }
+
+    /// Whether `wall`, the time of a node's clock, is close enough to cluster time to exchange rows
+    /// with the node.
+    pub fn is_in_sync(&self, at: ClockReading, wall: u64) -> bool {
+        self.now(at).abs_diff(wall) <= self.deviation_millis_max
+    }
+
+    /// Whether the local clock is close enough to cluster time.
+    pub fn is_local_in_sync(&self, at: ClockReading) -> bool {
+        self.is_in_sync(at, at.wall)
+    }
+
+    /// The nodes whose clocks are too far from cluster time, and by how many milliseconds each is
+    /// ahead of the local clock.
+    pub fn deviations(&self) -> Vec<(NodeId, i64)> {
+        let now = median(&self.agreeing_offsets());
+        let is_deviating = |offset: i64| offset.abs_diff(now) > self.deviation_millis_max;
+        let offsets = self.offsets_millis.iter().map(|(node, offset)| (*node, *offset));
+        offsets.filter(|(_, offset)| is_deviating(*offset)).collect()
+    }
+
+    /// How many milliseconds each clock is ahead of the local one, in ascending order. Clocks that
+    /// differ too much from the majority are left out. If there is no majority, those that differ
+    /// too much from the local clock are left out.
+    fn agreeing_offsets(&self) -> Vec<i64> {
+        let mut all: Vec<i64> = self.offsets_millis.values().copied().chain([0]).collect();
+        all.sort_unstable();
+        let agreeing_with = |offset: i64| {
+            let all = all.iter().copied();
+            all.filter(|other| offset.abs_diff(*other) <= self.deviation_millis_max)
+                .collect::<Vec<_>>()
+        };
+        let majority = agreeing_with(median(&all));
+        if 2 * majority.len() > all.len() { majority } else { agreeing_with(0) }
+    }
+
+    /// The latest timestamp that this node accepts in rows of other nodes, as
+    /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
+    pub fn time_max(&self, at: ClockReading) -> u64 {
+        hlc_after(self.now(at), AHEAD_MAX)
+    }
+}
+
+/// The median of sorted numbers. If their count is even, the lower of the two in the middle.
+fn median(sorted: &[i64]) -> i64 {
+    sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+}
+
+/// The time `span` after `millis` (milliseconds since 1970), in the format of row timestamps
+/// ([`RowTimestamp::time`](super::row::RowTimestamp::time)), so that it can be compared with them.
+pub fn hlc_after(millis: u64, span: Duration) -> u64 {
+    hlc_from_millis(millis.saturating_add(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)))
+}
+
+fn difference(one: u64, other: u64) -> i64 {
+    i64::try_from(i128::from(one) - i128::from(other)).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(steady: u64, wall: u64) -> ClockReading {
+        ClockReading { steady, wall }
+    }
+
+    #[test]
+    fn cluster_time_is_the_median_of_all_clocks() {
+        let (now, mut clock) = (at(0, 1_000_000), ClusterClock::new(AHEAD_MAX * 12));
+        let check = |clock: &ClusterClock, expected| assert_eq!(clock.now(now), expected);
+        check(&clock, 1_000_000);
+        clock.record_peer_time(now, NodeId::new(1, 0), 2_000_000);
+        check(&clock, 1_000_000);
+        clock.record_peer_time(now, NodeId::new(2, 0), 2_000_001);
+        check(&clock, 2_000_000);
+        clock.record_peer_time(now, NodeId::new(2, 0), 5);
+        check(&clock, 1_000_000);
+        clock.retain_nodes(|node| node == NodeId::new(2, 0));
+        check(&clock, 5);
+    }
+
+    #[test]
+    fn setting_the_local_clock_does_not_change_cluster_time() {
+        let mut clock = ClusterClock::new(AHEAD_MAX * 12);
+        clock.adjust_to_leap(at(0, 1_000_000));
+        clock.record_peer_time(at(0, 1_000_000), NodeId::new(1, 0), 1_000_100);
+        clock.adjust_to_leap(at(10, 400_010));
+        clock.record_peer_time(at(10, 400_010), NodeId::new(2, 0), 1_000_105);
+        assert_eq!(clock.now(at(10, 400_010)), 1_000_105, "both are ahead of the local clock");
+    }
+
+    #[test]
+    fn deviating_clock_is_ignored_if_a_majority_agrees() {
+        const DAY: u64 = 86_400_000;
+        // the local clock is ten days behind
+        let (now, mut clock) = (at(0, 90 * DAY), ClusterClock::new(Duration::from_secs(86_400)));
+        clock.record_peer_time(now, NodeId::new(1, 0), 100 * DAY);
+        assert_eq!(clock.now(now), 90 * DAY, "of two clocks, it is unknown which is wrong");
+        assert!(!clock.is_in_sync(now, 100 * DAY));
+        assert_eq!(clock.deviations(), [(NodeId::new(1, 0), 10 * DAY as i64)]);
+        assert!(clock.is_local_in_sync(now));
+        clock.record_peer_time(now, NodeId::new(2, 0), 100 * DAY + 5);
+        assert!(!clock.is_local_in_sync(now));
+        assert_eq!((clock.now(now), clock.latest(now)), (100 * DAY, 100 * DAY + 5));
+        assert!(clock.is_in_sync(now, 100 * DAY) && !clock.is_in_sync(now, now.wall));
+        assert_eq!(clock.deviations(), [], "the local clock is the wrong one");
+    }
+}

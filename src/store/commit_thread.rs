@@ -1,0 +1,533 @@
+//! The commit thread, the only writer to the store. It executes **intents**: operations on this
+//! node's rows (`intent`). Intents that arrive together share one commit, and so one sync to the
+//! disk.
+//!
+//! When the store fails, it is reopened for reading, and the disk is tried every second. Until the
+//! store accepts writes again, this node writes nothing and is the home node of no account
+//! (`store_health`). Other nodes may send changes to this node before they learn of the failure.
+//! Such changes are stored on the other nodes only.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tracing::{debug, error, info};
+
+use crate::store::checksums::BucketChecksums;
+use crate::store::commit_planner::{CommitPlan, CommitPlanner};
+use crate::store::engine::{Store, StoreError, StoreWrite};
+use crate::store::events::DurableEvent;
+use crate::store::intent::{Intent, IntentOutcome};
+use crate::store::layout::PROBE_KEY;
+use crate::store::store_health::StoreHealth;
+use crate::store::write_counters::WriteCounters;
+use crate::util::supervision;
+
+/// Maximum number of intents that wait for the disk. When the queue is full, a further intent fails
+/// as if the disk had failed.
+const QUEUED_INTENTS_MAX: usize = 16_384;
+
+/// Maximum size of the rows in the intents that wait for the disk, in bytes. A single intent may
+/// exceed this size. Unmeasured default: four times as much as the fetched rows that may wait
+/// during a comparison (`anti_entropy`).
+const QUEUED_BYTES_MAX: usize = 128 << 20;
+
+/// Maximum number of intents in one commit. Unmeasured default: a sync of this many takes little
+/// longer than a sync of one.
+const BATCH_INTENTS_MAX: usize = 2_048;
+
+/// The approximate maximum size of the rows in one commit, in bytes. Each commit changes pages in
+/// all parts of the index of rows by bucket (`layout`). So with smaller commits, a node that joins
+/// would write the same pages more often.
+const BATCH_BYTES: usize = 16 << 20;
+
+/// Minimum pause between two attempts to use a failing store.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after an attempt to use a failing store is at least this many times as long as the
+/// attempt. Opening a large store takes seconds, in which this thread does not answer other nodes.
+const RETRY_PAUSE_FACTOR: u32 = 10;
+
+/// The size in bytes of a test write that must succeed before a store that failed is used again.
+const PROBE_BYTES: usize = 256 << 10;
+
+/// The number of each intent in a commit, and the intent's result.
+type IntentResults = Vec<(u64, Result<IntentOutcome, StoreError>)>;
+
+/// Handle to the commit thread.
+#[derive(Debug)]
+pub(super) struct CommitHandle {
+    intents: SyncSender<(u64, Intent)>,
+    health: Arc<StoreHealth>,
+    write_counters: Arc<WriteCounters>,
+    /// The size of the rows in the intents that wait for the disk.
+    queued_bytes: Arc<AtomicUsize>,
+    /// How many intents were submitted since this handle was created.
+    submitted: Mutex<u64>,
+    /// How many of the submitted intents the thread has finished, successfully or not.
+    finished: watch::Receiver<u64>,
+}
+
+/// The state of the commit thread.
+pub(super) struct CommitThread {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) planner: CommitPlanner,
+    pub(super) checksums: Arc<RwLock<BucketChecksums>>,
+    intents: Receiver<(u64, Intent)>,
+    queued_bytes: Arc<AtomicUsize>,
+    health: Arc<StoreHealth>,
+    write_counters: Arc<WriteCounters>,
+    finished: watch::Sender<u64>,
+    /// When a failing store is tried next.
+    retry_at: Instant,
+    /// Whether the store has been reopened for reading since it failed.
+    is_readable: bool,
+}
+
+impl CommitHandle {
+    /// Creates the commit thread without starting it, and a handle to it.
+    pub(super) fn new(
+        store: Arc<dyn Store>,
+        planner: CommitPlanner,
+        checksums: Arc<RwLock<BucketChecksums>>,
+        health: StoreHealth,
+    ) -> (Self, CommitThread) {
+        let (intent_sender, intents) = sync_channel(QUEUED_INTENTS_MAX);
+        let (health, write_counters) = (Arc::new(health), Arc::<WriteCounters>::default());
+        let (finished, finished_receiver) = watch::channel(0);
+        let queued_bytes = Arc::<AtomicUsize>::default();
+        let handle = Self {
+            intents: intent_sender,
+            queued_bytes: Arc::clone(&queued_bytes),
+            health: Arc::clone(&health),
+            write_counters: Arc::clone(&write_counters),
+            submitted: Mutex::default(),
+            finished: finished_receiver,
+        };
+        let thread = CommitThread {
+            store,
+            planner,
+            checksums,
+            intents,
+            queued_bytes,
+            health,
+            write_counters,
+            finished,
+            retry_at: Instant::now(),
+            is_readable: true,
+        };
+        (handle, thread)
+    }
+
+    /// Queues an intent for the commit thread. `number` identifies the intent in
+    /// [`DurableEvent::Written`]. Fails if the queue is full.
+    pub(super) fn submit(&self, number: u64, intent: Intent) -> Result<(), StoreError> {
+        let full =
+            || StoreError { place: "queue".into(), reason: "too much waits to be written".into() };
+        // under the lock, so that `flush` never counts an earlier intent instead of a later one
+        let mut submitted = self.submitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = intent_bytes(&intent);
+        let queued_bytes = self.queued_bytes.load(Ordering::Relaxed);
+        if queued_bytes > 0 && queued_bytes + bytes > QUEUED_BYTES_MAX {
+            return Err(full());
+        }
+        // counted before the thread can take the intent
+        self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if self.intents.try_send((number, intent)).is_err() {
+            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(full());
+        }
+        *submitted += 1;
+        Ok(())
+    }
+
+    /// Waits until all intents that were submitted before this call have been written or refused.
+    pub(super) async fn flush(&self) {
+        let submitted = *self.submitted.lock().unwrap_or_else(PoisonError::into_inner);
+        // an error means that the thread has ended: there is nothing to wait for
+        let _ = self.finished.clone().wait_for(|finished| *finished >= submitted).await;
+    }
+
+    /// A channel with the number of finished intents. It changes after each commit, so a task can
+    /// wait for commits.
+    pub(super) fn watch_finished(&self) -> watch::Receiver<u64> {
+        self.finished.clone()
+    }
+
+    pub(super) fn write_counters(&self) -> &WriteCounters {
+        &self.write_counters
+    }
+
+    /// The error of the store, if it fails; `None`: the store works.
+    pub(super) fn store_error(&self) -> Option<StoreError> {
+        self.health.error()
+    }
+
+    /// Checks whether this node can be the home node of accounts, and tells the cluster if that has
+    /// changed. Must be called regularly. `has_caught_up`: this node has fetched the rows that it
+    /// missed from all other nodes. `is_clock_in_sync`: its clock is close enough to cluster time.
+    pub(super) fn update_health(&self, has_caught_up: bool, is_clock_in_sync: bool) {
+        self.health.update(Instant::now(), has_caught_up, is_clock_in_sync);
+    }
+}
+
+impl CommitThread {
+    /// Starts the thread. The thread calls `send_event` with the rows of a commit before it writes
+    /// them, and with the results afterwards. It ends when the [`CommitHandle`] is dropped or
+    /// `send_event` returns `false`.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub(super) fn start(
+        mut self,
+        send_event: impl Fn(DurableEvent) -> bool + Send + 'static,
+    ) -> std::io::Result<()> {
+        let run = move || {
+            loop {
+                let next = match self.health.error() {
+                    None => self.intents.recv().map_err(RecvTimeoutError::from),
+                    // a failing store is tried again even if no intent arrives
+                    Some(_) => self.intents.recv_timeout(RETRY_INTERVAL),
+                };
+                match next {
+                    Ok(first) => {
+                        let results = self.run_batch(first, &send_event);
+                        let count = results.len() as u64;
+                        self.finished.send_modify(|finished| *finished += count);
+                        if !send_event(DurableEvent::Written(results)) {
+                            return;
+                        }
+                    }
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return,
+                }
+                // a failing store is tried only after the waiting intents have their answers
+                self.retry_store();
+            }
+        };
+        supervision::spawn_critical_thread("commit", run)
+    }
+
+    fn run_batch(
+        &mut self,
+        first: (u64, Intent),
+        send_event: &dyn Fn(DurableEvent) -> bool,
+    ) -> IntentResults {
+        let mut bytes = intent_bytes(&first.1);
+        let mut batch = vec![first];
+        while batch.len() < BATCH_INTENTS_MAX && bytes < BATCH_BYTES {
+            let Ok(next) = self.intents.try_recv() else { break };
+            bytes += intent_bytes(&next.1);
+            batch.push(next);
+        }
+        self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let (numbers, intents): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        if let Some(failing) = self.health.error() {
+            let result = catch_unwind(AssertUnwindSafe(|| {
+                self.replicate_only(&numbers, intents, send_event)
+            }));
+            if let Err(error) = result.unwrap_or_else(|_| Err(panic_error())) {
+                debug!(%error, "changes cannot be sent to other nodes either");
+            }
+            return numbers.into_iter().map(|number| (number, Err(failing.clone()))).collect();
+        }
+        self.health.begin_commit(Instant::now());
+        // redb checks some of the data that it reads with assertions, which panic if the file is
+        // damaged
+        let result = catch_unwind(AssertUnwindSafe(|| self.commit(&numbers, intents, send_event)));
+        self.health.end_commit(Instant::now());
+        match result.unwrap_or_else(|_| Err(panic_error())) {
+            Ok(outcomes) => numbers.into_iter().zip(outcomes.into_iter().map(Ok)).collect(),
+            Err(error) => {
+                self.handle_failure(&error);
+                numbers.into_iter().map(|number| (number, Err(error.clone()))).collect()
+            }
+        }
+    }
+
+    /// Executes changes while this node's store fails: sends the changed rows to the other nodes,
+    /// which store them, and writes nothing here. Needed because other nodes may send changes to
+    /// this node before they learn of the failure. Changes with preconditions are refused, because
+    /// the preconditions cannot be checked here.
+    fn replicate_only(
+        &mut self,
+        numbers: &[u64],
+        intents: Vec<Intent>,
+        send_event: &dyn Fn(DurableEvent) -> bool,
+    ) -> Result<(), StoreError> {
+        let is_unconditional = |(_, intent): &(&u64, Intent)| match intent {
+            Intent::Change { changes, .. } => {
+                changes.iter().all(|change| change.is_unconditional())
+            }
+            _ => false,
+        };
+        let (numbers, intents): (Vec<u64>, Vec<Intent>) =
+            numbers.iter().zip(intents).filter(is_unconditional).unzip();
+        if intents.is_empty() {
+            return Ok(());
+        }
+        let checksums = self.checksums.read().unwrap_or_else(PoisonError::into_inner);
+        let mut plan = self.planner.plan(&*self.store.snapshot()?, &checksums, intents)?;
+        drop(checksums);
+        self.planner.record_sent(&plan);
+        self.planner.record_unwritten();
+        let _ = send_event(DurableEvent::Planned(plan.take_changed_rows(&numbers)));
+        Ok(())
+    }
+
+    fn commit(
+        &mut self,
+        numbers: &[u64],
+        intents: Vec<Intent>,
+        send_event: &dyn Fn(DurableEvent) -> bool,
+    ) -> Result<Vec<IntentOutcome>, StoreError> {
+        let mut plan: CommitPlan = {
+            let checksums = self.checksums.read().unwrap_or_else(PoisonError::into_inner);
+            let snapshot = self.store.snapshot()?;
+            self.planner.plan(&*snapshot, &checksums, intents)?
+        };
+        let changed_rows = plan.take_changed_rows(numbers);
+        if !changed_rows.is_empty() {
+            self.planner.record_sent(&plan);
+            // if the receiver is gone, the thread ends after the commit
+            let _ = send_event(DurableEvent::Planned(changed_rows));
+        }
+        if !plan.writes.is_empty() {
+            self.store.write(&plan.writes)?;
+            self.write_counters.count_writes(&plan.writes);
+        }
+        let mut checksums = self.checksums.write().unwrap_or_else(PoisonError::into_inner);
+        self.planner.record_committed(&plan, &mut checksums);
+        Ok(plan.outcomes)
+    }
+
+    fn handle_failure(&mut self, error: &StoreError) {
+        error!(%error, "the store fails: until it works again, changes are stored on the other nodes, or refused if there are none; check the disk");
+        self.health.record_failure(Instant::now(), error.clone());
+        (self.retry_at, self.is_readable) = (Instant::now(), false);
+    }
+
+    /// Tries to use a failing store again, if it is time for that. The first attempts reopen the
+    /// store for reading. When this has succeeded, the next attempts test whether the store accepts
+    /// writes.
+    fn retry_store(&mut self) {
+        let started = Instant::now();
+        if self.health.error().is_none() || started < self.retry_at {
+            return;
+        }
+        let is_reopening = !self.is_readable;
+        let result = catch_unwind(AssertUnwindSafe(|| match is_reopening {
+            true => self.reopen(),
+            false => self.probe(),
+        }));
+        match result.unwrap_or_else(|_| Err(panic_error())) {
+            Ok(()) if is_reopening => {}
+            Ok(()) => {
+                self.health.record_recovery(Instant::now());
+                info!("the store works again");
+            }
+            Err(error) => {
+                if is_reopening {
+                    error!(%error, "the store cannot be opened again yet");
+                }
+                self.health.record_failure(Instant::now(), error);
+            }
+        }
+        self.retry_at = Instant::now() + RETRY_INTERVAL.max(started.elapsed() * RETRY_PAUSE_FACTOR);
+    }
+
+    fn probe(&mut self) -> Result<(), StoreError> {
+        // the disk is tested first, because opening a large store takes long, and nothing can be
+        // read meanwhile
+        self.store.probe_disk()?;
+        self.reopen()?;
+        self.is_readable = false;
+        self.store.write(&[StoreWrite::Put(PROBE_KEY.to_vec(), vec![0; PROBE_BYTES])])?;
+        self.store.write(&[StoreWrite::Delete(PROBE_KEY.to_vec())])?;
+        self.is_readable = true;
+        Ok(())
+    }
+
+    /// Opens the store again after an error. Also reads the planner's state and the checksums
+    /// again, because it is unknown whether the last commit was made.
+    fn reopen(&mut self) -> Result<(), StoreError> {
+        self.is_readable = false;
+        self.store.reopen()?;
+        self.write_counters.count_all();
+        let checksums = self.planner.reload(&*self.store.snapshot()?)?;
+        *self.checksums.write().unwrap_or_else(PoisonError::into_inner) = checksums;
+        self.is_readable = true;
+        Ok(())
+    }
+}
+
+fn panic_error() -> StoreError {
+    StoreError { place: "engine".into(), reason: "it panicked; its file may be damaged".into() }
+}
+
+/// The approximate size of an intent's rows in bytes.
+fn intent_bytes(intent: &Intent) -> usize {
+    match intent {
+        Intent::Change { changes, .. } => changes.iter().map(|change| change.size_bytes()).sum(),
+        Intent::Merge(incoming) => {
+            incoming.rows.iter().map(|(key, row)| key.len() + row.len()).sum()
+        }
+        Intent::Restamp { .. } | Intent::Expire { .. } | Intent::SaveHistory(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+    use std::sync::mpsc::{Receiver, Sender, channel};
+
+    use super::*;
+    use crate::cluster::node::NodeId;
+    use crate::store::Table;
+    use crate::store::change::DurableChange;
+    use crate::store::engine::memory::MemoryStore;
+    use crate::store::engine::{StoreReader, StoredRows};
+    use crate::store::intent::IncomingRows;
+
+    /// A store whose disk refuses writes for a while.
+    struct FaultyStore {
+        rows: MemoryStore,
+        is_failing: Arc<AtomicBool>,
+        reopen_count: Arc<AtomicUsize>,
+        /// Sends a message at each test of the disk.
+        probe_sender: Sender<()>,
+    }
+
+    impl FaultyStore {
+        fn result(&self) -> Result<(), StoreError> {
+            let full = || StoreError { place: "disk".into(), reason: "full".into() };
+            if self.is_failing.load(Ordering::SeqCst) { Err(full()) } else { Ok(()) }
+        }
+    }
+
+    impl StoreReader for FaultyStore {
+        fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+            self.rows.get(key)
+        }
+
+        fn scan(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<StoredRows, StoreError> {
+            self.rows.scan(prefix, from, limit)
+        }
+    }
+
+    impl Store for FaultyStore {
+        fn scan_back(
+            &self,
+            prefix: &[u8],
+            before: Option<&[u8]>,
+            limit: usize,
+        ) -> Result<StoredRows, StoreError> {
+            self.rows.scan_back(prefix, before, limit)
+        }
+
+        fn snapshot(&self) -> Result<Box<dyn StoreReader + Send>, StoreError> {
+            self.rows.snapshot()
+        }
+
+        fn write(&self, batch: &[StoreWrite]) -> Result<(), StoreError> {
+            self.result().and_then(|()| self.rows.write(batch))
+        }
+
+        fn probe_disk(&self) -> Result<(), StoreError> {
+            // fails if the test has ended
+            let _ = self.probe_sender.send(());
+            self.result()
+        }
+
+        fn reopen(&self) -> Result<(), StoreError> {
+            self.reopen_count.fetch_add(1, Ordering::SeqCst);
+            Ok(())
+        }
+
+        fn close(&self) {}
+    }
+
+    fn submit_change(handle: &CommitHandle, events: &Receiver<DurableEvent>, number: u64) -> bool {
+        let changes = vec![DurableChange::put(Table::Vcard, "u", "x")];
+        handle
+            .submit(number, Intent::Change { change_id: number, time_min: 1, changes })
+            .expect("there is room");
+        loop {
+            let event = events.recv_timeout(Duration::from_secs(60)).expect("an answer");
+            if let DurableEvent::Written(results) = event {
+                return results.iter().all(|(_, result)| result.is_ok());
+            }
+        }
+    }
+
+    #[test]
+    fn rows_that_wait_for_the_disk_are_limited() {
+        let store = MemoryStore::default();
+        let (planner, checksums) = CommitPlanner::read(NodeId::new(1, 0), &store).expect("empty");
+        let (health, checksums) = (StoreHealth::new(|_| {}), Arc::new(RwLock::new(checksums)));
+        let (handle, mut commit_thread) =
+            CommitHandle::new(Arc::new(store), planner, checksums, health);
+        let submit = |number| {
+            // a damaged row, which is not written
+            let rows = vec![(b"key".to_vec(), vec![0; QUEUED_BYTES_MAX / 4])];
+            handle.submit(
+                number,
+                Intent::Merge(IncomingRows {
+                    rows,
+                    time_max: 0,
+                    horizon: 0,
+                    is_sender_stale: false,
+                    discard: None,
+                }),
+            )
+        };
+        assert_eq!((1..9).filter(|number| submit(*number).is_ok()).count(), 3);
+        let first = commit_thread.intents.recv().expect("an intent");
+        let results = commit_thread.run_batch(first, &|_| true);
+        assert_eq!(results.len(), 1);
+        assert_eq!((1..9).filter(|number| submit(*number).is_ok()).count(), 1, "one is done");
+    }
+
+    #[test]
+    fn failing_disk_is_probed_without_opening_the_store() {
+        let (is_failing, reopen_count) =
+            (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
+        let ((probe_sender, probes), (event_sender, events), (report_sender, reports)) =
+            (channel(), channel(), channel());
+        let store = FaultyStore {
+            rows: MemoryStore::default(),
+            is_failing: Arc::clone(&is_failing),
+            reopen_count: Arc::clone(&reopen_count),
+            probe_sender,
+        };
+        let (planner, checksums) = CommitPlanner::read(NodeId::new(1, 0), &store).expect("empty");
+        let health = StoreHealth::new(move |is_writable| {
+            // fails if the test has ended
+            let _ = report_sender.send(is_writable);
+        });
+        let checksums = Arc::new(RwLock::new(checksums));
+        let (handle, commit_thread) =
+            CommitHandle::new(Arc::new(store), planner, checksums, health);
+        commit_thread.start(move |event| event_sender.send(event).is_ok()).expect("a thread");
+        assert!(submit_change(&handle, &events, 1));
+        is_failing.store(true, Ordering::SeqCst);
+        assert!(!submit_change(&handle, &events, 2));
+        assert_eq!(
+            reports.try_recv(),
+            Ok(false),
+            "the cluster hears of it before the change fails"
+        );
+        let wait_for_probe = || probes.recv_timeout(Duration::from_secs(60)).expect("a try");
+        (0..2).for_each(|_| wait_for_probe());
+        assert!(!submit_change(&handle, &events, 3));
+        assert_eq!(reopen_count.load(Ordering::SeqCst), 1, "once, for reading");
+        is_failing.store(false, Ordering::SeqCst);
+        wait_for_probe();
+        let mut numbers = 4..1_000_000;
+        assert!(numbers.any(|number| submit_change(&handle, &events, number)), "it works again");
+        assert_eq!(reopen_count.load(Ordering::SeqCst), 2);
+    }
+}

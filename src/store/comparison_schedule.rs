@@ -1,0 +1,123 @@
+//! Schedule of the comparisons of this node's rows with those of other nodes (`anti_entropy`). A
+//! comparison with a node is due when that node becomes a member of the cluster or reports new
+//! rows, when a caller requests it, and at a regular interval.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::members::{ClusterMember, ClusterMembers};
+use crate::cluster::node::NodeId;
+use crate::store::clock::ClockReading;
+use crate::store::comparison::{Comparison, announce_new_rows};
+use crate::store::events::DurableAction;
+use crate::store::table_copy::TableCopy;
+
+/// The pause before a comparison that failed is repeated, in milliseconds. Unmeasured default.
+pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
+
+/// If this node has refused rows with timestamps in the future, the next comparison follows after
+/// at most this many milliseconds, because the rows may be accepted by then. Unmeasured default.
+pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
+
+/// The times of the next comparisons with all other nodes, and the running comparison.
+#[derive(Debug, Default)]
+pub(super) struct ComparisonSchedule {
+    /// For each other node, the time of the next comparison with that node, by the steady clock.
+    pub(super) due: BTreeMap<NodeId, u64>,
+    pub(super) running: Option<Comparison>,
+    /// Whether the other node has reported further rows during the running comparison, so that
+    /// another comparison with that node must follow.
+    pub(super) must_repeat: bool,
+    pub(super) serial: u64,
+    /// Nodes from which this node has fetched all missing rows. A node is taken out when it leaves
+    /// the cluster, and all nodes are taken out when this node misses rows.
+    pub(super) caught_up_with: BTreeSet<NodeId>,
+    /// The other members of the cluster. The value is [`ClusterMember::arrival`], a number that
+    /// changes when the member leaves the cluster and returns.
+    arrivals: BTreeMap<NodeId, u64>,
+    /// Whether this node has refused rows with timestamps in the future since the members of the
+    /// cluster last changed. If so, it compares more often, because it can accept the rows when
+    /// their time has come.
+    pub(super) has_refused: bool,
+    /// Whether this node has had the same rows as the other nodes at least once since it started.
+    pub(super) has_been_in_sync: bool,
+    pub(super) copy: TableCopy,
+}
+
+impl ComparisonSchedule {
+    /// Records that this node has missed rows, so that it must compare its rows with those of all
+    /// other nodes again.
+    pub(super) fn record_missed_rows(&mut self, at: ClockReading) {
+        self.caught_up_with.clear();
+        if let Some(comparison) = &mut self.running {
+            comparison.has_missed_rows = true;
+        }
+        self.due.values_mut().for_each(|due| *due = (*due).min(at.steady + RETRY_PAUSE_MILLIS));
+    }
+
+    /// Schedules a comparison with `node`, which has reported rows that this node may lack.
+    pub(super) fn handle_compare_notice(&mut self, node: NodeId, at: ClockReading) {
+        self.due.insert(node, at.steady);
+        self.must_repeat |= self.running.as_ref().is_some_and(|comparison| comparison.node == node);
+    }
+
+    /// Schedules a new comparison with `node` for now, and cancels a running one with that node.
+    pub(super) fn start_catch_up(
+        &mut self,
+        node: NodeId,
+        at: ClockReading,
+        out: &mut Vec<DurableAction>,
+    ) {
+        self.caught_up_with.remove(&node);
+        self.due.insert(node, at.steady);
+        self.cancel_running(|comparison| comparison.node == node, out);
+    }
+
+    /// Whether this node has fetched all rows of a member since that member last joined or returned
+    /// to the cluster.
+    pub(super) fn has_caught_up_with_member(&self, member: &ClusterMember) -> bool {
+        self.caught_up_with.contains(&member.node.id)
+            && self.arrivals.get(&member.node.id) == Some(&member.arrival)
+    }
+
+    /// Takes the running comparison if it has the number `serial`; otherwise returns `None`. The
+    /// number keeps answers for a cancelled comparison apart from those for a later one.
+    pub(super) fn take_running(&mut self, serial: u64) -> Option<Comparison> {
+        self.running.take_if(|comparison| comparison.serial == serial)
+    }
+
+    fn cancel_running(
+        &mut self,
+        is_cancelled: impl Fn(&Comparison) -> bool,
+        out: &mut Vec<DurableAction>,
+    ) {
+        if let Some(mut cancelled) = self.running.take_if(|comparison| is_cancelled(comparison)) {
+            announce_new_rows(&mut cancelled, out);
+        }
+    }
+
+    /// Adapts the schedule to a changed set of cluster members: a comparison with each new or
+    /// returned member is due at once.
+    pub(super) fn update_members(
+        &mut self,
+        members: &ClusterMembers,
+        at: ClockReading,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let arrivals: BTreeMap<NodeId, u64> =
+            members.others().map(|member| (member.node.id, member.arrival)).collect();
+        let former = std::mem::replace(&mut self.arrivals, arrivals.clone());
+        // a node that was away for a moment may have rows that this node has missed
+        let has_stayed =
+            |node: NodeId| arrivals.contains_key(&node) && arrivals.get(&node) == former.get(&node);
+        self.due.retain(|node, _| has_stayed(*node));
+        self.caught_up_with.retain(|node| has_stayed(*node));
+        for node in arrivals.keys() {
+            self.due.entry(*node).or_insert(at.steady);
+        }
+        if std::mem::take(&mut self.has_refused) {
+            // other members may change cluster time, and the refused rows may then be accepted
+            self.due.values_mut().for_each(|due| *due = at.steady);
+        }
+        self.cancel_running(|comparison| !has_stayed(comparison.node), out);
+    }
+}

@@ -1,0 +1,504 @@
+//! State machine of the durable tables without I/O: consumes events and emits actions. Sockets,
+//! clock, tasks, random numbers and the disk belong to `driver` or the simulation, which run the
+//! state machine. This file handles changes of rows. A change is made at its home node, which is
+//! the home node of the account or chat room that the rows belong to. Comparisons between two nodes
+//! are in `anti_entropy`, decisions about stored rows in `commit_planner`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cluster::members::ClusterMembers;
+use crate::cluster::node::{NodeId, NodeName};
+use crate::store::change::{ChangeConfirmation, ChangeError};
+use crate::store::change_replication::{ChangeReplication, has_waited};
+use crate::store::checksums::BucketChecksums;
+use crate::store::clock::{AHEAD_MAX, ClockReading, ClusterClock};
+use crate::store::comparison_schedule::ComparisonSchedule;
+use crate::store::engine::StoreError;
+use crate::store::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
+use crate::store::intent::{Intent, IntentOutcome};
+use crate::store::owner_of;
+use crate::store::pending::{CallerChange, ChangeOrigin, PendingIntent, PendingRowRequest};
+use crate::store::requests::{
+    ChangeAnswer, ChangeRequest, FutureRowsReport, MergeRequest, decode, encode, topic,
+};
+use crate::store::row::hlc_from_millis;
+use crate::store::sync_history::SyncHistory;
+
+/// How long a change waits for the answer of its home node before it is made at this node. Must be
+/// longer than the home node waits for a second disk (`SECOND_DISK_TIME_MAX`).
+const HOME_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Time limit for an answer with checksums, which the other node has in memory. Only one comparison
+/// runs at a time, so if a request is lost, the next comparison has to wait for this time.
+/// Unmeasured default: much longer than a round trip.
+pub(super) const QUICK_ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Time limit for an answer with a page of rows, which the other node reads from its disk. Only one
+/// comparison runs at a time, so if a request is lost, the next comparison has to wait for this
+/// time.
+pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// A node's clock may differ from cluster time by the time that tombstones are kept, divided by
+/// this number (42 hours by default). A node whose clock differs by more exchanges no rows with
+/// others, because removed rows could be taken for new ones.
+const CLOCK_DEVIATION_DIVISOR: u32 = 4;
+
+/// Time limit for answers about damaged or refused rows. It may be long, because no comparison with
+/// another node waits for these answers.
+pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// How often a change of one row is tried again if the home node does not answer, or if another
+/// node has a later version of the row. The last attempt is made at this node. It fails if another
+/// node has a later version even then.
+const TRIES_MAX: u32 = 5;
+
+/// What one node knows about the replication of its durable tables: other nodes, their clocks, and
+/// the changes and comparisons in progress. The rows themselves are in the store.
+#[derive(Debug)]
+pub struct DurableCore {
+    pub(super) me: NodeId,
+    pub(super) name: NodeName,
+    pub(super) settings: DurableSettings,
+    pub(super) members: Arc<ClusterMembers>,
+    pub(super) clock: ClusterClock,
+    pub(super) history: SyncHistory,
+    pub(super) comparisons: ComparisonSchedule,
+    last_number: u64,
+    pub(super) requests: BTreeMap<u64, PendingRowRequest>,
+    pub(super) intents: BTreeMap<u64, PendingIntent>,
+    pub(super) replications: BTreeMap<u64, ChangeReplication>,
+    pub(super) damaged_keys: BTreeSet<Vec<u8>>,
+    /// Nodes that may have missed rows of this node, and are asked to compare their rows with those
+    /// of this node. The value is the time of the next request, by the steady clock.
+    pub(super) nodes_behind: BTreeMap<NodeId, u64>,
+    pub(super) late_acks: BTreeMap<NodeId, u64>,
+    /// Nodes that acknowledged a change too late. The value is a time of the steady clock: until
+    /// then, changes that are on enough disks do not wait for the node.
+    pub(super) slow_nodes: BTreeMap<NodeId, u64>,
+    pub(super) history_saved_at: Option<u64>,
+    pub(super) expired_horizon: Option<u64>,
+}
+
+impl DurableCore {
+    /// Creates the core of a starting node. `history`: the stored [`SyncHistory`]; `None`: the
+    /// store has none yet.
+    pub fn new(
+        name: NodeName,
+        members: Arc<ClusterMembers>,
+        settings: DurableSettings,
+        history: Option<&[u8]>,
+        at: ClockReading,
+    ) -> Self {
+        Self {
+            me: members.me(),
+            name,
+            history: SyncHistory::at_start(history, at.wall, settings.tombstones_kept),
+            clock: ClusterClock::new(
+                (settings.tombstones_kept / CLOCK_DEVIATION_DIVISOR).max(AHEAD_MAX),
+            ),
+            settings,
+            members,
+            comparisons: ComparisonSchedule::default(),
+            last_number: 0,
+            requests: BTreeMap::new(),
+            intents: BTreeMap::new(),
+            replications: BTreeMap::new(),
+            damaged_keys: BTreeSet::new(),
+            nodes_behind: BTreeMap::new(),
+            late_acks: BTreeMap::new(),
+            slow_nodes: BTreeMap::new(),
+            history_saved_at: None,
+            expired_horizon: None,
+        }
+    }
+
+    /// For each other node, how many changes it acknowledged late or not at all, or refused to
+    /// store, since this node started.
+    pub fn late_acks(&self) -> &BTreeMap<NodeId, u64> {
+        &self.late_acks
+    }
+
+    /// Handles one event and appends the resulting actions to `out`.
+    pub fn handle(
+        &mut self,
+        at: ClockReading,
+        checksums: &BucketChecksums,
+        event: DurableEvent,
+        out: &mut Vec<DurableAction>,
+    ) {
+        self.clock.adjust_to_leap(at);
+        match event {
+            DurableEvent::Tick => self.tick(at, out),
+            DurableEvent::Members(members) => {
+                self.clock.retain_nodes(|node| members.contains(node));
+                self.members = members;
+                self.comparisons.update_members(&self.members, at, out);
+                self.nodes_behind.retain(|node, _| self.members.contains(*node));
+                self.slow_nodes.retain(|node, _| self.members.contains(*node));
+                self.start_next_comparison(at, out);
+                if self.has_lost_home_role() {
+                    self.reroute_waiting_changes(at, out);
+                }
+            }
+            DurableEvent::Change { number, change_id, changes } => {
+                let time_min = hlc_from_millis(self.clock.now(at));
+                self.start_change(
+                    CallerChange {
+                        number,
+                        change_id,
+                        changes,
+                        tries: 0,
+                        silent_home: None,
+                        time_min,
+                    },
+                    out,
+                );
+            }
+            DurableEvent::CatchUp { node } => {
+                if self.members.contains(node) {
+                    self.comparisons.start_catch_up(node, at, out);
+                    self.start_next_comparison(at, out);
+                }
+            }
+            DurableEvent::Request { number, from, topic, body } => {
+                self.handle_request(at, checksums, (number, from, topic), &body, out);
+            }
+            DurableEvent::Answer { request, answer } => match self.requests.remove(&request) {
+                Some(PendingRowRequest::Change { change, home }) => {
+                    let answer = answer.ok().and_then(|answer| decode(&answer));
+                    self.handle_change_answer(at, change, home, answer, out);
+                }
+                Some(PendingRowRequest::Replicate { replication, node, since }) => {
+                    let answer = answer.ok().and_then(|answer| decode(&answer));
+                    if answer.is_some() && !has_waited(at, since) {
+                        self.slow_nodes.remove(&node);
+                    }
+                    self.handle_replication_answer(at, replication, node, answer, out);
+                }
+                Some(PendingRowRequest::Compare(serial)) => {
+                    self.handle_comparison_answer(at, checksums, serial, answer.ok(), out);
+                }
+                Some(PendingRowRequest::DamagedRow { key }) => {
+                    let rows = answer.ok().and_then(|answer| decode(&answer)).unwrap_or_default();
+                    let incoming = self.incoming_rows(at, rows);
+                    self.submit_intent(
+                        PendingIntent::RepairRow { key },
+                        Intent::Merge(incoming),
+                        out,
+                    );
+                }
+                Some(PendingRowRequest::CompareNotice(node)) => {
+                    self.handle_notice_answer(node, answer.is_ok())
+                }
+                Some(PendingRowRequest::FutureRows) | None => {}
+            },
+            DurableEvent::Planned(changes) => self.replicate_planned(at, changes, out),
+            DurableEvent::Written(results) => self.handle_written(at, results, out),
+            DurableEvent::RowDamaged { key } => self.request_damaged_row(key, out),
+        }
+    }
+
+    fn handle_request(
+        &mut self,
+        at: ClockReading,
+        checksums: &BucketChecksums,
+        (number, from, topic): (u64, NodeId, u8),
+        body: &[u8],
+        out: &mut Vec<DurableAction>,
+    ) {
+        match topic {
+            topic::CHANGE => {
+                let Some(ChangeRequest { change_id, requested_at, changes }) = decode(body) else {
+                    return out.push(DurableAction::DropRequest { number });
+                };
+                // the clock of the requesting node may be so far ahead that others would refuse the
+                // row
+                let time_min = requested_at.min(hlc_from_millis(self.clock.now(at)));
+                self.submit_intent(
+                    PendingIntent::Change(ChangeOrigin::NodeRequest(number)),
+                    Intent::Change { change_id, time_min, changes },
+                    out,
+                );
+            }
+            topic::MERGE => {
+                let Some(MergeRequest { wall, rows }) = decode(body) else {
+                    return out.push(DurableAction::DropRequest { number });
+                };
+                self.clock.record_peer_time(at, from, wall);
+                if !self.clock.is_in_sync(at, wall) {
+                    return self.refuse_rows(at, number, from, rows, out);
+                }
+                let incoming = self.incoming_rows(at, rows);
+                self.submit_intent(
+                    PendingIntent::Merge { request: number, from },
+                    Intent::Merge(incoming),
+                    out,
+                );
+            }
+            topic::FUTURE_ROWS => {
+                let Some(FutureRowsReport { wall, rows }) = decode(body) else {
+                    return out.push(DurableAction::DropRequest { number });
+                };
+                self.clock.record_peer_time(at, from, wall);
+                out.push(DurableAction::Reply { number, body: Bytes::new() });
+                self.handle_refused_rows(at, from, wall, rows, out);
+            }
+            topic::COMPARE => {
+                out.push(DurableAction::Reply { number, body: Bytes::new() });
+                self.comparisons.handle_compare_notice(from, at);
+                self.start_next_comparison(at, out);
+            }
+            _ => {
+                let answer = self.answer_comparison_request(at, checksums, from, topic, body);
+                out.push(match answer {
+                    Some(body) => DurableAction::Reply { number, body },
+                    None => DurableAction::DropRequest { number },
+                });
+            }
+        }
+    }
+
+    /// The node that executes changes of `owner`'s rows: normally the home node of `owner`. If the
+    /// clock of the home node is too far from cluster time, other nodes would refuse rows from it.
+    /// Then the backup node takes its place, or this node if the clock of the backup node is wrong
+    /// too.
+    fn home_node(&self, owner: &[u8]) -> NodeId {
+        let deviations = self.clock.deviations();
+        let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
+        let home = self.members.home_node(owner);
+        let backup = || self.members.backup_node(owner, home).filter(is_in_sync);
+        if is_in_sync(&home) { home } else { backup().unwrap_or(self.me) }
+    }
+
+    /// Whether this node has announced that it cannot be the home node of any account, because its
+    /// store accepts no changes.
+    pub(super) fn has_lost_home_role(&self) -> bool {
+        let state = self.members.get(self.me).map(|me| me.state).unwrap_or_default();
+        self.members.announced_state() != state
+    }
+
+    /// Called when this node can no longer be a home node, because its disk may not answer for a
+    /// long time. Sends the changes that wait for the disk to their new home nodes.
+    fn reroute_waiting_changes(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
+        let is_elsewhere = |change: &CallerChange| {
+            let owner = change.changes.first().map(|first| owner_of(&first.key));
+            owner.is_some_and(|owner| self.home_node(owner) != self.me)
+        };
+        let rerouted_number = |(number, intent): (&u64, &PendingIntent)| match intent {
+            PendingIntent::Change(ChangeOrigin::Caller(change)) if is_elsewhere(change) => {
+                Some(*number)
+            }
+            _ => None,
+        };
+        let rerouted: Vec<u64> = self.intents.iter().filter_map(rerouted_number).collect();
+        for number in rerouted {
+            if let Some(PendingIntent::Change(ChangeOrigin::Caller(change))) =
+                self.intents.remove(&number)
+            {
+                // an attempt that ended because the home node has changed does not count
+                let tries = change.tries.saturating_sub(1);
+                self.retry_change(at, CallerChange { tries, ..change }, None, out);
+            }
+        }
+        self.end_slow_replications(at, out);
+    }
+
+    /// Sends a change to its home node, or makes the change at this node: if this node is the home
+    /// node, if the home node did not answer the previous attempt, or if this is the last attempt
+    /// ([`tries_max`]).
+    fn start_change(&mut self, change: CallerChange, out: &mut Vec<DurableAction>) {
+        let Some(first) = change.changes.first() else {
+            let answer = Ok(ChangeConfirmation { nodes: 1, late: 0 });
+            return out.push(DurableAction::FinishChange { number: change.number, answer });
+        };
+        let home = self.home_node(owner_of(&first.key));
+        let (change_id, time_min) = (change.change_id, change.time_min);
+        if home == self.me || change.silent_home == Some(home) || change.tries >= tries_max(&change)
+        {
+            let changes = change.changes.clone();
+            let pending = PendingIntent::Change(ChangeOrigin::Caller(change));
+            return self.submit_intent(
+                pending,
+                Intent::Change { change_id, time_min, changes },
+                out,
+            );
+        }
+        let body = encode(&ChangeRequest {
+            change_id,
+            requested_at: time_min,
+            changes: change.changes.clone(),
+        });
+        let request = PendingRowRequest::Change { change, home };
+        self.send_request(request, home, topic::CHANGE, body, HOME_TIME_MAX, out);
+    }
+
+    /// Handles the answer of the home node to the request to make a change. If `answer` is `None`,
+    /// the request has failed, and the change is tried again elsewhere.
+    fn handle_change_answer(
+        &mut self,
+        at: ClockReading,
+        change: CallerChange,
+        home: NodeId,
+        answer: Option<ChangeAnswer>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let number = change.number;
+        match answer {
+            Some(ChangeAnswer::Made(confirmation)) => {
+                out.push(DurableAction::FinishChange { number, answer: Ok(confirmation) })
+            }
+            Some(ChangeAnswer::Refused(error)) => {
+                out.push(DurableAction::FinishChange { number, answer: Err(error) });
+            }
+            Some(ChangeAnswer::Superseded) => self.retry_superseded_change(at, change, out),
+            // it is unknown whether the home node has made the change: try again at another node
+            None => self.retry_change(at, change, Some(home), out),
+        }
+    }
+
+    /// Tries a change again, because another node had a later version of one of its rows. If a row
+    /// of the change has `fails_on_conflict`, the change fails instead.
+    pub(super) fn retry_superseded_change(
+        &mut self,
+        at: ClockReading,
+        change: CallerChange,
+        out: &mut Vec<DurableAction>,
+    ) {
+        if change.changes.iter().any(|row| row.fails_on_conflict) {
+            let answer = Err(ChangeError::Conflict);
+            return out.push(DurableAction::FinishChange { number: change.number, answer });
+        }
+        self.retry_change(at, change, None, out);
+    }
+
+    pub(super) fn retry_change(
+        &mut self,
+        at: ClockReading,
+        change: CallerChange,
+        silent_home: Option<NodeId>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        if silent_home.is_none() && change.tries >= tries_max(&change) {
+            let reason = "other nodes keep changing the same rows: try again";
+            let answer = Err(ChangeError::Store(reason.into()));
+            return out.push(DurableAction::FinishChange { number: change.number, answer });
+        }
+        // later than the timestamp that the previous home node may still give the change
+        let time_min = hlc_from_millis(self.clock.now(at)).max(change.time_min.saturating_add(1));
+        self.start_change(
+            CallerChange { tries: change.tries + 1, silent_home, time_min, ..change },
+            out,
+        );
+    }
+
+    fn handle_written(
+        &mut self,
+        at: ClockReading,
+        results: Vec<(u64, Result<IntentOutcome, StoreError>)>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        for (number, result) in results {
+            if result.is_err() {
+                // the rows that were not written may have come from other nodes
+                self.comparisons.record_missed_rows(at);
+            }
+            match (self.intents.remove(&number), result) {
+                (Some(PendingIntent::Replicate(replication)), result) => {
+                    self.handle_local_write(at, replication, result.map(drop), out);
+                }
+                (Some(PendingIntent::Change(origin)), result) => {
+                    let error = match result {
+                        Ok(IntentOutcome::Refused(error)) => error,
+                        Ok(_) => ChangeError::Store("the store did something else".into()),
+                        Err(error) => error.into(),
+                    };
+                    self.finish_change(origin, Err(error), out);
+                }
+                (
+                    Some(PendingIntent::Merge { request, from }),
+                    Ok(IntentOutcome::Merged(outcome)),
+                ) => {
+                    self.answer_merge_request(at, request, from, outcome, out);
+                }
+                // the sender need not wait: this node counts as late and fetches the rows later
+                (Some(PendingIntent::Merge { request, .. }), Err(error)) => {
+                    out.push(DurableAction::Reply { number: request, body: Bytes::new() });
+                    out.push(DurableAction::Log(DurableLogMessage::NotStored(error)));
+                }
+                (Some(PendingIntent::StoreLaterRows(origins)), result) => {
+                    let are_from_future = match &result {
+                        Ok(IntentOutcome::Merged(outcome)) => !outcome.future_rows.is_empty(),
+                        _ => false,
+                    };
+                    for origin in origins {
+                        match are_from_future {
+                            true => self.finish_change(origin, Err(future_row_error()), out),
+                            false => self.handle_superseded(at, origin, out),
+                        }
+                    }
+                }
+                (Some(PendingIntent::Compare(page)), result) => {
+                    self.handle_page_written(at, page, result, out)
+                }
+                (Some(PendingIntent::RepairRow { key }), _) => drop(self.damaged_keys.remove(&key)),
+                (Some(PendingIntent::Housekeeping), Ok(IntentOutcome::Expired(count)))
+                    if count > 0 =>
+                {
+                    self.expire_tombstones(at, out);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub(super) fn submit_intent(
+        &mut self,
+        pending: PendingIntent,
+        intent: Intent,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let intent_number = self.next_number();
+        self.intents.insert(intent_number, pending);
+        out.push(DurableAction::Write { intent_number, intent });
+    }
+
+    pub(super) fn send_request(
+        &mut self,
+        pending: PendingRowRequest,
+        to: NodeId,
+        topic: u8,
+        body: Bytes,
+        timeout: Duration,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let number = self.next_number();
+        self.requests.insert(number, pending);
+        out.push(DurableAction::SendRequest { request: number, to, topic, body, timeout });
+    }
+}
+
+/// How often a change is tried again: [`TRIES_MAX`] times, and once more for each row after the
+/// first. If other nodes have later versions of several rows, each attempt may find only one of
+/// them, because the size of answers is limited.
+fn tries_max(change: &CallerChange) -> u32 {
+    let further_rows = change.changes.len().saturating_sub(1);
+    TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
+}
+
+/// The error of a change if another node has a row with a timestamp so far in the future that no
+/// change can supersede it.
+fn future_row_error() -> ChangeError {
+    ChangeError::Store(
+        "another node has a row with a timestamp in the future: check the clocks of all nodes"
+            .into(),
+    )
+}

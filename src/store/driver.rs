@@ -1,0 +1,282 @@
+//! Connects the core of the durable tables to the clock, the cluster and the store, and executes
+//! the actions of the core.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::node::NodeId;
+use crate::cluster::node_request::NodeRequest;
+use crate::store::change::{ChangeConfirmation, ChangeError};
+use crate::store::clock::ClockReading;
+use crate::store::core::PAGE_TIME_MAX;
+use crate::store::events::{DurableAction, DurableEvent, DurableLogMessage};
+use crate::store::maintenance::TICK_INTERVAL_MAX;
+use crate::store::read_requests;
+use crate::store::requests::topic;
+use crate::store::{DurableTables, Table, owner_of};
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::supervision::lock;
+use crate::util::unix_time::now_millis;
+
+/// Shortest pause before a regular [`DurableEvent::Tick`].
+const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// After reading a page of rows for another node, this node pauses for as long as that took, but at
+/// most for this time. Unmeasured default: if the disk is slow for a moment, the next page must
+/// still be sent before its request times out.
+const PAGE_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+impl DurableTables {
+    /// Keeps the tables equal to those of the other nodes; does not return. Tells the state machine
+    /// in `core` regularly that time has passed, and when the members of the cluster have changed.
+    pub async fn keep_in_sync(self: Arc<Self>) {
+        let mut members = self.cluster.watch_members();
+        loop {
+            let current = Arc::clone(&members.borrow_and_update());
+            self.handle_event(DurableEvent::Members(current));
+            loop {
+                let pause = lock(&self.core).next_tick(self.read_clocks()).max(TICK_INTERVAL_MIN);
+                let wait = async {
+                    match pause >= TICK_INTERVAL_MAX {
+                        true => aligned_sleep(pause).await,
+                        false => sleep(pause).await,
+                    }
+                };
+                tokio::select! {
+                    changed = members.changed() => match changed {
+                        Ok(()) => break,
+                        Err(_) => return,
+                    },
+                    () = wait => {}
+                    () = self.tick_due.notified() => {}
+                }
+                self.handle_event(DurableEvent::Tick);
+                let (has_caught_up, is_clock_in_sync) = {
+                    let core = lock(&self.core);
+                    (core.has_caught_up(), core.clock.is_local_in_sync(self.read_clocks()))
+                };
+                self.commit_handle.update_health(has_caught_up, is_clock_in_sync);
+            }
+        }
+    }
+
+    /// Handles a request of another node if it is about durable tables; otherwise returns the
+    /// request.
+    pub fn handle_request(self: &Arc<Self>, mut request: NodeRequest) -> Option<NodeRequest> {
+        let (from, topic) = (request.from, request.topic);
+        if read_requests::is_read_request(topic) {
+            self.runtime.spawn(Arc::clone(self).answer_read_request(request));
+            return None;
+        }
+        if !(topic::CHANGE..=topic::COMPARE).contains(&topic) {
+            return Some(request);
+        }
+        // the request waits for its answer without its body, which may be long
+        let body = std::mem::take(&mut request.body);
+        let number = self.next_number();
+        lock(&self.node_requests).insert(number, request);
+        self.handle_event(DurableEvent::Request { number, from, topic, body });
+        None
+    }
+
+    /// Answers another node's request for data on this node's disk. Pages of rows are read one
+    /// after the other, with a pause after each, so that nodes that fetch many rows take about half
+    /// of a processor core at most.
+    async fn answer_read_request(self: Arc<Self>, request: NodeRequest) {
+        let received = Instant::now();
+        let permit = match request.topic {
+            topic::DAMAGED_ROW => None,
+            _ => self.page_permit.acquire().await.ok(),
+        };
+        if permit.is_some() && received.elapsed() >= PAGE_TIME_MAX {
+            // The other node has given up and will ask again. If such pages were read, those that
+            // are still waited for would be late too.
+            return;
+        }
+        let durable = Arc::clone(&self);
+        // reading from the disk would block the async runtime
+        let reading = tokio::task::spawn_blocking(move || {
+            let begin = Instant::now();
+            durable.read_for_node(request);
+            begin.elapsed()
+        });
+        let took = reading.await.unwrap_or_default();
+        if permit.is_some() {
+            sleep(took.min(PAGE_PAUSE_MAX)).await;
+        }
+    }
+
+    fn read_for_node(&self, request: NodeRequest) {
+        let read = || {
+            let snapshot = self.store.snapshot()?;
+            read_requests::answer(&*snapshot, request.topic, &request.body)
+        };
+        match read() {
+            Ok(Some(body)) => request.answer(body),
+            Ok(None) => warn!(topic = request.topic, "malformed request from another node"),
+            Err(error) => warn!(%error, "cannot read the rows that another node requested"),
+        }
+    }
+
+    /// Cluster time in milliseconds since 1970: the time of day on which the nodes agree, even if
+    /// the clock of this node is wrong.
+    pub fn cluster_time_millis(&self) -> u64 {
+        lock(&self.core).clock.now(self.read_clocks())
+    }
+
+    /// Registers the channel on which a caller gets the result of its change. Returns the number
+    /// that identifies the change in [`DurableAction::FinishChange`].
+    pub(super) fn register_waiter(
+        &self,
+        sender: oneshot::Sender<Result<ChangeConfirmation, ChangeError>>,
+    ) -> u64 {
+        let number = self.next_number();
+        lock(&self.change_waiters).insert(number, sender);
+        number
+    }
+
+    /// Passes an event to the core and executes the resulting actions.
+    pub(super) fn handle_event(&self, event: DurableEvent) {
+        let mut out = Vec::new();
+        {
+            let mut core = lock(&self.core);
+            let checksums = self.checksums.read().unwrap_or_else(PoisonError::into_inner);
+            core.handle(self.read_clocks(), &checksums, event, &mut out);
+            if core.has_due_notices(self.read_clocks()) {
+                self.tick_due.notify_one();
+            }
+        }
+        for action in out {
+            self.execute(action);
+        }
+    }
+
+    fn execute(&self, action: DurableAction) {
+        match action {
+            DurableAction::SendRequest { request, to, topic, body, timeout } => {
+                if let Some(durable) = self.weak_self.upgrade() {
+                    self.runtime.spawn(durable.send_request(request, to, topic, body, timeout));
+                }
+            }
+            DurableAction::Reply { number, body } => {
+                if let Some(request) = lock(&self.node_requests).remove(&number) {
+                    request.answer(body);
+                }
+            }
+            DurableAction::DropRequest { number } => {
+                drop(lock(&self.node_requests).remove(&number))
+            }
+            DurableAction::Write { intent_number, intent } => {
+                if let Err(error) = self.commit_handle.submit(intent_number, intent) {
+                    self.handle_event(DurableEvent::Written(vec![(intent_number, Err(error))]));
+                }
+            }
+            DurableAction::FinishChange { number, answer } => {
+                if let Some(caller) = lock(&self.change_waiters).remove(&number) {
+                    // the caller may be gone; the change is made nevertheless
+                    let _ = caller.send(answer);
+                }
+            }
+            DurableAction::AnnounceNewRows(keys) => self.announce_new_rows(&keys),
+            DurableAction::Log(message) => self.log_message(message),
+        }
+    }
+
+    async fn send_request(
+        self: Arc<Self>,
+        request: u64,
+        to: NodeId,
+        topic: u8,
+        body: Bytes,
+        timeout: Duration,
+    ) {
+        let answer = match topic {
+            // a change must not be made twice
+            topic::CHANGE => self.cluster.request(to, topic, body, timeout).await,
+            topic::ROWS | topic::KEY_RANGES | topic::DAMAGED_ROW => {
+                self.cluster.request_long_answer(to, topic, body, timeout).await
+            }
+            _ => self.cluster.request_repeatable(to, topic, body, timeout).await,
+        };
+        self.handle_event(DurableEvent::Answer { request, answer });
+    }
+
+    /// Tells the rest of the server about new rows from other nodes, so that clients get them: the
+    /// accounts that have new offline messages, and the keys of new archived messages. `keys`: the
+    /// keys of all new rows in the store.
+    fn announce_new_rows(&self, keys: &[Vec<u8>]) {
+        let keys_of = |table: Table| {
+            let keys = keys.iter().filter_map(|key| key.split_first());
+            keys.filter(move |(prefix, _)| **prefix == table.prefix()).map(|(_, key)| key)
+        };
+        let owner = |key| String::from_utf8_lossy(owner_of(key)).into();
+        let owners: BTreeSet<Box<str>> = keys_of(Table::Offline).map(owner).collect();
+        if !owners.is_empty() {
+            self.cluster.events.send(ClusterEvent::OfflineMessages(owners.into_iter().collect()));
+        }
+        let archived: Vec<Vec<u8>> = keys_of(Table::Archive).map(<[u8]>::to_vec).collect();
+        if !archived.is_empty() {
+            self.cluster.events.send(ClusterEvent::ArchiveRows(archived));
+        }
+    }
+
+    fn log_message(&self, message: DurableLogMessage) {
+        let members = self.cluster.members();
+        let node_name = |id: NodeId| match members.get(id) {
+            Some(member) => member.node.name.to_string(),
+            None => id.to_string(),
+        };
+        match message {
+            DurableLogMessage::InSync => {
+                info!("this node has the durable rows that the others have")
+            }
+            DurableLogMessage::Fetched { from, rows } => {
+                info!(node = node_name(from), rows, "rows that were missed have been fetched");
+            }
+            DurableLogMessage::Discarded { from, rows } => warn!(
+                node = node_name(from),
+                rows,
+                "this node was away for longer than tombstones are kept: it has taken a fresh copy, and given up rows of its own that were removed meanwhile"
+            ),
+            DurableLogMessage::FutureRowsRefused { from, rows } => {
+                if let Some(times) = lock(&self.future_rows_warning).record_event() {
+                    let node = node_name(from);
+                    warn!(
+                        node,
+                        rows,
+                        times,
+                        "rows were refused: the clock of this node or of the other one is wrong"
+                    );
+                }
+            }
+            DurableLogMessage::Restamped { by, rows } => warn!(
+                node = node_name(by),
+                rows,
+                "rows of this node had timestamps far in the future and get new ones: was its clock wrong?"
+            ),
+            DurableLogMessage::RowDamaged { others } => {
+                warn!(others, "a row on our disk is damaged: requesting it from the other nodes");
+            }
+            DurableLogMessage::NotStored(error) => {
+                warn!(%error, "cannot store rows of another node")
+            }
+        }
+    }
+
+    fn next_number(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn read_clocks(&self) -> ClockReading {
+        let steady = self.started.elapsed().as_millis();
+        ClockReading { steady: u64::try_from(steady).unwrap_or(u64::MAX), wall: now_millis() }
+    }
+}

@@ -1,0 +1,82 @@
+//! Removes rows without leaving a tombstone: expired tombstones, and outdated rows after this node
+//! was away for too long.
+
+use std::collections::BTreeSet;
+
+use crate::store::commit_overlay::CommitOverlay;
+use crate::store::engine::StoreError;
+use crate::store::intent::{DiscardRange, IntentOutcome};
+use crate::store::layout::{
+    TOMBSTONES_PREFIX, bucket_prefix, parse_index_key, parse_tombstone_key,
+};
+
+/// Maximum number of tombstones that are removed at once. Further ones are removed in the next
+/// commits. Unmeasured default: a commit of this many takes some milliseconds.
+const EXPIRE_ROWS: usize = 1_024;
+
+/// Number of index entries that are read from the store at a time.
+const READ_ROWS: usize = 256;
+
+/// Discards the rows in `range` that were removed on other nodes while this node was away, and
+/// returns their number. These are rows that another node lacks, and that are so old that their
+/// tombstones have expired on that node. `received_keys`: the rows that the other node has, by
+/// bucket and key.
+pub(super) fn discard_stale_rows(
+    overlay: &mut CommitOverlay<'_>,
+    received_keys: &BTreeSet<(u16, Vec<u8>)>,
+    range: &DiscardRange,
+) -> Result<usize, StoreError> {
+    let mut count = 0;
+    let end = range.next.as_ref();
+    let is_in_range = |bucket: u16| range.from.0 <= bucket && end.is_none_or(|end| bucket <= end.0);
+    for bucket in range.buckets.iter().copied().filter(|bucket| is_in_range(*bucket)) {
+        let prefix = bucket_prefix(bucket);
+        let mut from = Vec::new();
+        loop {
+            let index = overlay.store().scan(&prefix, &from, READ_ROWS)?;
+            for (index_key, _) in &index {
+                let Some(key) = parse_index_key(index_key) else { continue };
+                let position = (bucket, key.to_vec());
+                let is_outside = position < range.from || end.is_some_and(|end| position >= *end);
+                if is_outside || received_keys.contains(&position) {
+                    continue;
+                }
+                if let Ok(Some(row)) = overlay.row(key)?
+                    && row.stamp.time < range.horizon
+                {
+                    overlay.remove_row(key)?;
+                    count += 1;
+                }
+            }
+            match index.last() {
+                Some((last, _)) if index.len() == READ_ROWS => from = [last, &[0][..]].concat(),
+                _ => break,
+            }
+        }
+    }
+    Ok(count)
+}
+
+/// Removes the tombstones with an earlier row timestamp than `horizon`, at most `EXPIRE_ROWS` at
+/// once. Returns [`IntentOutcome::Expired`] with the number of removed tombstones.
+pub(super) fn expire_tombstones(
+    overlay: &mut CommitOverlay<'_>,
+    horizon: u64,
+) -> Result<IntentOutcome, StoreError> {
+    let mut count = 0;
+    for (index_key, _) in overlay.store().scan(TOMBSTONES_PREFIX, b"", EXPIRE_ROWS)? {
+        let Some((time, key)) = parse_tombstone_key(&index_key) else { continue };
+        if time >= horizon {
+            break;
+        }
+        match overlay.row(key)? {
+            Ok(Some(row)) if row.value.is_none() && row.stamp.time == time => {
+                overlay.remove_row(key)?;
+                count += 1;
+            }
+            // the row has been replaced: only the index entry is left
+            _ => overlay.delete(index_key),
+        }
+    }
+    Ok(IntentOutcome::Expired(count))
+}

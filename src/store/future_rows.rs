@@ -1,0 +1,96 @@
+//! Handles rows with timestamps in the future. A node that refuses such rows reports them to the
+//! node that sent them. That node gives new timestamps to the rows that would otherwise be refused
+//! for long.
+
+use crate::cluster::node::NodeId;
+use crate::store::clock::{AHEAD_MAX, ClockReading, RESTAMP_AHEAD_MIN, hlc_after};
+use crate::store::core::{ANSWER_TIME_MAX, DurableCore};
+use crate::store::engine::StoredRows;
+use crate::store::events::{DurableAction, DurableLogMessage};
+use crate::store::intent::Intent;
+use crate::store::pending::{PendingIntent, PendingRowRequest};
+use crate::store::requests::{FutureRowsReport, MergeAnswer, encode, topic};
+use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis};
+
+/// The maximum size in bytes of the list of refused rows in one report to the node that sent the
+/// rows. Further refused rows are reported after the next comparison.
+const REFUSED_REPORT_BYTES: usize = 256 << 10;
+
+impl DurableCore {
+    /// Refuses all rows in the request `number` of the node `from`, because that node's clock
+    /// deviates too much from cluster time. The rows stay on that node. This node fetches them in a
+    /// comparison after the clocks agree again.
+    pub(super) fn refuse_rows(
+        &self,
+        at: ClockReading,
+        number: u64,
+        from: NodeId,
+        rows: StoredRows,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let stamp =
+            |(key, stored): (Vec<u8>, Vec<u8>)| Some((key, DurableRow::decode(&stored)?.stamp));
+        let refused_rows: Vec<_> = rows.into_iter().filter_map(stamp).collect();
+        out.push(DurableAction::Log(DurableLogMessage::FutureRowsRefused {
+            from,
+            rows: refused_rows.len(),
+        }));
+        let answer = MergeAnswer { wall: at.wall, refused_rows, later_rows: StoredRows::new() };
+        out.push(DurableAction::Reply { number, body: encode(&answer) });
+    }
+
+    /// Reports to `node` which of its rows this node has refused in a comparison. `rows`: the keys
+    /// of the refused rows in the store, and their timestamps.
+    pub(super) fn report_future_rows(
+        &mut self,
+        at: ClockReading,
+        node: NodeId,
+        mut rows: Vec<(Vec<u8>, RowTimestamp)>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        if rows.is_empty() {
+            return;
+        }
+        self.comparisons.has_refused = true;
+        out.push(DurableAction::Log(DurableLogMessage::FutureRowsRefused {
+            from: node,
+            rows: rows.len(),
+        }));
+        let mut bytes = 0;
+        rows.retain(|(key, _)| {
+            bytes += key.len() + size_of::<RowTimestamp>();
+            bytes <= REFUSED_REPORT_BYTES
+        });
+        let body = encode(&FutureRowsReport { wall: at.wall, rows });
+        self.send_request(
+            PendingRowRequest::FutureRows,
+            node,
+            topic::FUTURE_ROWS,
+            body,
+            ANSWER_TIME_MAX,
+            out,
+        );
+    }
+
+    /// Handles the report of the node `by` that it has refused some rows of this node, because
+    /// their timestamps are in the future. `wall`: the time of that node's clock. Rows that are
+    /// further ahead than [`RESTAMP_AHEAD_MIN`] get new timestamps. The other rows stay as they
+    /// are, and are accepted when their time has come.
+    pub(super) fn handle_refused_rows(
+        &mut self,
+        at: ClockReading,
+        by: NodeId,
+        wall: u64,
+        mut rows: Vec<(Vec<u8>, RowTimestamp)>,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let now = self.clock.now(at);
+        let restamped_after = hlc_after(wall, RESTAMP_AHEAD_MIN).max(hlc_after(now, AHEAD_MAX));
+        rows.retain(|(_, stamp)| stamp.time > restamped_after);
+        if !rows.is_empty() {
+            out.push(DurableAction::Log(DurableLogMessage::Restamped { by, rows: rows.len() }));
+            let time = hlc_from_millis(now.min(wall));
+            self.submit_intent(PendingIntent::Restamp, Intent::Restamp { rows, time }, out);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The layout of keys in the store. Rows are stored under their table and key, so the rows of one
+//! owner are adjacent. The store also contains
+//!
+//! - an index of the rows by bucket, to find differing rows without reading the others,
+//! - an index of the tombstones by time, to find those that have expired,
+//! - the checksums of the buckets, and a journal of their changes by the latest commits
+//!   (`checksums`),
+//! - the persistent state of this node ([`SyncHistory`](super::sync_history::SyncHistory)).
+
+use crate::cluster::hash::stable_hash;
+use crate::store::Table;
+
+/// Number of buckets into which the rows of all tables are divided by a hash of their keys. With a
+/// million rows, each bucket has about 15.
+pub const BUCKETS: usize = 1 << 16;
+
+/// Number of groups of buckets. Two nodes first compare the checksums of groups, then those of the
+/// buckets in differing groups.
+pub const GROUPS: usize = 256;
+
+/// Number of buckets in a group.
+pub const GROUP_BUCKETS: usize = BUCKETS / GROUPS;
+
+const INDEX: u8 = 0xf0;
+const TOMBSTONES: u8 = 0xf1;
+const CHECKSUMS: u8 = 0xf2;
+const JOURNAL: u8 = 0xf3;
+const METADATA: u8 = 0xf4;
+
+/// The prefix of the keys of all entries in the journal of checksum changes.
+pub const JOURNAL_PREFIX: &[u8] = &[JOURNAL];
+
+/// The prefix of all keys in the index of tombstones.
+pub const TOMBSTONES_PREFIX: &[u8] = &[TOMBSTONES];
+
+/// The key under which the store contains the version of its layout.
+pub const FORMAT_KEY: &[u8] = &[METADATA, b'f'];
+
+/// The key of this node's [`SyncHistory`](super::sync_history::SyncHistory).
+pub const HISTORY_KEY: &[u8] = &[METADATA, b'm'];
+
+/// The key under which the store contains the number of rows. The value also contains the number of
+/// the first commit whose changes are not counted yet.
+pub const COUNT_KEY: &[u8] = &[METADATA, b'c'];
+
+/// The key of a test row. After a failure, the store is used again only if this row can be written
+/// and removed.
+pub const PROBE_KEY: &[u8] = &[METADATA, b'p'];
+
+/// The version of the store's layout that this program writes.
+pub const FORMAT: u8 = 2;
+
+/// The versions of the layout that this program can read. In version 1, the checksums of all groups
+/// were stored by the same commit, and the journal contains the changes by later commits.
+pub const READABLE_FORMATS: std::ops::RangeInclusive<u8> = 1..=FORMAT;
+
+/// A row's key in the store: the table's prefix, and the row's key in the table.
+pub fn row_key(table: Table, key: &[u8]) -> Vec<u8> {
+    [&[table.prefix()], key].concat()
+}
+
+/// Whether `stored_key` is the key of a row in a table that this version knows.
+pub fn is_row(stored_key: &[u8]) -> bool {
+    stored_key.first().is_some_and(|prefix| Table::of_prefix(*prefix).is_some())
+}
+
+/// The bucket of a row, by its key in the store.
+pub fn bucket_of(stored_key: &[u8]) -> u16 {
+    // any 16 bits of the hash would do
+    (stable_hash(stored_key) >> 48) as u16
+}
+
+/// The group that a bucket belongs to.
+pub fn group_of(bucket: u16) -> u8 {
+    (bucket >> 8) as u8
+}
+
+/// The prefix of a bucket's rows in the index of rows by bucket.
+pub fn bucket_prefix(bucket: u16) -> Vec<u8> {
+    [&[INDEX][..], &bucket.to_be_bytes()].concat()
+}
+
+/// The key of a row in the index of rows by bucket.
+pub fn index_key(stored_key: &[u8]) -> Vec<u8> {
+    [&bucket_prefix(bucket_of(stored_key))[..], stored_key].concat()
+}
+
+/// Extracts a row's key in the store from its key in the index of rows by bucket. `None`: the index
+/// key is malformed.
+pub fn parse_index_key(index_key: &[u8]) -> Option<&[u8]> {
+    index_key.get(3..)
+}
+
+/// The key of a tombstone in the index of tombstones. `time`: when the row was removed, as a row
+/// timestamp ([`RowTimestamp::time`](super::row::RowTimestamp::time)).
+pub fn tombstone_key(time: u64, stored_key: &[u8]) -> Vec<u8> {
+    [&[TOMBSTONES][..], &time.to_be_bytes(), stored_key].concat()
+}
+
+/// Extracts the time of the removal and the row's key in the store from a key of the index of
+/// tombstones. `None`: the key is malformed.
+pub fn parse_tombstone_key(key: &[u8]) -> Option<(u64, &[u8])> {
+    let (time, stored_key) = key.get(1..)?.split_first_chunk::<8>()?;
+    Some((u64::from_be_bytes(*time), stored_key))
+}
+
+/// The key under which the store contains the checksums of a group's buckets.
+pub fn checksums_key(group: u8) -> Vec<u8> {
+    vec![CHECKSUMS, group]
+}
+
+/// The key of the journal entry that contains the changes of the checksums by the commit `number`.
+pub fn journal_key(number: u64) -> Vec<u8> {
+    [JOURNAL_PREFIX, &number.to_be_bytes()].concat()
+}
+
+/// Extracts the commit's number from the key of a journal entry. `None`: the key is malformed.
+pub fn parse_journal_key(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_parsed_as_they_were_built() {
+        let key = row_key(Table::Roster, b"romeo@im\0juliet@im");
+        assert!(is_row(&key));
+        assert_eq!(parse_index_key(&index_key(&key)), Some(&key[..]));
+        assert_eq!(parse_tombstone_key(&tombstone_key(7, &key)), Some((7, &key[..])));
+        assert_eq!(parse_journal_key(&journal_key(9)), Some(9));
+        for other in [index_key(&key), tombstone_key(7, &key), checksums_key(1), journal_key(1)] {
+            assert!(!is_row(&other));
+        }
+        assert_eq!(usize::from(group_of(u16::MAX)), GROUPS - 1);
+    }
+}

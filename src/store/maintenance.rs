@@ -1,0 +1,132 @@
+//! Regular maintenance: removes expired tombstones, replaces damaged rows and records that this
+//! node is running.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cluster::node::NodeId;
+use crate::store::clock::ClockReading;
+use crate::store::core::{ANSWER_TIME_MAX, DurableCore};
+use crate::store::engine::StoredRows;
+use crate::store::events::{DurableAction, DurableLogMessage};
+use crate::store::intent::{IncomingRows, Intent};
+use crate::store::pending::{PendingIntent, PendingRowRequest};
+use crate::store::requests::topic;
+
+/// Maximum number of damaged rows that are being replaced at the same time. Further ones are
+/// requested when they are read again.
+const DAMAGED_ROWS_MAX: usize = 1_024;
+
+/// Longest time between two [`DurableEvent::Tick`]s while a change waits for other nodes, or an
+/// operation waits for the disk. Changes that wait for slow nodes are answered at a tick, and a
+/// disk that does not answer is noticed at a tick.
+///
+/// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
+const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// Longest time between two [`DurableEvent::Tick`]s while no change and no write is in progress. No
+/// earlier tick is needed if a change begins between two ticks, because the change waits this long
+/// for slow nodes (`ACKNOWLEDGE_TIME_MAX`).
+///
+/// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
+pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+impl DurableCore {
+    /// How long the driver waits before it sends the next
+    /// [`DurableEvent::Tick`](super::events::DurableEvent::Tick).
+    pub(super) fn next_tick(&self, at: ClockReading) -> Duration {
+        let comparison = match self.comparisons.running {
+            Some(_) => None,
+            None => self.comparisons.due.values().min(),
+        };
+        let due = comparison.into_iter().chain(self.nodes_behind.values()).min();
+        let pause = due.map(|due| Duration::from_millis(due.saturating_sub(at.steady)));
+        let is_idle = self.replications.is_empty() && self.intents.is_empty();
+        let longest = if is_idle { TICK_INTERVAL_MAX } else { BUSY_TICK_INTERVAL_MAX };
+        pause.unwrap_or(longest).min(longest)
+    }
+
+    /// Carries out due maintenance, starts due comparisons with other nodes, and answers callers
+    /// that have waited long enough for slow nodes. Must be called regularly.
+    pub(super) fn tick(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
+        let tombstones_kept = self.settings.tombstones_kept;
+        self.history
+            .judge_downtime(self.clock.latest(at).saturating_sub(at.steady), tombstones_kept);
+        self.history.record_running(self.clock.now(at), tombstones_kept);
+        self.save_history(at, false, out);
+        self.start_next_comparison(at, out);
+        self.notify_nodes_behind(at, out);
+        self.end_slow_replications(at, out);
+        let horizon = self.horizon(at);
+        if self.expired_horizon != Some(horizon) {
+            self.expired_horizon = Some(horizon);
+            self.expire_tombstones(at, out);
+        }
+    }
+
+    /// Stores this node's [`SyncHistory`](super::sync_history::SyncHistory) if `at_once` is set, or
+    /// if it was last stored at least one `comparison_interval` ago.
+    pub(super) fn save_history(
+        &mut self,
+        at: ClockReading,
+        at_once: bool,
+        out: &mut Vec<DurableAction>,
+    ) {
+        let interval =
+            u64::try_from(self.settings.comparison_interval.as_millis()).unwrap_or(u64::MAX);
+        let age = self.history_saved_at.map(|saved_at| at.steady.saturating_sub(saved_at));
+        if at_once || age.is_none_or(|age| age >= interval) {
+            self.history_saved_at = Some(at.steady);
+            self.history.last_running = self.clock.now(at);
+            self.submit_intent(
+                PendingIntent::Housekeeping,
+                Intent::SaveHistory(self.history.clone()),
+                out,
+            );
+        }
+    }
+
+    /// Tombstones from before this time have expired and are removed. The time is a row timestamp
+    /// ([`RowTimestamp::time`](super::row::RowTimestamp::time)).
+    pub(super) fn horizon(&self, at: ClockReading) -> u64 {
+        self.history.horizon(self.clock.now(at), self.settings.tombstones_kept)
+    }
+
+    /// Removes expired tombstones.
+    pub(super) fn expire_tombstones(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
+        let horizon = self.horizon(at);
+        self.submit_intent(PendingIntent::Housekeeping, Intent::Expire { horizon }, out);
+    }
+
+    /// Combines rows of another node with the usual conditions for storing them, as input for the
+    /// commit thread. If one of the two nodes was away for longer than tombstones are kept, the
+    /// caller changes the conditions.
+    pub(super) fn incoming_rows(&self, at: ClockReading, rows: StoredRows) -> IncomingRows {
+        IncomingRows {
+            rows,
+            time_max: self.clock.time_max(at),
+            horizon: self.horizon(at),
+            is_sender_stale: false,
+            discard: None,
+        }
+    }
+
+    /// Asks all other nodes for an intact copy of a row that is damaged on this node's disk.
+    pub(super) fn request_damaged_row(&mut self, key: Vec<u8>, out: &mut Vec<DurableAction>) {
+        if self.damaged_keys.len() >= DAMAGED_ROWS_MAX || !self.damaged_keys.insert(key.clone()) {
+            return;
+        }
+        let others: Vec<NodeId> = self.members.others().map(|member| member.node.id).collect();
+        out.push(DurableAction::Log(DurableLogMessage::RowDamaged { others: others.len() }));
+        for node in &others {
+            let body = Bytes::from(key.clone());
+            let request = PendingRowRequest::DamagedRow { key: key.clone() };
+            self.send_request(request, *node, topic::DAMAGED_ROW, body, ANSWER_TIME_MAX, out);
+        }
+        if others.is_empty() {
+            // the row is requested again when it is read next
+            self.damaged_keys.remove(&key);
+        }
+    }
+}

@@ -1,0 +1,444 @@
+//! Durable tables: replicated key-value tables, with every row on the disk of every node. A row
+//! belongs to an owner, mostly an account or a chat room. The home node of the owner makes all
+//! changes of the row. The home node writes the row to its own disk and sends it to all other nodes
+//! at the same time, and confirms the change when enough disks have the row (`replication`). Rows
+//! that a node missed are found by anti-entropy: nodes compare checksums of buckets of rows
+//! (`anti_entropy`).
+//!
+//! Of two versions of a row, the one with the later timestamp wins (`row`); in some tables, the
+//! versions are merged field by field instead (`fields`). A removed row leaves a tombstone for some
+//! days. `core` and `commit_planner` hold the logic and do no I/O; `driver` and `commit_thread`
+//! connect them to clock, cluster and store. Upper modules define the values of the rows.
+
+pub mod engine;
+pub mod node_registry;
+pub mod readiness;
+pub mod row;
+#[cfg(test)]
+mod wire_format;
+
+pub mod checksums;
+pub mod layout;
+
+pub mod change;
+pub mod clock;
+pub mod fields;
+mod incarnation;
+pub mod intent;
+pub mod requests;
+pub mod sync_history;
+
+pub mod commit_overlay;
+pub mod commit_planner;
+
+mod anti_entropy;
+mod catch_up;
+mod change_replication;
+mod comparison;
+mod comparison_schedule;
+pub mod core;
+mod encoded_rows;
+pub mod events;
+mod expiry;
+mod future_rows;
+mod maintenance;
+mod merge;
+mod page_size;
+mod pending;
+pub mod read_requests;
+mod replication;
+mod row_announcement;
+pub mod row_owners;
+pub mod store_health;
+mod table_copy;
+pub mod value_cache;
+mod write_counters;
+
+pub mod backup;
+mod commit_thread;
+mod driver;
+mod queries;
+pub mod restore;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tracing::info;
+
+use crate::cluster::handle::Cluster;
+use crate::cluster::node::NodeId;
+use crate::cluster::node_request::NodeRequest;
+use crate::store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::checksums::BucketChecksums;
+use crate::store::clock::ClockReading;
+use crate::store::commit_overlay::damaged_row_error;
+use crate::store::commit_planner::CommitPlanner;
+use crate::store::commit_thread::CommitHandle;
+use crate::store::core::DurableCore;
+use crate::store::engine::{KEY_BYTES_MAX, Store, StoreError};
+use crate::store::events::{DurableEvent, DurableSettings};
+use crate::store::fields::FieldCodec;
+use crate::store::layout::{HISTORY_KEY, row_key};
+use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis};
+use crate::store::row_owners::RowOwnerCache;
+use crate::store::store_health::StoreHealth;
+use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::unix_time::now_millis;
+
+/// Declares the tables with the first byte of their keys in the store. These bytes are on disks and
+/// in messages between nodes: they must never change.
+macro_rules! tables {
+    ($($(#[$doc:meta])* $name:ident = $prefix:literal,)*) => {
+        /// A durable table. A key begins with the row's owner: the bare JID of an account or a chat
+        /// room, or another name in the tables `Nodes` and `Settings`. The rest of the key, if
+        /// there is any, follows after a NUL.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+        pub enum Table { $($(#[$doc])* $name,)* }
+
+        impl Table {
+            /// All tables.
+            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
+
+            /// The first byte of the table's keys in the store.
+            fn prefix(self) -> u8 {
+                match self { $(Self::$name => $prefix,)* }
+            }
+        }
+    };
+}
+
+tables! {
+    /// Local accounts with their credentials.
+    Accounts = 1,
+    /// Roster entries: name and groups of a contact. Key: account, contact's bare JID.
+    Roster = 2,
+    /// Presence subscriptions. Key: account, contact's bare JID.
+    Subscriptions = 3,
+    /// Offline messages. Key: account, time and a random number.
+    Offline = 4,
+    /// Private XML storage (XEP-0049). Key: account, namespace and name of the XML element.
+    Private = 5,
+    /// vCards (XEP-0054). Key: the bare JID of the owner.
+    Vcard = 6,
+    /// Blocked addresses (XEP-0191). Key: account, address.
+    Blocked = 7,
+    /// The last activity of an account. Rows whose key has a further part after the account contain
+    /// its login tokens (XEP-0484), the addresses that it has written to, the stored answer of an
+    /// authentication service, and its credentials for SCRAM-SHA-512.
+    Last = 8,
+    /// The nodes of this cluster by name: members, and nodes that were removed.
+    Nodes = 9,
+    /// Cluster-wide settings, and data of features that have no table of their own, such as API
+    /// tokens and issued certificates. Key: a name that the feature chooses, and for some rows a
+    /// further part.
+    Settings = 10,
+    /// PEP nodes, their items and their subscribers. Key: account, a letter for the kind of row,
+    /// PEP node, and for some rows the id of the item or the address of the subscriber.
+    Pubsub = 11,
+    /// Archived messages that are not in the log (`features::archive::store`), such as those from
+    /// older versions and from backups. Key: account or chat room, position in the archive and a
+    /// random number. The row whose key is only an account contains its archiving preferences.
+    Archive = 12,
+    /// Persistent chat rooms. Key: the room's address.
+    Rooms = 13,
+    /// Push registrations. Key: account, address of the push service, and its pubsub node
+    /// (XEP-0357).
+    Push = 14,
+}
+
+impl Table {
+    fn of_prefix(prefix: u8) -> Option<Self> {
+        Self::ALL.iter().copied().find(|table| table.prefix() == prefix)
+    }
+
+    /// Whether the table's rows belong to accounts and are removed with them. Some of these tables
+    /// also have rows of chat rooms. The match is exhaustive, so that a new table cannot be added
+    /// without this decision.
+    pub fn belongs_to_accounts(self) -> bool {
+        match self {
+            Self::Roster
+            | Self::Subscriptions
+            | Self::Offline
+            | Self::Private
+            | Self::Vcard
+            | Self::Blocked
+            | Self::Last
+            | Self::Pubsub
+            | Self::Archive
+            | Self::Push => true,
+            Self::Accounts | Self::Nodes | Self::Settings | Self::Rooms => false,
+        }
+    }
+}
+
+/// The owner of a row, such as an account, whose home node changes the row. `key`: the row's key in
+/// its table.
+pub fn owner_of(key: &[u8]) -> &[u8] {
+    key.split(|byte| *byte == 0).next().unwrap_or(key)
+}
+
+/// Composes the key of a row in its table: the `owner` of the row, a NUL, and `rest`, which
+/// distinguishes the rows of one owner.
+pub fn key_of(owner: &str, rest: &[u8]) -> Vec<u8> {
+    [owner.as_bytes(), &[0], rest].concat()
+}
+
+/// Maximum number of changes that callers on this node can have in progress at a time. Further
+/// callers wait.
+const CHANGES_MAX: usize = 4_096;
+
+/// A page of rows, each with its key and value, and the key at which the next page begins; `None`:
+/// there are no more rows.
+pub type KeyValuePage = (Vec<(Vec<u8>, Bytes)>, Option<Vec<u8>>);
+
+/// The keys of a page of rows, and the key at which the next page begins; `None`: there are no more
+/// rows.
+pub type KeyPage = (Vec<Vec<u8>>, Option<Vec<u8>>);
+
+type ChangeWaiters = HashMap<u64, oneshot::Sender<Result<ChangeConfirmation, ChangeError>>>;
+
+/// The durable tables on this node. Rows are read from the local disk; changes are made at the home
+/// nodes of the rows' owners.
+pub struct DurableTables {
+    weak_self: Weak<Self>,
+    cluster: Arc<Cluster>,
+    store: Arc<dyn Store>,
+    field_codecs: &'static [FieldCodec],
+    core: Mutex<DurableCore>,
+    checksums: Arc<RwLock<BucketChecksums>>,
+    commit_handle: CommitHandle,
+    runtime: Handle,
+    started: Instant,
+    next_number: AtomicU64,
+    /// Wakes [`Self::keep_in_sync`] early if another node may have missed rows, so that the other
+    /// node is asked at once to compare its rows.
+    tick_due: Notify,
+    change_permits: Semaphore,
+    /// Has a single permit, so that only one page of rows is read for other nodes at a time.
+    page_permit: Semaphore,
+    change_waiters: Mutex<ChangeWaiters>,
+    node_requests: Mutex<HashMap<u64, NodeRequest>>,
+    /// Rate-limits the warning about rows with timestamps in the future: every change from a node
+    /// whose clock is wrong contains such rows.
+    future_rows_warning: Mutex<LogRateLimiter>,
+}
+
+/// Why the durable tables cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum DurableError {
+    /// The store cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The commit thread cannot be started.
+    #[error("no thread for commits: {0}")]
+    Thread(#[from] std::io::Error),
+}
+
+impl std::fmt::Debug for DurableTables {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DurableTables").finish_non_exhaustive()
+    }
+}
+
+impl DurableTables {
+    /// Opens the durable tables in `store`. Must be called within a Tokio runtime, which then runs
+    /// the requests to other nodes.
+    ///
+    /// # Errors
+    /// [`DurableError`].
+    pub fn new(
+        cluster: Arc<Cluster>,
+        store: Arc<dyn Store>,
+        settings: DurableSettings,
+    ) -> Result<Arc<Self>, DurableError> {
+        let me = cluster.me().clone();
+        let (planner, checksums) = CommitPlanner::read(me.id, &*store.snapshot()?)?;
+        let field_codecs = settings.field_codecs;
+        let planner =
+            planner.with_field_codecs(field_codecs).with_tombstones_kept(settings.tombstones_kept);
+        info!(rows = checksums.row_count(), "durable tables are open");
+        let history = store.get(HISTORY_KEY)?;
+        let at = ClockReading { steady: 0, wall: now_millis() };
+        let core = DurableCore::new(me.name, cluster.members(), settings, history.as_deref(), at);
+        let checksums = Arc::new(RwLock::new(checksums));
+        let health = StoreHealth::new({
+            let cluster = Arc::clone(&cluster);
+            move |is_writable| cluster.set_store_writable("durable tables", is_writable)
+        });
+        let (commit_handle, commit_thread) =
+            CommitHandle::new(Arc::clone(&store), planner, Arc::clone(&checksums), health);
+        let durable = Arc::new_cyclic(|weak_self| Self {
+            weak_self: Weak::clone(weak_self),
+            cluster,
+            store,
+            field_codecs,
+            core: Mutex::new(core),
+            checksums,
+            commit_handle,
+            runtime: Handle::current(),
+            started: Instant::now(),
+            next_number: AtomicU64::new(1),
+            tick_due: Notify::new(),
+            change_permits: Semaphore::new(CHANGES_MAX),
+            page_permit: Semaphore::new(1),
+            change_waiters: Mutex::default(),
+            node_requests: Mutex::default(),
+            future_rows_warning: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&durable);
+        commit_thread.start(move |event| {
+            weak.upgrade().inspect(|durable| durable.handle_event(event)).is_some()
+        })?;
+        Ok(durable)
+    }
+
+    /// Reads the value of a key from this node's disk; `None`: the key has no value.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.row(table, key)?.and_then(|row| row.value))
+    }
+
+    /// Reads the value of a key and the timestamp of its row from this node's disk; `None`: there
+    /// is no value. A later write has a greater timestamp.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn get_with_timestamp(
+        &self,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<(RowTimestamp, Bytes)>, StoreError> {
+        Ok(self.row(table, key)?.and_then(|row| Some((row.stamp, row.value?))))
+    }
+
+    /// Whether the key has a value on this node's disk, or had one that was removed. Removals are
+    /// remembered for some days (as tombstones).
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn has_row_or_tombstone(&self, table: Table, key: &[u8]) -> Result<bool, StoreError> {
+        Ok(self.row(table, key)?.is_some())
+    }
+
+    /// Reads the value of a key directly from a store, before the tables in it are opened; `None`:
+    /// there is no value.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn get_from_store(
+        store: &dyn Store,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StoreError> {
+        let stored = store.get(&row_key(table, key))?;
+        Ok(stored.and_then(|stored| DurableRow::decode(&stored)).and_then(|row| row.value))
+    }
+
+    /// Changes rows of one owner, all or none, at the owner's home node. When this function returns
+    /// `Ok`, the rows are on at least one disk. [`ChangeConfirmation`] says on how many.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub async fn change(
+        self: &Arc<Self>,
+        changes: impl Into<Vec<DurableChange>>,
+    ) -> Result<ChangeConfirmation, ChangeError> {
+        let mut changes = changes.into();
+        let now = hlc_from_millis(self.cluster_time_millis());
+        changes.iter_mut().for_each(|change| change.record_changed_fields(self.field_codecs, now));
+        let is_key_long = changes.iter().any(|change| change.key.len() >= KEY_BYTES_MAX);
+        let bytes = |size: fn(&DurableChange) -> usize| changes.iter().map(size).sum::<usize>();
+        // most changes are so small that their field times need not be told apart
+        let are_long = bytes(DurableChange::size_bytes) > CHANGE_BYTES_MAX
+            && bytes(DurableChange::content_bytes) > CHANGE_BYTES_MAX;
+        if is_key_long || are_long {
+            return Err(ChangeError::Store("the rows are too large to be stored".into()));
+        }
+        let stopping = || ChangeError::Store("this node is stopping".into());
+        // callers wait here while `CHANGES_MAX` other changes are in progress
+        let _permit = self.change_permits.acquire().await.map_err(|_| stopping())?;
+        let (sender, receiver) = oneshot::channel();
+        let number = self.register_waiter(sender);
+        let change_id = self.new_change_id(&changes);
+        self.handle_event(DurableEvent::Change { number, change_id, changes });
+        receiver.await.unwrap_or_else(|_| Err(stopping()))
+    }
+
+    /// The cluster that these tables belong to.
+    pub fn cluster(&self) -> &Arc<Cluster> {
+        &self.cluster
+    }
+
+    /// The number of rows in all tables on this node's disk, including tombstones.
+    pub fn row_count(&self) -> u64 {
+        self.checksums.read().unwrap_or_else(PoisonError::into_inner).row_count()
+    }
+
+    /// A checksum over all rows: equal on two nodes that have the same rows.
+    pub fn digest(&self) -> u64 {
+        self.checksums.read().unwrap_or_else(PoisonError::into_inner).digest()
+    }
+
+    /// The number of writes to a table on the local disk since this process started. Data read from
+    /// the table is current as long as this number stays the same.
+    pub fn write_count(&self, table: Table) -> u64 {
+        self.commit_handle.write_counters().of_table(table)
+    }
+
+    /// A channel that wakes its receiver after each commit to the local disk, when
+    /// [`Self::write_count`] includes the commit. Ignore the value in the channel.
+    pub fn watch_commits(&self) -> watch::Receiver<u64> {
+        self.commit_handle.watch_finished()
+    }
+
+    /// A counter that grows with each write to the rows of `owner`, so data read from these rows is
+    /// current as long as the number stays the same. Read the number before the rows, so that a
+    /// concurrent change is noticed. Archived messages are not counted. Several owners share a
+    /// counter, so it may also grow without a change of these rows.
+    pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
+        let counters = self.commit_handle.write_counters();
+        let count_of = |table| counters.of_owner(table, owner.as_bytes());
+        // the account's own row decides which rows belong to it
+        count_of(table) + if table.belongs_to_accounts() { count_of(Table::Accounts) } else { 0 }
+    }
+
+    /// For each other node, how often it acknowledged a change of this node late or not at all, or
+    /// refused its rows, since this process started.
+    pub fn late_acks_by_node(&self) -> BTreeMap<NodeId, u64> {
+        self.core.lock().unwrap_or_else(PoisonError::into_inner).late_acks().clone()
+    }
+
+    /// Waits until all changes that have reached this node so far are on its disk. Does not wait
+    /// for rows that could not be written.
+    pub async fn flush(&self) {
+        self.commit_handle.flush().await;
+    }
+
+    /// Closes the store cleanly. No row can be read or changed afterwards.
+    pub fn close(&self) {
+        self.store.close();
+    }
+
+    /// The error of the store, if it fails; `None`: the store works.
+    pub fn store_error(&self) -> Option<StoreError> {
+        self.commit_handle.store_error()
+    }
+
+    fn row(&self, table: Table, key: &[u8]) -> Result<Option<DurableRow>, StoreError> {
+        let key = row_key(table, key);
+        let Some(stored) = self.store.get(&key)? else { return Ok(None) };
+        let Some(row) = DurableRow::decode(&stored) else {
+            // request an intact copy from the other nodes
+            self.handle_event(DurableEvent::RowDamaged { key });
+            return Err(damaged_row_error());
+        };
+        Ok(RowOwnerCache::default().is_owned(&*self.store, &key, &row)?.then_some(row))
+    }
+}

@@ -1,0 +1,258 @@
+//! The nodes of this cluster by name, running or not, in the durable table `nodes`. A node adds
+//! itself when it serves. A removed node stays in the table, so that it is refused until its return
+//! is requested.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::cluster::core_events::CoreEvent;
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::handle::Cluster;
+use crate::cluster::node::{NodeName, NodeState};
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::engine::{Store, StoreError};
+use crate::store::layout::HISTORY_KEY;
+use crate::store::sync_history::SyncHistory;
+use crate::store::value_cache::ValueCache;
+use crate::store::{DurableTables, Table};
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::unix_time::now_millis;
+
+/// After a commit to the durable tables, this node waits for this long before it checks whether
+/// nodes were removed. In this way, several commits in a row cause only one check.
+const CHECK_PAUSE: Duration = Duration::from_millis(250);
+
+/// How often this node checks whether its own address has changed, while nothing is written to the
+/// durable tables.
+const REST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time between two attempts to add this node to the table of nodes.
+const TRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of rows that are read from the table of nodes at a time.
+const PAGE_ROWS: usize = 1_024;
+
+/// Row of a node in the durable table `nodes`. New fields may be added only at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRow {
+    /// Last address at which other nodes could reach the node.
+    pub address: String,
+    /// Software version of the node.
+    pub version: String,
+    /// Set if the node was removed.
+    pub removed: Option<Removal>,
+}
+
+/// Who removed a node from the cluster, and when.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// Name of the node on which an operator requested the removal.
+    pub by: String,
+    /// Time of the removal, in milliseconds since 1970.
+    pub at: u64,
+}
+
+/// The table of all nodes of the cluster, with a cache in memory.
+#[derive(Debug)]
+pub struct NodeRegistry {
+    durable: Arc<DurableTables>,
+    cache: ValueCache<Arc<BTreeMap<String, NodeRow>>>,
+}
+
+impl NodeRow {
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
+        postcard::from_bytes(value).ok()
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("postcard can encode all fields")
+    }
+}
+
+impl NodeRegistry {
+    /// Creates the registry for the table `nodes` in `durable`. The cluster uses this registry from
+    /// now on.
+    pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
+        let registry = Arc::new(Self { durable, cache: ValueCache::default() });
+        // this fails if the cluster has a registry already, which it keeps using
+        let _ = registry.cluster().registry.set(Arc::downgrade(&registry));
+        registry
+    }
+
+    /// Removal of this node from the cluster, as recorded in its own `store`; `None`: it was not
+    /// removed. `name`: name of this node.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn stored_removal(
+        store: &dyn Store,
+        name: &NodeName,
+    ) -> Result<Option<Removal>, StoreError> {
+        let row = DurableTables::get_from_store(store, Table::Nodes, name.as_str().as_bytes())?;
+        Ok(row.and_then(|row| NodeRow::decode(&row)).and_then(|row| row.removed))
+    }
+
+    /// Whether this node was ever part of a cluster, according to its own `store`: it has served
+    /// clients, or has received the durable tables of other nodes.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn was_ever_member(store: &dyn Store, name: &NodeName) -> Result<bool, StoreError> {
+        let has_served =
+            DurableTables::get_from_store(store, Table::Nodes, name.as_str().as_bytes())?.is_some();
+        let history: Option<SyncHistory> =
+            store.get(HISTORY_KEY)?.and_then(|history| postcard::from_bytes(&history).ok());
+        Ok(has_served || history.is_some_and(|history| history.last_in_sync.is_some()))
+    }
+
+    /// All nodes by name. If the table cannot be read, the last known rows are returned.
+    pub fn rows(&self) -> BTreeMap<String, NodeRow> {
+        BTreeMap::clone(&self.cached_rows())
+    }
+
+    /// Last addresses of all other nodes that were not removed.
+    pub(crate) fn addresses(&self) -> Vec<(NodeName, SocketAddr)> {
+        let me = self.cluster().me().name.as_str();
+        let rows = self.cached_rows();
+        let others = rows.iter().filter(|(name, row)| *name != me && row.removed.is_none());
+        let address = |(name, row): (&String, &NodeRow)| {
+            Some((name.parse().ok()?, row.address.parse().ok()?))
+        };
+        others.filter_map(address).collect()
+    }
+
+    /// Whether the node of this name was removed.
+    pub fn is_removed(&self, name: &NodeName) -> bool {
+        self.cached_rows().get(name.as_str()).is_some_and(|row| row.removed.is_some())
+    }
+
+    fn cached_rows(&self) -> Arc<BTreeMap<String, NodeRow>> {
+        self.cache.get_or_read(self.durable.write_count(Table::Nodes), || self.read_all())
+    }
+
+    fn read_all(&self) -> Result<Arc<BTreeMap<String, NodeRow>>, StoreError> {
+        let mut all = BTreeMap::new();
+        let mut from = Some(Vec::new());
+        while let Some(key) = from {
+            let (rows, next) = self.durable.scan(Table::Nodes, &key, PAGE_ROWS)?;
+            all.extend(rows.into_iter().filter_map(|(key, value)| {
+                Some((String::from_utf8(key).ok()?, NodeRow::decode(&value)?))
+            }));
+            from = next;
+        }
+        Ok(Arc::new(all))
+    }
+
+    /// Removes a node from the cluster, until its return is requested. The result says how many
+    /// nodes have stored the removal, and how many will get it later.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub async fn remove(&self, name: &NodeName) -> Result<ChangeConfirmation, ChangeError> {
+        let by = self.cluster().me().name.to_string();
+        let known = self.rows().remove(name.as_str());
+        let known = known.unwrap_or(NodeRow {
+            address: String::new(),
+            version: String::new(),
+            removed: None,
+        });
+        self.write(name, &NodeRow { removed: Some(Removal { by, at: now_millis() }), ..known })
+            .await
+    }
+
+    /// Revokes the removal of a node.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub(crate) async fn revoke_removal(&self, name: &NodeName) -> Result<(), ChangeError> {
+        let Some(row) = self.rows().remove(name.as_str()) else { return Ok(()) };
+        self.write(name, &NodeRow { removed: None, ..row }).await.map(drop)
+    }
+
+    /// Adds this node to the table of nodes as soon as it serves clients. Then keeps its address in
+    /// the table current, and expels removed nodes. Runs as long as the cluster.
+    pub async fn run(self: Arc<Self>) {
+        let mut members = self.cluster().watch_members();
+        let serves = |cluster: &Arc<Cluster>| {
+            let members = cluster.members();
+            members.get(members.me()).is_some_and(|me| me.state == NodeState::Serving)
+        };
+        while !serves(self.cluster()) {
+            if members.changed().await.is_err() {
+                return;
+            }
+        }
+        while let Err(error) = self.register_self().await {
+            warn!(%error, "cannot add this node to the table of nodes; retrying");
+            sleep(TRY_INTERVAL).await;
+        }
+        let mut address = self.cluster().address();
+        let mut last_changes = None;
+        let mut commits = self.durable.watch_commits();
+        loop {
+            commits.mark_unchanged();
+            let now = self.cluster().address();
+            if now != address && self.register_self().await.is_ok() {
+                address = now;
+            }
+            let changes = self.durable.write_count(Table::Nodes);
+            if last_changes.replace(changes) != Some(changes) {
+                self.expel_removed();
+            }
+            tokio::select! {
+                _ = commits.changed() => sleep(CHECK_PAUSE).await,
+                () = aligned_sleep(REST_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn register_self(&self) -> Result<(), ChangeError> {
+        let cluster = self.cluster();
+        let name = &cluster.me().name;
+        let row = NodeRow {
+            address: cluster.address().to_string(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            removed: None,
+        };
+        match self.rows().get(name.as_str()) {
+            Some(known) if known.removed.is_some() || *known == row => Ok(()),
+            _ => self.write(name, &row).await.map(drop),
+        }
+    }
+
+    /// Expels nodes that were removed from the cluster but still run. Nodes that are leaving are
+    /// skipped, because they tell the others themselves when they stop.
+    fn expel_removed(&self) {
+        let cluster = self.cluster();
+        let members = cluster.members();
+        for member in members.iter() {
+            if member.state == NodeState::Leaving || !self.is_removed(&member.node.name) {
+                continue;
+            }
+            if member.node.id == members.me() {
+                cluster.events.send(ClusterEvent::Removed);
+            } else {
+                info!(node = %member.node.name, "expelled a node that was removed from the cluster");
+                cluster.handle_events([CoreEvent::Expel { name: member.node.name.clone() }]);
+            }
+        }
+    }
+
+    async fn write(
+        &self,
+        name: &NodeName,
+        row: &NodeRow,
+    ) -> Result<ChangeConfirmation, ChangeError> {
+        self.durable.change([DurableChange::put(Table::Nodes, name.as_str(), row.encode())]).await
+    }
+
+    fn cluster(&self) -> &Arc<Cluster> {
+        self.durable.cluster()
+    }
+}

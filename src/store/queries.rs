@@ -1,0 +1,255 @@
+//! Reads rows from this node's disk, in ascending or descending order of their keys.
+
+use bytes::Bytes;
+
+use crate::cluster::node::NodeId;
+use crate::store::commit_overlay::damaged_row_error;
+use crate::store::engine::{StoreError, StoredRows};
+use crate::store::events::DurableEvent;
+use crate::store::fields::split_field_times;
+use crate::store::layout::row_key;
+use crate::store::row::{DurableRow, millis_from_hlc};
+use crate::store::row_owners::RowOwnerCache;
+use crate::store::{DurableTables, KeyPage, KeyValuePage, Table, key_of};
+
+/// Number of rows that are read from the store at a time.
+const PAGE_ROWS: usize = 256;
+
+impl DurableTables {
+    /// Reads at most `limit` rows of a table from the key `from` on. Returns these rows and the key
+    /// to continue from; `None`: there are no more rows. The page may be empty although more rows
+    /// follow, because removed rows count towards the limit.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<KeyValuePage, StoreError> {
+        self.scan_prefix(table, b"", from, limit)
+    }
+
+    /// All rows of `owner` in a table whose keys have a further part after the owner's name. The
+    /// returned keys consist of this part.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn rows_of_owner(
+        &self,
+        table: Table,
+        owner: &str,
+    ) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
+        let mut all = Vec::new();
+        let mut from = Vec::new();
+        loop {
+            let (rows, next) = self.scan_owner(table, owner, &from, PAGE_ROWS)?;
+            all.extend(rows);
+            match next {
+                Some(next) => from = next,
+                None => return Ok(all),
+            }
+        }
+    }
+
+    /// Reads at most `limit` rows of `owner` from the key `from` on. Returns these rows and the key
+    /// to continue from; `None`: there are no more rows. `from` and the returned keys do not
+    /// include the owner's name. The page may be empty although more rows follow.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn scan_owner(
+        &self,
+        table: Table,
+        owner: &str,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<KeyValuePage, StoreError> {
+        let prefix = key_of(owner, b"");
+        let (rows, next) = self.scan_prefix(table, &prefix, &key_of(owner, from), limit)?;
+        let rest = |key| without_first_bytes(key, prefix.len());
+        Ok((rows.into_iter().map(|(key, value)| (rest(key), value)).collect(), next.map(rest)))
+    }
+
+    /// Reads rows of `owner` in descending order: the last `limit` rows before the key `before`, or
+    /// the last rows of all if `before` is `None`. Returns these rows and the `before` of the next
+    /// page; `None`: there are no more rows. Keys do not include the owner's name.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn scan_owner_back(
+        &self,
+        table: Table,
+        owner: &str,
+        before: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<KeyValuePage, StoreError> {
+        let prefix = row_key(table, &key_of(owner, b""));
+        let before = before.map(|before| row_key(table, &key_of(owner, before)));
+        let rows = self.store.scan_back(&prefix, before.as_deref(), limit)?;
+        let next = rows.last().filter(|_| rows.len() == limit);
+        let next = next.map(|(key, _)| without_first_bytes(key.clone(), prefix.len()));
+        let values = self.live_values(rows)?.into_iter();
+        Ok((
+            values.map(|(key, value)| (without_first_bytes(key, prefix.len()), value)).collect(),
+            next,
+        ))
+    }
+
+    /// The keys of all rows of the account `owner` in a table, including those left by a former
+    /// account of the same name.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn keys_of(&self, table: Table, owner: &str) -> Result<Vec<Vec<u8>>, StoreError> {
+        let is_live =
+            |stored: &[u8]| DurableRow::decode(stored).is_none_or(|row| row.value.is_some());
+        let account_key = row_key(table, owner.as_bytes());
+        let mut keys = Vec::new();
+        if self.store.get(&account_key)?.is_some_and(|stored| is_live(&stored)) {
+            keys.push(without_first_bytes(account_key, 1));
+        }
+        let prefix = row_key(table, &key_of(owner, b""));
+        let mut from = Vec::new();
+        loop {
+            let rows = self.store.scan(&prefix, &from, PAGE_ROWS)?;
+            let is_last = rows.len() < PAGE_ROWS;
+            for (key, stored) in rows {
+                from = [&key, &[0][..]].concat();
+                if is_live(&stored) {
+                    keys.push(without_first_bytes(key, 1));
+                }
+            }
+            if is_last {
+                return Ok(keys);
+            }
+        }
+    }
+
+    /// The keys of rows that a former account with the name `owner` has left in a table. The
+    /// present account does not see these rows, and they can be deleted.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn keys_of_former_account(
+        &self,
+        table: Table,
+        owner: &str,
+    ) -> Result<Vec<Vec<u8>>, StoreError> {
+        let mut owners = RowOwnerCache::default();
+        let mut keys = self.keys_of(table, owner)?;
+        let mut failed = Ok(());
+        keys.retain(|key| {
+            let key = row_key(table, key);
+            let is_former = self.store.get(&key).and_then(|stored| {
+                let Some(row) = stored.and_then(|stored| DurableRow::decode(&stored)) else {
+                    return Ok(false);
+                };
+                Ok(!owners.is_owned(&*self.store, &key, &row)?)
+            });
+            is_former.unwrap_or_else(|error| {
+                failed = Err(error);
+                false
+            })
+        });
+        failed.map(|()| keys)
+    }
+
+    /// Reads at most `limit` accounts from the key `from` on. Returns the keys of those that
+    /// replaced a former account of the same name, and the key to continue from; `None`: there are
+    /// no more accounts.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn recreated_accounts(&self, from: &[u8], limit: usize) -> Result<KeyPage, StoreError> {
+        let (rows, next) = self.scan(Table::Accounts, from, limit)?;
+        let is_recreated = |value: &[u8]| {
+            split_field_times(value).1.is_some_and(|times| !times.former_tags.is_empty())
+        };
+        let recreated = rows.into_iter().filter(|(_, value)| is_recreated(value));
+        Ok((recreated.map(|(key, _)| key).collect(), next))
+    }
+
+    /// Reads at most `limit` rows from the key `from` on. Returns the keys of those that are
+    /// tombstones, and the key to continue from; `None`: there are no more rows.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn tombstone_keys(
+        &self,
+        table: Table,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<KeyPage, StoreError> {
+        let rows = self.store.scan(&row_key(table, b""), &row_key(table, from), limit)?;
+        let next = rows.last().filter(|_| rows.len() == limit);
+        let next = next.map(|(key, _)| [key.get(1..).unwrap_or_default(), &[0]].concat());
+        let is_removed =
+            |stored: &[u8]| DurableRow::decode(stored).is_some_and(|row| row.value.is_none());
+        let removed = rows.into_iter().filter(|(_, stored)| is_removed(stored));
+        Ok((removed.map(|(key, _)| without_first_bytes(key, 1)).collect(), next))
+    }
+
+    /// When the value of a key was removed, in milliseconds since 1970. `None`: the key has a
+    /// value, or neither a value nor a tombstone.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn removed_millis(&self, table: Table, key: &[u8]) -> Result<Option<u64>, StoreError> {
+        let tombstone = self.row(table, key)?.filter(|row| row.value.is_none());
+        Ok(tombstone.map(|row| millis_from_hlc(row.stamp.time)))
+    }
+
+    /// The node that last wrote or removed the value of a key; `None`: there is neither a value nor
+    /// a tombstone. If two versions of the row were merged, the returned id may belong to no node.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn writer_of(&self, table: Table, key: &[u8]) -> Result<Option<NodeId>, StoreError> {
+        Ok(self.row(table, key)?.map(|row| row.stamp.node))
+    }
+
+    fn scan_prefix(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<KeyValuePage, StoreError> {
+        let rows = self.store.scan(&row_key(table, prefix), &row_key(table, from), limit)?;
+        let next = rows.last().filter(|_| rows.len() == limit);
+        let next = next.map(|(key, _)| [key.get(1..).unwrap_or_default(), &[0]].concat());
+        let values = self.live_values(rows)?.into_iter();
+        Ok((values.map(|(key, value)| (without_first_bytes(key, 1), value)).collect(), next))
+    }
+
+    /// Returns the keys and values of stored rows, without tombstones and rows of removed accounts.
+    fn live_values(&self, rows: StoredRows) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
+        let mut values = Vec::with_capacity(rows.len());
+        let mut owners = RowOwnerCache::default();
+        for (key, stored) in rows {
+            match DurableRow::decode(&stored) {
+                Some(row) => {
+                    if row.value.is_some() && owners.is_owned(&*self.store, &key, &row)? {
+                        values.extend(row.value.map(|value| (key, value)));
+                    }
+                }
+                // another node may have an intact copy; if this node is alone, the row is left out
+                None => {
+                    self.handle_event(DurableEvent::RowDamaged { key });
+                    if self.cluster.members().count() > 1 {
+                        return Err(damaged_row_error());
+                    }
+                }
+            }
+        }
+        Ok(values)
+    }
+}
+
+/// Removes the first `first` bytes of a key.
+fn without_first_bytes(mut key: Vec<u8>, first: usize) -> Vec<u8> {
+    key.drain(..first.min(key.len()));
+    key
+}

@@ -1,0 +1,238 @@
+//! Decides when a node that has started may serve clients and be a home node (one that makes the
+//! changes of accounts and rooms). The node needs the rows of the other nodes first: without them
+//! it would answer for accounts that it does not know, and store messages for sessions that it does
+//! not see. Its listeners for clients open only when it may serve.
+//!
+//! A node that has never been in a cluster has no accounts at all. If there may be a cluster that
+//! it cannot join, it does not serve: it waits until it can join a cluster, or an operator declares
+//! it the first node. New nodes that find each other begin a cluster. The node whose address is the
+//! first of the seeds begins a cluster alone if it finds no other node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+
+use crate::cluster::handle::Cluster;
+use crate::cluster::members::ClusterMembers;
+use crate::cluster::node::{NodeId, NodeState};
+use crate::cluster::peer_view::PeerView;
+use crate::cluster::survey::{Survey, Surveyor};
+use crate::store::DurableTables;
+use crate::util::supervision::spawn;
+
+/// How long a node with seeds (addresses where other nodes may run) looks for other nodes before it
+/// assumes that there are none. Measured: gossip finds other nodes in 0.3 to 0.5 s.
+const ALONE_AFTER: Duration = Duration::from_secs(2);
+
+/// How long a starting node waits for the rows of all other members. Then the node serves without
+/// the missing rows, if it was in the cluster before or has the rows of at least one member.
+/// Unmeasured default: a million rows take some seconds.
+const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How long a starting node waits for nodes that others report as connected, but that it has not
+/// accepted as members yet. This is far longer than a node needs to connect to all others (not
+/// measured).
+const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Time between two checks whether this node may serve clients.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Time between two attempts of a new node to find a cluster at its seeds. Unmeasured default.
+const SURVEY_PAUSE: Duration = Duration::from_secs(2);
+
+/// Waits until this node may serve clients, and announces that it serves. Normally it may serve
+/// when it has the rows of the other nodes. `has_seeds`: whether the configuration names addresses
+/// where other nodes may run. `surveyor`: asks at these addresses whether there is a cluster
+/// already; `None`: this node has been in a cluster before.
+pub async fn serve_when_ready(
+    cluster: Arc<Cluster>,
+    durable: Arc<DurableTables>,
+    has_seeds: bool,
+    surveyor: Option<Surveyor>,
+) {
+    let begin = Instant::now();
+    // since when there is a node that can send its rows
+    let mut rows_since = begin;
+    // this survey is not repeated: a node with a wrong cookie that starts later must not keep this
+    // node from serving
+    let may_begin_alone = Arc::new(AtomicBool::new(false));
+    if let Some(surveyor) = surveyor.clone() {
+        let (own, may_begin_alone) = (cluster.address(), Arc::clone(&may_begin_alone));
+        spawn(async move {
+            let may_begin =
+                surveyor.survey(own).await.is_ok_and(|survey| survey.may_begin_cluster());
+            may_begin_alone.store(may_begin, Ordering::Relaxed);
+        });
+    }
+    loop {
+        let others: Vec<_> = cluster.peers().into_iter().filter(|peer| peer.is_visible).collect();
+        let is_alone = others.is_empty();
+        let has_rows_of = |peer: &PeerView| {
+            let has_ephemeral_rows =
+                peer.announced_version.is_some_and(|announced| peer.version >= announced);
+            has_ephemeral_rows && durable.has_caught_up_with(peer.node.id)
+        };
+        // nodes whose clocks differ too much exchange no durable rows
+        let deviations = durable.clock_deviations();
+        let deviates = |peer: &&PeerView| deviations.iter().any(|(id, _)| *id == peer.node.id);
+        let in_time: Vec<&PeerView> = others.iter().filter(|peer| !deviates(peer)).collect();
+        let all_clocks_deviate = in_time.is_empty() && !is_alone;
+        let is_declared_first = surveyor.is_some() && cluster.readiness.is_declared_first();
+        let all_are_joining = others.iter().all(|other| other.state == NodeState::Joining);
+        if all_clocks_deviate && !is_declared_first && (surveyor.is_some() || !all_are_joining) {
+            cluster.readiness.set_obstacle(Some(clock_obstacle(&others, &deviations)));
+            rows_since = Instant::now();
+            sleep(PAUSE).await;
+            continue;
+        }
+        if is_alone {
+            rows_since = Instant::now();
+        }
+        let has_rows = !all_clocks_deviate && in_time.into_iter().all(has_rows_of);
+        let is_early = match is_alone {
+            true => begin.elapsed() < ALONE_AFTER,
+            false => rows_since.elapsed() < ROWS_TIME_MAX,
+        };
+        let may_wait = is_early && !(is_declared_first && all_clocks_deviate);
+        // without a link to a member, this node would assume that the member's sessions are lost
+        let sees_all_members =
+            !cluster.has_pending_members() || rows_since.elapsed() >= UNSEEN_TIME_MAX;
+        let is_due =
+            (has_rows && sees_all_members && !is_alone) || !(may_wait && (has_seeds || !is_alone));
+        let may_serve = match &surveyor {
+            _ if !is_due => {
+                cluster.readiness.set_obstacle(None);
+                false
+            }
+            None => true,
+            Some(_) if is_declared_first => true,
+            Some(_) if !is_alone && !others.iter().any(has_rows_of) => {
+                let names: Vec<_> = others.iter().map(|peer| peer.node.name.as_str()).collect();
+                let obstacle =
+                    format!("it has not received the accounts from any of {}", names.join(", "));
+                cluster.readiness.set_obstacle(Some(obstacle));
+                false
+            }
+            Some(_) if may_begin_alone.load(Ordering::Relaxed) => true,
+            Some(surveyor) => may_begin_cluster(&cluster, surveyor, &others).await,
+        };
+        if may_serve {
+            if !has_rows {
+                warn!(
+                    "this node serves without the rows of some other nodes: they did not arrive in time"
+                );
+            }
+            break;
+        }
+        sleep(PAUSE).await;
+    }
+    cluster.readiness.set_obstacle(None);
+    cluster.set_state(NodeState::Serving);
+    info!(milliseconds = begin.elapsed().as_millis(), "this node serves clients");
+}
+
+/// Message to the operator that this node does not serve, because its clock differs from those of
+/// all other nodes. `deviations`: for each other node, how many milliseconds its clock is ahead of
+/// this one's.
+fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
+    let hours = |ahead: i64| ahead.unsigned_abs() / 3_600_000;
+    let clock = |(id, ahead): &(NodeId, i64)| {
+        let other = others.iter().find(|other| other.node.id == *id)?;
+        Some(format!("{} by {} hours", other.node.name, hours(*ahead)))
+    };
+    let clocks: Vec<_> = deviations.iter().filter_map(clock).collect();
+    format!(
+        "its clock differs from that of {}: correct the wrong clock, then this node receives their rows",
+        clocks.join(", ")
+    )
+}
+
+/// Whether this new node may serve clients: if one of `others`, the other members, serves already,
+/// or if this node's seeds show no sign of an existing cluster.
+async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[PeerView]) -> bool {
+    let mut is_first = cluster.readiness.is_first.subscribe();
+    if others.iter().any(|other| other.state != NodeState::Joining) {
+        return true;
+    }
+    let before = cluster.members().count();
+    let obstacle = match surveyor.survey(cluster.address()).await {
+        Ok(survey) => survey_obstacle(&survey, others.len()),
+        Err(error) => Some(error.to_string()),
+    };
+    if cluster.members().count() != before {
+        // the set of nodes has changed during the survey, so the caller must evaluate it again
+        return false;
+    }
+    let may_serve = obstacle.is_none();
+    cluster.readiness.set_obstacle(obstacle);
+    if !may_serve {
+        let mut members = cluster.watch_members();
+        let change = async {
+            tokio::select! {
+                _ = is_first.wait_for(|is_first| *is_first) => {}
+                _ = members.changed() => {}
+            }
+        };
+        let _ = timeout(SURVEY_PAUSE, change).await;
+    }
+    may_serve
+}
+
+/// Why a new node may not begin a cluster after this `survey` of its seeds; `None`: it may.
+/// `others`: how many other new nodes it has found. Several new nodes may begin a cluster together,
+/// unless a node at one of the seeds has refused the new node: the refusing node may belong to an
+/// existing cluster with another cookie.
+fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
+    let may_begin = match others {
+        0 => survey.may_begin_cluster(),
+        _ => survey.refusals.is_empty(),
+    };
+    (!may_begin).then(|| {
+        format!(
+            "it is new and has found no cluster that it can join at its seeds ({}). It keeps trying; if it is the first node of a new cluster, run `jabiru bootstrap`",
+            survey.findings()
+        )
+    })
+}
+
+/// Waits until this node serves clients, or leaves the cluster before it has served any.
+pub async fn wait_until_joined(cluster: &Cluster) {
+    let me = cluster.me().id;
+    let is_in = |members: &Arc<ClusterMembers>| {
+        members.get(me).is_some_and(|me| me.state != NodeState::Joining)
+    };
+    // this fails only if the cluster has ended, and then the process ends too
+    let _ = cluster.watch_members().wait_for(is_in).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_node_begins_a_cluster_only_if_it_finds_none() {
+        let survey = |refusals: usize, doubts: usize| Survey {
+            is_first_seed: true,
+            empty: Vec::new(),
+            refusals: (0..refusals).map(|at| format!("r{at}")).collect(),
+            doubts: (0..doubts).map(|at| format!("d{at}")).collect(),
+        };
+        let obstacle =
+            |refusals, doubts, others| survey_obstacle(&survey(refusals, doubts), others);
+        assert_eq!(obstacle(0, 0, 0), None, "there is no other node");
+        assert!(
+            survey_obstacle(&Survey::default(), 0).is_some(),
+            "this node is not the first seed"
+        );
+        assert!(obstacle(1, 0, 0).is_some_and(|reason| reason.contains("(r0)")));
+        assert!(obstacle(0, 1, 0).is_some_and(|reason| reason.contains("(d0)")));
+        assert_eq!(obstacle(0, 2, 1), None, "new nodes that find each other");
+        assert!(
+            obstacle(1, 0, 1).is_some(),
+            "these two may have another cookie than their cluster"
+        );
+    }
+}

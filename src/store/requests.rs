@@ -1,0 +1,239 @@
+//! Requests between nodes about durable rows, and their answers. Rows are divided into buckets by a
+//! hash of their keys, and the buckets into groups. Nodes find differing rows by comparing
+//! checksums of groups and buckets.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::store::Table;
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::store::encoded_rows;
+use crate::store::engine::StoredRows;
+use crate::store::intent::BucketCursor;
+use crate::store::layout::row_key;
+use crate::store::row::RowTimestamp;
+use crate::store::sync_history::NodeFreshness;
+
+/// The types of requests between nodes about durable rows.
+pub mod topic {
+    /// Change rows of one owner, mostly an account or a chat room. The sender believes that the
+    /// receiver is the owner's home node, which makes all changes of the owner's rows.
+    pub const CHANGE: u8 = 1;
+    /// Store rows that were changed at the sender.
+    pub const MERGE: u8 = 2;
+    /// Request the checksums of the groups of buckets.
+    pub const GROUP_CHECKSUMS: u8 = 3;
+    /// Request the checksums of the buckets in some of the groups.
+    pub const BUCKET_CHECKSUMS: u8 = 4;
+    /// Request the rows in some of the buckets.
+    pub const ROWS: u8 = 5;
+    /// Tell the receiver which of its rows the sender has refused, because their timestamps are in
+    /// the future.
+    pub const FUTURE_ROWS: u8 = 6;
+    /// Request an intact copy of a row that is damaged on the sender's disk.
+    pub const DAMAGED_ROW: u8 = 7;
+    /// Ask the receiver to compare its rows with the sender's, because it may lack some of them.
+    /// The receiver may not know this itself, for example if its process was suspended for a while.
+    pub const COMPARE: u8 = 8;
+    /// Request the rows in ranges of keys. Older versions do not answer this request. Nodes that
+    /// answer it show this by a [`StoreSummary`](super::StoreSummary) in their answer to
+    /// [`GROUP_CHECKSUMS`].
+    pub const KEY_RANGES: u8 = 9;
+}
+
+/// Request to change rows of one owner, mostly an account or a chat room ([`topic::CHANGE`]). It is
+/// sent to the owner's home node, which makes all changes of the owner's rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ChangeRequest {
+    /// The number of the change, which is stored in the rows that it writes. It stays the same when
+    /// the change is tried again.
+    pub change_id: u64,
+    /// When the change was requested, as a row timestamp ([`RowTimestamp::time`]). The timestamps
+    /// of the new rows are based on this time, even if the receiver of the request was suspended
+    /// and makes the change much later. So the change does not replace later changes of other
+    /// nodes.
+    pub requested_at: u64,
+    /// The rows to write or remove, all or none.
+    pub changes: Vec<DurableChange>,
+}
+
+/// Answer to a [`ChangeRequest`]: whether the change was made.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ChangeAnswer {
+    /// The change was made.
+    Made(ChangeConfirmation),
+    /// The change was not made.
+    Refused(ChangeError),
+    /// The answering node has made the change, but another node had a later version of a row, which
+    /// the answering node has stored by now. The sender of the request tries the change again.
+    Superseded,
+}
+
+/// Request to store rows that were changed at the sender ([`topic::MERGE`]).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MergeRequest {
+    /// The time of the sender's clock, in milliseconds since 1970.
+    pub wall: u64,
+    /// The encoded rows to store, by their keys in the store.
+    #[serde(with = "encoded_rows")]
+    pub rows: StoredRows,
+}
+
+/// Answer to a [`MergeRequest`]. The answering node has the rows of the request, or later versions
+/// of them, on its disk. Only the refused rows are missing.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MergeAnswer {
+    /// The time of the answering node's clock, in milliseconds since 1970.
+    pub wall: u64,
+    /// The refused rows: their keys in the store and their timestamps.
+    pub refused_rows: Vec<(Vec<u8>, RowTimestamp)>,
+    /// Rows of the answering node that are later than those in the request. Beyond a size limit,
+    /// only their keys are sent, with empty rows.
+    #[serde(with = "encoded_rows")]
+    pub later_rows: StoredRows,
+}
+
+/// Request for the checksums of all groups of buckets, with which a comparison of two nodes' rows
+/// begins ([`topic::GROUP_CHECKSUMS`]).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GroupChecksumsRequest {
+    /// The time of the sender's clock, in milliseconds since 1970.
+    pub wall: u64,
+}
+
+/// Answer to a [`GroupChecksumsRequest`]: the checksums, and how current the answering node's rows
+/// are.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GroupChecksumsAnswer {
+    /// The time of the answering node's clock, in milliseconds since 1970.
+    pub wall: u64,
+    /// How current the answering node's rows are.
+    pub freshness: NodeFreshness,
+    /// The answering node has no tombstones with a timestamp before this time
+    /// ([`RowTimestamp::time`]).
+    pub horizon: u64,
+    /// The checksums of all groups of buckets, in order.
+    pub groups: Vec<u64>,
+}
+
+/// The size of the answering node's store, appended to the [`GroupChecksumsAnswer`]. Older versions
+/// do not send it, and ignore it if they receive it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreSummary {
+    /// The number of rows of the answering node, including tombstones.
+    pub rows: u64,
+}
+
+/// The size of the page of rows that a node requests, appended to a [`BucketRowsRequest`] or a
+/// [`KeyRangesRequest`]. Older versions do not send it, and ignore it if they receive it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageLimit {
+    /// Requested size in bytes. The answer ends as soon as its rows have at least this size.
+    pub bytes: u32,
+}
+
+/// Request for the checksums of the buckets in groups whose checksums differ
+/// ([`topic::BUCKET_CHECKSUMS`]).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BucketChecksumsRequest {
+    /// The groups whose buckets are compared.
+    pub groups: Vec<u8>,
+}
+
+/// Answer to a [`BucketChecksumsRequest`]: the checksums of the buckets.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BucketChecksumsAnswer {
+    /// The number of each group, and the checksums of its buckets in order.
+    pub groups: Vec<(u8, Vec<u64>)>,
+}
+
+/// Request for the rows of buckets whose checksums differ ([`topic::ROWS`]).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BucketRowsRequest {
+    /// The buckets whose rows are requested, in ascending order.
+    pub buckets: Vec<u16>,
+    /// The position at which the requested rows begin.
+    pub from: BucketCursor,
+}
+
+/// Answer to a [`BucketRowsRequest`]: a page of rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BucketRowsAnswer {
+    /// All rows from the requested position up to `next`.
+    #[serde(with = "encoded_rows")]
+    pub rows: StoredRows,
+    /// The position at which the next request begins; `None`: there are no more rows.
+    pub next: Option<BucketCursor>,
+}
+
+/// A range of keys in the store, all of one table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRange {
+    /// The first key.
+    pub from: Vec<u8>,
+    /// The key before which the range ends.
+    pub until: Vec<u8>,
+}
+
+/// Request for the rows in ranges of keys, with which a node copies whole tables
+/// ([`topic::KEY_RANGES`]).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyRangesRequest {
+    /// The requested ranges. The rows are sent in this order, and in the order of their keys.
+    pub ranges: Vec<KeyRange>,
+}
+
+/// Answer to a [`KeyRangesRequest`]: a page of rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyRangesAnswer {
+    /// The first rows of the requested ranges, as many as fit into an answer.
+    #[serde(with = "encoded_rows")]
+    pub rows: StoredRows,
+    /// The ranges whose rows are still to be requested; empty: there are no more rows.
+    pub rest: Vec<KeyRange>,
+}
+
+/// Tells a node which of its rows the sender has refused, because their timestamps are in the
+/// future ([`topic::FUTURE_ROWS`]).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FutureRowsReport {
+    /// The time of the sender's clock, in milliseconds since 1970.
+    pub wall: u64,
+    /// The refused rows: their keys in the store and their timestamps.
+    pub rows: Vec<(Vec<u8>, RowTimestamp)>,
+}
+
+impl KeyRange {
+    /// All rows of a table.
+    pub fn of_table(table: Table) -> Self {
+        Self { from: vec![table.prefix()], until: vec![table.prefix() + 1] }
+    }
+
+    /// The rows of `owner` in a table.
+    pub fn of_owner(table: Table, owner: &str) -> Self {
+        // in a key, a NUL follows the owner's name
+        let until = [owner.as_bytes(), &[1]].concat();
+        Self { from: row_key(table, owner.as_bytes()), until: row_key(table, &until) }
+    }
+}
+
+/// Encodes a request or an answer.
+pub fn encode(message: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(message)
+        .expect("requests and answers have only fields that postcard knows")
+        .into()
+}
+
+/// Decodes a request or an answer; `None` if it is malformed.
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    postcard::from_bytes(bytes).ok()
+}
+
+/// Decodes a message that may be followed by a second value, which older versions do not send.
+/// `None`: the message is malformed. `Some((_, None))`: there is no second value.
+pub fn decode_with_addition<'a, T: Deserialize<'a>, A: Deserialize<'a>>(
+    bytes: &'a [u8],
+) -> Option<(T, Option<A>)> {
+    let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
+    Some((message, decode(rest)))
+}

@@ -1,0 +1,271 @@
+//! Restores the rows of a backup. By default, rows that were removed after the backup stay removed.
+//! Rows that were useful only at the time of the backup, such as offline messages, are left out. If
+//! the cluster has lost its data since the backup, missing rows count as lost and not as removed,
+//! and are restored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tracing::info;
+
+use crate::store::backup::{BackupError, BackupRow, SHA512_KEYS, read_backup_file};
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
+use crate::store::engine::StoreError;
+use crate::store::fields::{split_field_times, without_field_times};
+use crate::store::merge::restored_value;
+use crate::store::row::{DurableRow, hlc_from_millis, millis_from_hlc};
+use crate::store::{DurableTables, Table, owner_of};
+
+/// Maximum number of rows that are restored at the same time.
+const PARALLEL_ROWS_MAX: usize = 1_024;
+
+/// Options of the restore command.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// Overwrite existing rows that differ from the backup. Otherwise they stay as they are.
+    pub overwrite: bool,
+    /// Also restore rows that are left out by default: those that were removed since the backup,
+    /// and those that may be outdated, such as offline messages and blocked addresses.
+    pub everything: bool,
+}
+
+/// How many rows of a backup were restored or left out.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct RestoreSummary {
+    /// Rows that were restored.
+    pub restored: u64,
+    /// Rows that existed already and were not changed.
+    pub kept: u64,
+    /// Rows that were removed after the backup and stay removed.
+    pub removed: u64,
+    /// Number of rows that are restored only with [`RestoreOptions::everything`], for each kind of
+    /// row, such as `waiting messages`.
+    pub left_out: BTreeMap<&'static str, u64>,
+}
+
+/// The name of the rows of `table` in [`RestoreSummary::left_out`]; `None`: they are restored by
+/// default. Tables are left out so that read messages, lifted blocks and deleted entries do not
+/// come back. `missing_were_removed`: rows that are missing here were removed since the backup.
+/// Otherwise the cluster has lost its data, and only offline messages are left out.
+fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
+    match table {
+        Table::Accounts
+        | Table::Roster
+        | Table::Subscriptions
+        | Table::Private
+        | Table::Vcard
+        | Table::Nodes
+        | Table::Settings
+        | Table::Pubsub
+        | Table::Rooms => None,
+        Table::Offline => Some("waiting messages"),
+        Table::Last | Table::Blocked | Table::Archive | Table::Push if !missing_were_removed => {
+            None
+        }
+        Table::Last => Some("last activities"),
+        Table::Blocked => Some("blocked addresses"),
+        Table::Archive => Some("archive entries"),
+        Table::Push => Some("push registrations"),
+    }
+}
+
+/// What to do with a row of a backup.
+enum RestoreDecision {
+    Write,
+    Keep,
+    KeepRemoved,
+    Skip(&'static str),
+}
+
+impl DurableTables {
+    /// Restores the rows of the backup `file`. If `file` is `None`, opens the file at `path`. By
+    /// default, existing rows keep their values, and removed rows stay removed. Each row is
+    /// restored by an ordinary change to the durable tables.
+    ///
+    /// # Errors
+    /// [`BackupError`]. A damaged file changes nothing.
+    pub async fn restore(
+        self: &Arc<Self>,
+        path: PathBuf,
+        file: Option<File>,
+        options: RestoreOptions,
+    ) -> Result<RestoreSummary, BackupError> {
+        let (part_sender, mut part_receiver) = tokio::sync::mpsc::channel(2);
+        let durable = Arc::clone(self);
+        let reader_task = tokio::task::spawn_blocking(move || {
+            let failed = |source| BackupError::File { path: path.clone(), source };
+            let file = file.map_or_else(|| File::open(&path), Ok).map_err(failed)?;
+            // the first pass checks that the file is intact, the second restores its rows
+            let mut is_same_store = Ok(false);
+            read_backup_file(&file, &path, |part| {
+                for backup_row in part {
+                    if matches!(is_same_store, Ok(false)) {
+                        is_same_store = durable.is_same_as_backup(&backup_row);
+                    }
+                }
+                true
+            })?;
+            let is_same_store = is_same_store?;
+            read_backup_file(&file, &path, |part| {
+                part_sender.blocking_send((part, is_same_store)).is_ok()
+            })
+        });
+        let mut summary = RestoreSummary::default();
+        let mut changes = JoinSet::new();
+        let mut table = Table::Accounts;
+        // accounts that were removed and created again since the backup
+        let mut recreated_accounts = BTreeSet::new();
+        while let Some((part, is_same_store)) = part_receiver.recv().await {
+            for backup_row in part {
+                // Before the next table begins, all rows of this one must be on the local disk,
+                // which may get them later than other disks. Otherwise an account's rows could be
+                // restored before the account itself.
+                let is_next = backup_row.table != std::mem::replace(&mut table, backup_row.table);
+                while changes.len() >= if is_next { 1 } else { PARALLEL_ROWS_MAX } {
+                    count_result(changes.join_next().await, &mut summary)?;
+                }
+                if is_next {
+                    self.flush().await;
+                }
+                if backup_row.table == Table::Accounts && self.is_other_account(&backup_row)? {
+                    recreated_accounts.insert(backup_row.key.clone());
+                }
+                let is_of_recreated_account = backup_row.table.belongs_to_accounts()
+                    && recreated_accounts.contains(owner_of(&backup_row.key));
+                match self.decide_restore(
+                    &backup_row,
+                    options,
+                    is_same_store || is_of_recreated_account,
+                )? {
+                    RestoreDecision::Write => {}
+                    RestoreDecision::Keep => {
+                        summary.kept += 1;
+                        continue;
+                    }
+                    RestoreDecision::KeepRemoved => {
+                        summary.removed += 1;
+                        continue;
+                    }
+                    RestoreDecision::Skip(name) => {
+                        *summary.left_out.entry(name).or_default() += 1;
+                        continue;
+                    }
+                }
+                let precondition =
+                    if options.overwrite { Precondition::Any } else { Precondition::Absent };
+                let has_fields =
+                    self.field_codecs.iter().any(|codec| codec.table == backup_row.table);
+                let value = match has_fields {
+                    true => restored_value(backup_row.value, hlc_from_millis(backup_row.time)),
+                    false => backup_row.value,
+                };
+                let change = DurableChange::put(backup_row.table, backup_row.key, value)
+                    .with_precondition(precondition);
+                let durable = Arc::clone(self);
+                changes.spawn(async move { durable.change([change]).await });
+            }
+        }
+        while let Some(result) = changes.join_next().await {
+            count_result(Some(result), &mut summary)?;
+        }
+        reader_task.await.unwrap_or(Err(BackupError::Stopping))?;
+        info!(restored = ?summary, "backup restored");
+        Ok(summary)
+    }
+
+    /// Whether a row was last written at the same time here as in the backup. One such row shows
+    /// that this cluster has kept its data since the backup, and that rows that are missing here
+    /// were removed.
+    fn is_same_as_backup(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
+        let row = self.row(backup_row.table, &backup_row.key)?;
+        Ok(row.is_some_and(|row| {
+            row.value.is_some() && millis_from_hlc(row.stamp.time) == backup_row.time
+        }))
+    }
+
+    /// Whether this node has another account than the backup under the same name. Such an account
+    /// was created after the backup, or on the other side of a network split.
+    fn is_other_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
+        let backup_incarnation =
+            split_field_times(&backup_row.value).1.map_or(0, |times| times.incarnation);
+        let current_incarnation =
+            self.account_times(&backup_row.key)?.map_or(0, |account| account.incarnation);
+        Ok(backup_incarnation > 0
+            && current_incarnation > 0
+            && backup_incarnation != current_incarnation)
+    }
+
+    /// Decides what to do with a row of a backup. `missing_were_removed`: whether a row that is
+    /// missing here counts as removed since the backup, even if no tombstone is left.
+    fn decide_restore(
+        &self,
+        backup_row: &BackupRow,
+        options: RestoreOptions,
+        missing_were_removed: bool,
+    ) -> Result<RestoreDecision, StoreError> {
+        // keys for SCRAM-SHA-512 belong to the password, which is restored
+        let rest = backup_row.key.get(owner_of(&backup_row.key).len() + 1..);
+        let is_credential = backup_row.table == Table::Last
+            && rest.is_some_and(|rest| rest.starts_with(SHA512_KEYS));
+        if let Some(name) = skipped_rows_name(backup_row.table, missing_were_removed)
+            .filter(|_| !options.everything && !is_credential)
+        {
+            return Ok(RestoreDecision::Skip(name));
+        }
+        let row = self.row(backup_row.table, &backup_row.key)?;
+        let is_known = row.is_some();
+        if let Some(DurableRow { value: Some(current), .. }) = row {
+            let is_same = |current: &Bytes| {
+                without_field_times(current) == without_field_times(&backup_row.value)
+            };
+            let is_kept = !options.overwrite || is_same(&current);
+            return Ok(if is_kept { RestoreDecision::Keep } else { RestoreDecision::Write });
+        }
+        let is_removed =
+            is_known || missing_were_removed || self.belonged_to_former_account(backup_row)?;
+        Ok(if is_removed && !options.everything {
+            RestoreDecision::KeepRemoved
+        } else {
+            RestoreDecision::Write
+        })
+    }
+
+    /// Whether a row belonged to an account that was removed or replaced since the backup.
+    fn belonged_to_former_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
+        if !backup_row.table.belongs_to_accounts() {
+            return Ok(false);
+        }
+        let owner = owner_of(&backup_row.key);
+        match self.row(Table::Accounts, owner)? {
+            // there never was such an account: the owner is a chat room
+            None => return Ok(false),
+            Some(row) if row.value.is_none() => return Ok(true),
+            Some(_) => {}
+        }
+        let account = self.account_times(owner)?;
+        Ok(account.is_some_and(|account| hlc_from_millis(backup_row.time) < account.incarnation))
+    }
+}
+
+type RestoreTaskResult = Result<Result<ChangeConfirmation, ChangeError>, tokio::task::JoinError>;
+
+fn count_result(
+    result: Option<RestoreTaskResult>,
+    summary: &mut RestoreSummary,
+) -> Result<(), BackupError> {
+    match result {
+        Some(Ok(Ok(_))) => summary.restored += 1,
+        // another client has created the row in the meantime
+        Some(Ok(Err(ChangeError::Exists))) => summary.kept += 1,
+        Some(Ok(Err(source))) => {
+            return Err(BackupError::Change { restored: summary.restored, source });
+        }
+        Some(Err(_)) => return Err(BackupError::Stopping),
+        None => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! Collects the keys of offline messages and archived messages that a comparison with another node
+//! has fetched. They are reported to the rest of the server when the comparison has ended, and
+//! clients then get the messages. If they were reported earlier, clients could get some messages
+//! out of order.
+
+use std::collections::BTreeSet;
+
+use crate::store::events::is_announced;
+use crate::store::{Table, owner_of};
+
+/// Approximate maximum size of the collected keys in memory, in bytes. At this size, the messages
+/// are reported before the comparison has ended. It is enough for the keys of 200,000 archived
+/// messages (not measured).
+const BYTES_MAX: usize = 16 << 20;
+
+/// Approximate number of bytes that a collected key takes in memory in addition to its own length.
+const KEY_OVERHEAD_BYTES: usize = 48;
+
+/// The keys in the store of fetched offline messages and archived messages that have not been
+/// reported yet.
+#[derive(Debug, Default)]
+pub(super) struct RowAnnouncement {
+    keys: BTreeSet<Vec<u8>>,
+    bytes: usize,
+}
+
+impl RowAnnouncement {
+    /// Adds the offline messages and archived messages among these rows, which are given by their
+    /// keys in the store. Ignores other rows.
+    pub(super) fn add(&mut self, stored_keys: Vec<Vec<u8>>) {
+        for mut key in stored_keys.into_iter().filter(|key| is_announced(key)) {
+            // one key for each account is enough, because a client fetches all of its messages
+            if key.first() == Some(&Table::Offline.prefix()) {
+                let owner_bytes = owner_of(key.get(1..).unwrap_or_default()).len();
+                key.truncate(1 + owner_bytes);
+            }
+            let bytes = key.len() + KEY_OVERHEAD_BYTES;
+            if self.keys.insert(key) {
+                self.bytes += bytes;
+            }
+        }
+    }
+
+    /// Whether the keys take so much memory that the messages must be reported now.
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= BYTES_MAX
+    }
+
+    /// Removes and returns all keys. One key stands for all offline messages of an account. It
+    /// consists of the table's prefix and the account.
+    pub(super) fn take(&mut self) -> Vec<Vec<u8>> {
+        std::mem::take(self).keys.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::key_of;
+    use crate::store::layout::row_key;
+
+    #[test]
+    fn announcement_has_one_key_for_the_offline_messages_of_an_account() {
+        let mut announcement = RowAnnouncement::default();
+        let key = |table, owner, rest: &[u8]| row_key(table, &key_of(owner, rest));
+        announcement.add(vec![
+            key(Table::Archive, "a@im", b"2"),
+            key(Table::Offline, "a@im", b"1"),
+            key(Table::Offline, "a@im", b"2"),
+            key(Table::Offline, "b@im", b"1"),
+            key(Table::Roster, "a@im", b"1"),
+        ]);
+        let offline = ["a@im", "b@im"].map(|owner| row_key(Table::Offline, owner.as_bytes()));
+        let archived = [key(Table::Archive, "a@im", b"2")];
+        assert_eq!(announcement.take(), [&offline[..], &archived].concat());
+        assert!(announcement.take().is_empty());
+    }
+
+    #[test]
+    fn announcement_does_not_grow_without_limit() {
+        let mut announcement = RowAnnouncement::default();
+        let mut count = 0_u64;
+        while !announcement.is_full() {
+            let keys = (count..count + 1_000).map(|number| {
+                row_key(Table::Archive, &key_of("romeo@example.org", &number.to_be_bytes()))
+            });
+            announcement.add(keys.collect());
+            count += 1_000;
+        }
+        assert!((100_000..1_000_000).contains(&count), "{count}");
+        announcement.take();
+        assert!(!announcement.is_full());
+    }
+}

@@ -1,0 +1,338 @@
+//! Record of when a node was running, and when it last had the same rows as others, stored on its
+//! disk. After a restart, the record shows whether the node was away for longer than tombstones are
+//! kept. In that case, other nodes may have deleted the tombstones of rows that this node still
+//! has, and this node must discard such rows.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::hash::stable_hash;
+use crate::cluster::node::NodeName;
+use crate::store::row::hlc_from_millis;
+
+/// Maximum number of other nodes whose names are remembered. No cluster has this many nodes at a
+/// time. When the maximum is reached, a new name replaces the oldest one.
+const KNOWN_MAX: usize = 1_024;
+
+/// The time that tombstones are kept is divided into this number of steps, and tombstones expire
+/// only at the end of a step. So nodes whose clocks differ a little remove the same tombstones.
+const EXPIRY_STEPS: u64 = 168;
+
+/// A node that stays alone keeps tombstones for longer than usual, but at most for about this many
+/// times as long. Unmeasured default.
+const ISOLATED_KEPT_FACTOR: u64 = 10;
+
+/// Record of when this node was running, and when it last had the same rows as other nodes, as
+/// stored on its disk. Times are milliseconds since 1970 in cluster time (`clock`).
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncHistory {
+    /// When this node was last known to run.
+    pub last_running: u64,
+    /// When this node last had the same rows as other nodes; `None`: it has always been alone.
+    pub last_in_sync: Option<u64>,
+    /// The last period in which this node did not run, if that was longer than tombstones are kept.
+    /// Set to `None` when this node has taken over the rows of a more current node, or has run for
+    /// as long as tombstones are kept.
+    pub downtime: Option<Downtime>,
+    /// The hashes of the names of the nodes with which this node has had the same rows, the oldest
+    /// first.
+    pub known_nodes: Vec<u64>,
+    /// When this node last ran before its present start. From this, [`Self::judge_downtime`]
+    /// computes `downtime`. `None`: the value of `downtime` is final.
+    #[serde(skip)]
+    pub last_running_before_start: Option<u64>,
+}
+
+/// A period in which a node did not run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Downtime {
+    /// When the node last ran before the period.
+    pub from: u64,
+    /// When the node was started again.
+    pub until: u64,
+}
+
+/// How current a node's rows are. Sent to other nodes when rows are compared.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFreshness {
+    /// How current the rows are.
+    pub rank: FreshnessRank,
+    /// How many milliseconds ago the node last had the same rows as another node; `None`: never.
+    pub age: Option<u64>,
+    /// The hashes of the names of all nodes with which the node has had the same rows, and of the
+    /// node's own name. If two nodes have none in common, they were never in the same cluster.
+    pub known_nodes: Vec<u64>,
+}
+
+/// How current a node's rows are, from the best rank to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum FreshnessRank {
+    /// The node was never in a cluster, so no other node can have removed any of its rows.
+    New,
+    /// The node had the same rows as others within the time that tombstones are kept.
+    Good,
+    /// The node was running, but alone, for longer than tombstones are kept.
+    Alone,
+    /// The node was stopped for longer than tombstones are kept.
+    Down,
+}
+
+/// Which of two nodes must discard old rows, because it was away for longer than tombstones are
+/// kept. If both were, it is the one whose rows are less current ([`FreshnessRank`]).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StaleNode {
+    /// Neither node discards rows: their rows are equally current, or the nodes were never in the
+    /// same cluster.
+    Neither,
+    /// This node. Its old rows that the other node lacks were removed while this node was away.
+    Local,
+    /// The other node. Its old rows that this node lacks were removed while the other node was
+    /// away.
+    Remote,
+}
+
+impl SyncHistory {
+    /// The history of a node that starts now. `stored`: the encoded history on the disk; `None`:
+    /// the disk has no history. `tombstones_kept`: how long tombstones are kept.
+    pub fn at_start(stored: Option<&[u8]>, now: u64, tombstones_kept: Duration) -> Self {
+        let history = stored.and_then(|stored| postcard::from_bytes(stored).ok());
+        let mut history: Self = history.unwrap_or_default();
+        if history.last_in_sync.is_some() && history.downtime.is_none() {
+            history.last_running_before_start = Some(history.last_running);
+        }
+        history.judge_downtime(now, tombstones_kept);
+        history.last_running = now;
+        history
+    }
+
+    /// Sets `downtime` if the node did not run for longer than tombstones are kept before its start
+    /// at the time `started`. Called repeatedly, because the clock, and with it `started`, may
+    /// still be corrected. [`Self::record_sync`] makes the result final.
+    pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
+        if let Some(last_running) = self.last_running_before_start {
+            let is_down = has_elapsed(last_running, started, tombstones_kept);
+            self.downtime = is_down.then_some(Downtime { from: last_running, until: started });
+        }
+    }
+
+    /// Records that this node last had the same rows as other nodes at `synced_at`. After this, the
+    /// decision whether the node was down for too long is final.
+    pub fn record_sync(&mut self, synced_at: Option<u64>) {
+        self.last_in_sync = synced_at;
+        self.last_running_before_start = None;
+    }
+
+    /// Encodes the history for the store.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("the history has only fields that postcard knows")
+    }
+
+    /// Records that the node is running. Sets `downtime` to `None` when the node has run for as
+    /// long as tombstones are kept.
+    pub fn record_running(&mut self, now: u64, tombstones_kept: Duration) {
+        self.last_running = now;
+        // a node that has run for this long without meeting a more current one counts as current
+        if self.downtime.is_some_and(|downtime| has_elapsed(downtime.until, now, tombstones_kept)) {
+            (self.downtime, self.last_running_before_start) = (None, None);
+        }
+    }
+
+    /// The freshness of this node's rows, as sent to other nodes.
+    pub fn freshness(&self, me: &NodeName, now: u64, tombstones_kept: Duration) -> NodeFreshness {
+        let rank = match self.last_in_sync {
+            None => FreshnessRank::New,
+            Some(_) if self.downtime.is_some() => FreshnessRank::Down,
+            Some(synced_at) if has_elapsed(synced_at, now, tombstones_kept) => FreshnessRank::Alone,
+            Some(_) => FreshnessRank::Good,
+        };
+        let age = self.last_in_sync.map(|synced_at| now.saturating_sub(synced_at));
+        let known_nodes =
+            self.known_nodes.iter().copied().chain([stable_hash(me.as_str().as_bytes())]).collect();
+        NodeFreshness { rank, age, known_nodes }
+    }
+
+    /// The time before which tombstones expire, as a row timestamp. `now`: cluster time in
+    /// milliseconds. Tombstones are kept for an eighth longer than configured, because clocks may
+    /// differ. Tombstones do not age while this node is down or alone, because the other nodes may
+    /// not know of the removals yet.
+    pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
+        let kept = millis(tombstones_kept);
+        let step = (kept / EXPIRY_STEPS).max(1);
+        let synced_until =
+            self.last_in_sync.map_or(now, |synced_at| synced_at.saturating_add(kept));
+        let until = self.downtime.map_or(synced_until, |downtime| downtime.from.min(synced_until));
+        // limited, because the other nodes may never come back
+        let until =
+            until.max(now.saturating_sub(kept.saturating_mul(ISOLATED_KEPT_FACTOR))).min(now);
+        hlc_from_millis(until.saturating_sub(kept.saturating_add(kept / 8)) / step * step)
+    }
+
+    /// Remembers the name of a node with which this node has had the same rows. If `KNOWN_MAX`
+    /// names are remembered already, the new name replaces the oldest one that is not in `visible`,
+    /// the names of the present members.
+    pub fn remember_node(&mut self, name: &NodeName, visible: impl IntoIterator<Item = NodeName>) {
+        let hash_of = |name: &NodeName| stable_hash(name.as_str().as_bytes());
+        let hash = hash_of(name);
+        if self.known_nodes.contains(&hash) {
+            return;
+        }
+        if self.known_nodes.len() >= KNOWN_MAX {
+            let visible: HashSet<u64> = visible.into_iter().map(|name| hash_of(&name)).collect();
+            let gone = self.known_nodes.iter().position(|known| !visible.contains(known));
+            self.known_nodes.remove(gone.unwrap_or(0));
+        }
+        self.known_nodes.push(hash);
+    }
+}
+
+impl NodeFreshness {
+    /// Which of two nodes was away for longer than tombstones are kept. `self` describes this node,
+    /// `other` the other node.
+    pub fn stale_node(&self, other: &NodeFreshness) -> StaleNode {
+        let known: HashSet<&u64> = self.known_nodes.iter().collect();
+        let have_no_common_node = !other.known_nodes.iter().any(|hash| known.contains(hash));
+        if have_no_common_node
+            || self.rank == FreshnessRank::New
+            || other.rank == FreshnessRank::New
+        {
+            return StaleNode::Neither;
+        }
+        match self.rank.cmp(&other.rank) {
+            std::cmp::Ordering::Equal => StaleNode::Neither,
+            std::cmp::Ordering::Greater => StaleNode::Local,
+            std::cmp::Ordering::Less => StaleNode::Remote,
+        }
+    }
+}
+
+fn has_elapsed(since: u64, now: u64, span: Duration) -> bool {
+    now.saturating_sub(since) > millis(span)
+}
+
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOMBSTONES_KEPT: Duration = Duration::from_secs(7 * 86_400);
+    const DAY: u64 = 86_400_000;
+    const HOUR: u64 = 3_600_000;
+
+    fn name(text: &str) -> NodeName {
+        text.parse().expect("a name")
+    }
+
+    /// The freshness on day 100 of a node named `me` that knows `other`, last ran `ran` days ago
+    /// and was last in sync `synced` days ago.
+    fn freshness_of(me: &str, other: &str, ran: u64, synced: Option<u64>) -> NodeFreshness {
+        let mut history = SyncHistory { last_running: (100 - ran) * DAY, ..SyncHistory::default() };
+        history.last_in_sync = synced.map(|days| (100 - days) * DAY);
+        history.remember_node(&name(other), []);
+        let history = SyncHistory::at_start(Some(&history.encode()), 100 * DAY, TOMBSTONES_KEPT);
+        history.freshness(&name(me), 100 * DAY, TOMBSTONES_KEPT)
+    }
+
+    #[test]
+    fn stale_node_is_the_one_that_was_away_for_longer() {
+        use StaleNode::{Local, Neither, Remote};
+        let good = freshness_of("a", "b", 0, Some(1));
+        let new = freshness_of("b", "a", 0, None);
+        let alone = freshness_of("b", "a", 0, Some(8));
+        let down = freshness_of("b", "a", 8, Some(8));
+        let equal_pairs =
+            [(&good, &good, Neither), (&alone, &alone, Neither), (&down, &down, Neither)];
+        let pairs_with_new =
+            [(&new, &good, Neither), (&new, &alone, Neither), (&down, &new, Neither)];
+        let stale_pairs = [(&alone, &good, Local), (&down, &good, Local), (&down, &alone, Local)];
+        for (one, other, expected) in
+            equal_pairs.into_iter().chain(pairs_with_new).chain(stale_pairs)
+        {
+            assert_eq!(one.stale_node(other), expected, "{one:?} {other:?}");
+            let reverse = if expected == Local { Remote } else { Neither };
+            assert_eq!(other.stale_node(one), reverse, "{other:?} {one:?}");
+        }
+        let stranger = freshness_of("x", "y", 8, Some(8));
+        assert_eq!(stranger.stale_node(&good), Neither);
+    }
+
+    #[test]
+    fn tombstones_do_not_expire_while_a_node_is_down_or_alone() {
+        let mut history = SyncHistory {
+            last_running: 90 * DAY,
+            last_in_sync: Some(90 * DAY),
+            ..SyncHistory::default()
+        };
+        assert_eq!(
+            history.horizon(91 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(83 * DAY + 3 * HOUR)
+        );
+        history = SyncHistory::at_start(Some(&history.encode()), 100 * DAY, TOMBSTONES_KEPT);
+        assert_eq!(
+            history.horizon(100 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(82 * DAY + 3 * HOUR)
+        );
+        history.record_running(108 * DAY, TOMBSTONES_KEPT);
+        history.last_in_sync = Some(107 * DAY);
+        assert_eq!(
+            history.horizon(108 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(100 * DAY + 3 * HOUR)
+        );
+        assert_eq!(
+            history.horizon(118 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(106 * DAY + 3 * HOUR)
+        );
+        assert_eq!(
+            history.horizon(200 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(122 * DAY + 3 * HOUR)
+        );
+    }
+
+    #[test]
+    fn downtime_is_judged_again_when_other_clocks_are_known() {
+        let history = SyncHistory {
+            last_running: 90 * DAY,
+            last_in_sync: Some(90 * DAY),
+            ..SyncHistory::default()
+        };
+        // the clock is behind at the start
+        let mut history = SyncHistory::at_start(Some(&history.encode()), 91 * DAY, TOMBSTONES_KEPT);
+        let rank = |history: &SyncHistory, now: u64| {
+            history.freshness(&name("a"), now, TOMBSTONES_KEPT).rank
+        };
+        assert_eq!(rank(&history, 91 * DAY), FreshnessRank::Good);
+        history.judge_downtime(100 * DAY, TOMBSTONES_KEPT);
+        assert_eq!(rank(&history, 100 * DAY), FreshnessRank::Down);
+        history.judge_downtime(91 * DAY, TOMBSTONES_KEPT);
+        assert_eq!(rank(&history, 91 * DAY), FreshnessRank::Good);
+        // after a comparison, the judgement is final
+        history.record_sync(Some(91 * DAY));
+        history.judge_downtime(100 * DAY, TOMBSTONES_KEPT);
+        assert_eq!(rank(&history, 91 * DAY), FreshnessRank::Good);
+    }
+
+    #[test]
+    fn remembering_a_node_replaces_the_oldest_invisible_one() {
+        let mut history = SyncHistory { last_in_sync: Some(100 * DAY), ..SyncHistory::default() };
+        let visible = || [name("n0"), name("n1")];
+        for number in 0..=KNOWN_MAX {
+            history.remember_node(&name(&format!("n{number}")), visible());
+        }
+        assert_eq!(history.known_nodes.len(), KNOWN_MAX);
+        let is_known = |name: &str| history.known_nodes.contains(&stable_hash(name.as_bytes()));
+        assert!(
+            is_known(&format!("n{KNOWN_MAX}"))
+                && is_known("n0")
+                && is_known("n1")
+                && !is_known("n2")
+        );
+        // as older versions read it
+        let (.., known): (u64, Option<u64>, Option<Downtime>, std::collections::BTreeSet<u64>) =
+            postcard::from_bytes(&history.encode()).expect("the same bytes");
+        assert_eq!(known.len(), KNOWN_MAX);
+    }
+}

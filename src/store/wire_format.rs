@@ -1,0 +1,177 @@
+//! Wire-format tests of the durable tables: what nodes of other versions have stored, and what they
+//! ask each other. The expected bytes are in `tests/wire/durable`.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fmt::Debug;
+
+use crate::cluster::node::NodeId;
+use crate::store::Table;
+use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
+use crate::store::checksums::{ChecksumDelta, row_hash};
+use crate::store::layout;
+use crate::store::requests::{
+    BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
+    ChangeAnswer, ChangeRequest, FutureRowsReport, GroupChecksumsAnswer, GroupChecksumsRequest,
+    KeyRange, KeyRangesAnswer, KeyRangesRequest, MergeAnswer, MergeRequest, PageLimit,
+    StoreSummary, decode, decode_with_addition, encode, topic,
+};
+use crate::store::row::{DurableRow, RowTimestamp};
+use crate::store::sync_history::{Downtime, FreshnessRank, NodeFreshness, SyncHistory};
+use crate::util::wire_format::WireFormatTest;
+
+const FILE: &str = "durable";
+
+const NODE: NodeId = NodeId { generation: 0x0102_0304_0506_0708, random: 0x1112_1314_1516_1718 };
+const STAMP: RowTimestamp = RowTimestamp { time: 1_790_000_000_000 << 16, node: NODE };
+const KEY: &[u8] = b"romeo@example.org\0x";
+
+fn check_message<T: Serialize + for<'a> Deserialize<'a> + Debug>(
+    format_test: &mut WireFormatTest,
+    name: &str,
+    message: &T,
+) {
+    format_test.check_codec(
+        name,
+        message,
+        |message| encode(message).to_vec(),
+        |bytes| decode(bytes),
+    );
+}
+
+#[test]
+fn stored_rows_keep_their_format() {
+    let mut format_test = WireFormatTest::load(FILE, "rows");
+    let row =
+        DurableRow { stamp: STAMP, change_id: 300, value: Some(Bytes::from_static(b"value")) };
+    let removed = DurableRow { value: None, ..row.clone() };
+    format_test.check_codec("a row", &row, DurableRow::encode, DurableRow::decode);
+    format_test.check_codec("a removed row", &removed, DurableRow::encode, DurableRow::decode);
+    for table in Table::ALL {
+        format_test.check_encoding(&format!("key in {table:?}"), &layout::row_key(*table, KEY));
+        let written = |table: &Table| postcard::to_stdvec(table).expect("plain");
+        format_test
+            .check_codec(&format!("{table:?} in a change"), table, written, |bytes| decode(bytes));
+    }
+    format_test.finish();
+}
+
+#[test]
+fn store_layout_stays_the_same() {
+    let mut format_test = WireFormatTest::load(FILE, "layout");
+    let key = layout::row_key(Table::Vcard, KEY);
+    format_test.check_encoding("index", &layout::index_key(&key));
+    format_test.check_encoding("tombstone", &layout::tombstone_key(STAMP.time, &key));
+    format_test.check_encoding("sums", &layout::checksums_key(200));
+    format_test.check_encoding("journal", &layout::journal_key(300));
+    format_test.check_encoding("format key", layout::FORMAT_KEY);
+    format_test.check_encoding("format", &[layout::FORMAT]);
+    format_test.check_encoding("marks key", layout::HISTORY_KEY);
+    format_test.check_encoding("count key", layout::COUNT_KEY);
+    format_test.check_encoding("weight of a row", &row_hash(&key, b"stored").to_be_bytes());
+    let history = SyncHistory {
+        last_running: 1_790_000_000_000,
+        last_in_sync: Some(7),
+        downtime: Some(Downtime { from: 5, until: 300 }),
+        known_nodes: [1, u64::MAX].into(),
+        last_running_before_start: None,
+    };
+    format_test.check_codec("marks", &history, SyncHistory::encode, |bytes| decode(bytes));
+    let delta = ChecksumDelta { buckets: [(300, u64::MAX), (2, 1)].into(), rows: -2 };
+    check_message(&mut format_test, "journal entry", &delta);
+    format_test.finish();
+}
+
+#[test]
+fn messages_about_rows_keep_their_format() {
+    let mut format_test = WireFormatTest::load(FILE, "words");
+    let topics = [
+        topic::CHANGE,
+        topic::MERGE,
+        topic::GROUP_CHECKSUMS,
+        topic::BUCKET_CHECKSUMS,
+        topic::ROWS,
+        topic::FUTURE_ROWS,
+        topic::DAMAGED_ROW,
+        topic::COMPARE,
+    ];
+    format_test.check_encoding("topics", &topics);
+    let rows = vec![(KEY.to_vec(), b"stored".to_vec())];
+    let future_rows = vec![(KEY.to_vec(), STAMP)];
+    let changes = vec![
+        DurableChange::put(Table::Accounts, KEY, "value"),
+        DurableChange::put(Table::Roster, KEY, "value").with_precondition(Precondition::Absent),
+        DurableChange::remove(Table::Offline, KEY).with_precondition(Precondition::Present),
+    ];
+    check_message(
+        &mut format_test,
+        "change",
+        &ChangeRequest { change_id: 300, requested_at: 5, changes },
+    );
+    let confirmation = ChangeConfirmation { nodes: 3, late: 300 };
+    for (name, answer) in [
+        ("made", ChangeAnswer::Made(confirmation)),
+        ("refused: exists", ChangeAnswer::Refused(ChangeError::Exists)),
+        ("refused: missing", ChangeAnswer::Refused(ChangeError::Missing)),
+        ("refused: store", ChangeAnswer::Refused(ChangeError::Store("full".into()))),
+        ("beaten", ChangeAnswer::Superseded),
+    ] {
+        check_message(&mut format_test, name, &answer);
+    }
+    check_message(&mut format_test, "merge", &MergeRequest { wall: 300, rows: rows.clone() });
+    let later_rows = rows.clone();
+    check_message(
+        &mut format_test,
+        "merged",
+        &MergeAnswer { wall: 300, refused_rows: future_rows.clone(), later_rows },
+    );
+    check_message(&mut format_test, "sums?", &GroupChecksumsRequest { wall: 300 });
+    for rank in [FreshnessRank::New, FreshnessRank::Good, FreshnessRank::Alone, FreshnessRank::Down]
+    {
+        let freshness = NodeFreshness { rank, age: Some(9), known_nodes: vec![1, u64::MAX] };
+        let sums =
+            GroupChecksumsAnswer { wall: 300, freshness, horizon: 5, groups: vec![1, u64::MAX] };
+        check_message(&mut format_test, &format!("sums, {rank:?}"), &sums);
+    }
+    let freshness =
+        NodeFreshness { rank: FreshnessRank::New, age: Some(9), known_nodes: vec![1, u64::MAX] };
+    let sums = GroupChecksumsAnswer { wall: 300, freshness, horizon: 5, groups: vec![1, u64::MAX] };
+    let without_summary = encode(&sums);
+    let with_summary = (sums, StoreSummary { rows: 300 });
+    check_message(&mut format_test, "sums and a summary", &with_summary);
+    assert!(decode::<GroupChecksumsAnswer>(&encode(&with_summary)).is_some(), "as older versions");
+    let summary = |answer: &[u8]| {
+        decode_with_addition::<GroupChecksumsAnswer, StoreSummary>(answer)
+            .map(|(_, summary)| summary)
+    };
+    assert_eq!(summary(&without_summary), Some(None), "of an older version");
+    assert_eq!(summary(&encode(&with_summary)), Some(Some(StoreSummary { rows: 300 })));
+    check_message(&mut format_test, "buckets?", &BucketChecksumsRequest { groups: vec![0, 255] });
+    check_message(
+        &mut format_test,
+        "buckets",
+        &BucketChecksumsAnswer { groups: vec![(255, vec![1, u64::MAX])] },
+    );
+    let cursor = (300, KEY.to_vec());
+    let request = BucketRowsRequest { buckets: vec![0, 65_535], from: cursor.clone() };
+    check_message(&mut format_test, "rows?", &request);
+    let with_limit = (request, PageLimit { bytes: 300 });
+    check_message(&mut format_test, "rows? in small pages", &with_limit);
+    assert!(decode::<BucketRowsRequest>(&encode(&with_limit)).is_some(), "as older versions");
+    check_message(
+        &mut format_test,
+        "rows",
+        &BucketRowsAnswer { rows: rows.clone(), next: Some(cursor) },
+    );
+    format_test.check_encoding("topic of ranges", &[topic::KEY_RANGES]);
+    let ranges = vec![KeyRange { from: KEY.to_vec(), until: vec![1] }];
+    let request = KeyRangesRequest { ranges: ranges.clone() };
+    check_message(&mut format_test, "ranges?", &request);
+    let with_limit = (request, PageLimit { bytes: 300 });
+    check_message(&mut format_test, "ranges? in small pages", &with_limit);
+    let ranges = KeyRangesAnswer { rows: rows.clone(), rest: ranges };
+    check_message(&mut format_test, "ranges", &ranges);
+    check_message(&mut format_test, "last rows", &BucketRowsAnswer { rows, next: None });
+    check_message(&mut format_test, "ahead", &FutureRowsReport { wall: 300, rows: future_rows });
+    format_test.finish();
+}

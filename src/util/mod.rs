@@ -1,0 +1,11 @@
+//! Small tools that all modules use: metrics, supervision of tasks, shutdown, time.
+
+pub mod aligned_sleep;
+pub mod drain;
+pub mod error_chain;
+pub mod log_rate_limiter;
+pub mod metrics;
+pub mod supervision;
+pub mod unix_time;
+#[cfg(test)]
+pub(crate) mod wire_format;

@@ -1,0 +1,169 @@
+//! Supervision of tasks and threads. Every panic is logged and counted, and ends only the task in
+//! which it happens, such as one connection. If a critical task panics, the process ends with an
+//! error, so that its supervisor (such as systemd) starts it again.
+
+use std::any::Any;
+use std::future::Future;
+use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
+use std::pin::Pin;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::error;
+
+use crate::util::metrics;
+
+/// Name of the first critical task that has panicked.
+static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
+    LazyLock::new(|| watch::Sender::new(None));
+
+/// Owned by the critical task or thread with this name. If the task panics, it drops the guard,
+/// which reports the panic. A cancelled task also drops the guard, but is not reported, because
+/// tasks are cancelled when their runtime ends or when the task that started them ends.
+struct CriticalTaskGuard(&'static str);
+
+impl Drop for CriticalTaskGuard {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            error!(task = self.0, "a critical task has failed; the process ends");
+            FAILED_TASK.send_if_modified(|failed| failed.replace(self.0).is_none());
+        }
+    }
+}
+
+/// Makes a task critical: if it panics, the process ends (see [`wait_for_failed_task`]). If the
+/// task returns or is cancelled, the process continues.
+pub fn critical<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
+    let guard = CriticalTaskGuard(name);
+    async move {
+        let output = task.await;
+        drop(guard);
+        output
+    }
+}
+
+/// Spawns a task. The future is boxed to shorten the compilation of this crate: `tokio::spawn` is
+/// compiled once for each type of future, so with boxes only once for each type of output.
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
+    tokio::spawn(task)
+}
+
+/// Spawns a task that ends the process if it panics: see [`critical`].
+pub fn spawn_critical<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    spawn(critical(name, task))
+}
+
+/// Starts a thread that ends the process if it panics.
+///
+/// # Errors
+/// If the operating system cannot start a thread.
+pub fn spawn_critical_thread(
+    name: &'static str,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<()> {
+    let guard = CriticalTaskGuard(name);
+    let work = move || {
+        work();
+        drop(guard);
+    };
+    thread::Builder::new().name(name.into()).spawn(work).map(drop)
+}
+
+/// Runs `work` and catches a panic, so that the calling task continues. Returns `None` if `work`
+/// has panicked.
+pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(work)).ok()
+}
+
+/// Calls `act` with each item. If `act` panics for one item, the others are still processed.
+pub fn for_each_caught<T>(items: impl IntoIterator<Item = T>, mut act: impl FnMut(T)) {
+    for item in items {
+        catch_panic(|| act(item));
+    }
+}
+
+/// Locks a mutex, also if a thread has panicked while it held the lock.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Waits until a critical task has panicked, and returns its name. Cancel safe.
+pub async fn wait_for_failed_task() -> &'static str {
+    let mut failed = FAILED_TASK.subscribe();
+    let name = failed.wait_for(Option::is_some).await.ok().and_then(|name| *name);
+    name.expect("the sender is static, and a name was waited for")
+}
+
+/// Installs a panic hook that logs and counts panics.
+pub fn log_panics() {
+    std::panic::set_hook(Box::new(|panic: &PanicHookInfo<'_>| {
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        let thread = thread::current();
+        let thread = thread.name().unwrap_or_default();
+        error!(thread, place = %location, message = message(panic.payload()), "panic");
+        metrics::add(metrics::PANICS, 1);
+    }));
+}
+
+fn message(payload: &(dyn Any + Send)) -> &str {
+    let text = payload.downcast_ref::<&str>().copied();
+    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+}
+
+/// Panics on purpose, for tests with real processes. A test chooses the place with the environment
+/// variable `JABIRU_FAULT`, which has the form `PLACE:WORD:COUNT`: the first `COUNT` calls with
+/// this `place`, and with `WORD` in `bytes`, panic. Other calls, and all calls in release builds,
+/// do nothing.
+#[cfg(debug_assertions)]
+pub fn fault(place: &str, bytes: &[u8]) {
+    use std::sync::atomic::{AtomicU32, Ordering};
+    static WANTED: LazyLock<Option<(String, String, AtomicU32)>> = LazyLock::new(|| {
+        let text = std::env::var("JABIRU_FAULT").ok()?;
+        let mut fields = text.split(':').map(str::to_owned);
+        let (place, word) = (fields.next()?, fields.next()?);
+        Some((place, word, AtomicU32::new(fields.next()?.parse().ok()?)))
+    });
+    let Some((wanted, word, count)) = &*WANTED else { return };
+    let less = |count: u32| count.checked_sub(1);
+    if wanted == place
+        && memchr::memmem::find(bytes, word.as_bytes()).is_some()
+        && count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+    {
+        panic!("a test wants it at {place}");
+    }
+}
+
+/// Does nothing: only debug builds can panic on purpose.
+#[cfg(not(debug_assertions))]
+#[inline(always)]
+pub fn fault(_: &str, _: &[u8]) {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_panic_of_a_critical_task_is_reported() {
+        assert_eq!(catch_panic(|| 7), Some(7));
+        assert_eq!(catch_panic(|| -> u8 { panic!("on purpose") }), None);
+        let mut served = Vec::new();
+        for_each_caught(0..4, |user| match user {
+            2 => panic!("on purpose"),
+            _ => served.push(user),
+        });
+        assert_eq!(served, [0, 1, 3], "a panic ends only the work for one user");
+        assert_eq!(spawn_critical("one that ends", async { 7 }).await.ok(), Some(7));
+        let cancelled = spawn_critical("one that is cancelled", std::future::pending::<()>());
+        cancelled.abort();
+        assert!(cancelled.await.is_err());
+        assert_eq!(*FAILED_TASK.borrow(), None);
+        assert!(spawn_critical("one that fails", async { panic!("on purpose") }).await.is_err());
+        assert_eq!(wait_for_failed_task().await, "one that fails");
+    }
+}
