@@ -45,10 +45,11 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::node::ClusterNode;
 use crate::cluster::protocol::Protocol;
+use crate::component::delivery::ComponentService;
 use crate::config::{Config, ConfigOrigin};
 use crate::features;
 use crate::features::invitations::Invites;
-use crate::features::muc::service::Muc;
+use crate::features::muc::service::MucService;
 use crate::net::connections::address_limiter::AddressLimiter;
 use crate::net::stanza_limit;
 use crate::net::tls::Certificates;
@@ -56,6 +57,7 @@ use crate::router::Router;
 use crate::router::extension::{self, Extension, RouterHandle};
 use crate::router::im;
 use crate::router::local_router::LocalRouter;
+use crate::s2s::routing::RemoteServers;
 use crate::server::admission::{AdmittedStartup, StartupContext};
 use crate::server::data_directory::{create_data_directory, next_node_id, open_uploads};
 use crate::server::errors::ServerStartError;
@@ -229,22 +231,23 @@ pub async fn serve(
     let federation = Federation::new(&config, &keyring, &certificates, &modules, &components)?;
     let (s2s_links, incoming_s2s) =
         (Arc::clone(&federation.links), Arc::clone(&federation.incoming_streams));
-    let router = Router::new(
-        Arc::clone(&modules),
-        local_router,
-        Arc::clone(&s2s_links),
-        config.im.clone(),
-        Arc::clone(&components),
-        Muc::new(
-            config.muc.clone(),
-            &config.muc_domains(),
-            admins(&config).collect(),
-            Arc::clone(&cluster_secret),
-        ),
+    let router = Router::new(Arc::clone(&modules), local_router, config.im.clone());
+    let rooms = MucService::new(
+        &router,
+        config.muc.clone(),
+        &config.muc_domains(),
+        admins(&config).collect(),
+        Arc::clone(&cluster_secret),
     );
-    let component =
-        components::new_handler(&config, secrets, (&router, &components), &certificates)?;
-    let s2s = federation.start(&config, &certificates, &router)?;
+    let component_service = ComponentService::new(&router, Arc::clone(&components));
+    let remote_servers = RemoteServers::new(&router, Arc::clone(&s2s_links), Arc::clone(&abuse));
+    router.attach_services(vec![
+        Arc::<MucService>::clone(&rooms),
+        Arc::<ComponentService>::clone(&component_service),
+        Arc::<RemoteServers>::clone(&remote_servers),
+    ]);
+    let component = components::new_handler(&config, secrets, &component_service, &certificates)?;
+    let s2s = federation.start(&config, &certificates, (&router, remote_servers))?;
     let draining = Arc::new(NodeDrain::new(
         Arc::clone(&cluster),
         Arc::clone(&sessions),
@@ -276,6 +279,8 @@ pub async fn serve(
         incoming_s2s,
         draining: Arc::clone(&draining),
         components: Arc::clone(&components),
+        component_service,
+        rooms,
         certificates: Arc::new(CertificateWatch::new(
             Arc::clone(&certificates),
             acme_certificates::certificate_domains(&config),

@@ -546,7 +546,7 @@ async fn online_rooms(admin: &Admin, service: &str) -> CtlResult {
     }
     let (mut output, mut from) = (String::new(), Some(String::new()));
     while let Some(at) = from {
-        let page = admin.router.list_all_rooms(domain, &at, PAGE_MAX).await.map_err(error_text)?;
+        let page = admin.rooms.list_all_rooms(domain, &at, PAGE_MAX).await.map_err(error_text)?;
         output += &output_lines(page.rooms.iter().map(|room| room.room.as_str()));
         from = page.next;
     }

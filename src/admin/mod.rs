@@ -59,7 +59,9 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::keyring::Keyring;
 use crate::cluster::node_request::NodeRequest;
 use crate::cluster::protocol::Protocol;
+use crate::component::delivery::ComponentService;
 use crate::component::registry::Components;
+use crate::features::muc::service::MucService;
 use crate::router::Router;
 use crate::router::extension::Modules;
 use crate::router::im;
@@ -141,6 +143,10 @@ pub struct Admin {
     pub draining: Arc<NodeDrain>,
     /// External components of all nodes.
     pub components: Arc<Components>,
+    /// Routes stanzas from and to components.
+    pub component_service: Arc<ComponentService>,
+    /// The chat rooms.
+    pub rooms: Arc<MucService>,
     /// Recent stanza and login rates of this node, and the number of sessions on each node over the
     /// last day.
     pub activity: ActivityHistory,

@@ -168,7 +168,7 @@ impl C2sListener {
             }
             let answer = ack::resumed(&claim.id, handled);
             self.sessions.publish(&session);
-            self.router.notify_rooms_of_resumption(&session);
+            self.router.report_resumed_session(&session);
             info!(jid = %session.jid, session = session.number, %address, "session resumed");
             let entry = self.resumption_table.insert(claim.id.into(), claim.account);
             if let Some(entry) = &entry {

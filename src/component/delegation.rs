@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use subtle::ConstantTimeEq;
 use tracing::debug;
 
-use crate::router::Router;
+use crate::component::delivery::ComponentService;
 use crate::router::dispatch::RouteContext;
 use crate::sasl::hash::HashFunction;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
@@ -38,10 +38,10 @@ struct DelegatedRequest {
     id: Box<str>,
 }
 
-impl Router {
+impl ComponentService {
     /// Passes a request on to the component that answers requests in its namespace. Returns the
     /// request if there is no such component.
-    pub(crate) fn delegate(&self, request: Stanza) -> Option<Stanza> {
+    pub(super) fn delegate_to_component(&self, request: Stanza) -> Option<Stanza> {
         let ns = request.child.as_ref().map(|child| &*child.ns)?;
         let Some(domain) = self.components.delegate(ns) else { return Some(request) };
         let (Some(requester), Some(recipient), Some(id)) =
@@ -55,13 +55,13 @@ impl Router {
         let payload = forwarded(&request, "delegation", DELEGATION);
         let (from, to) = (Some(host.into()), Some(domain.clone().into()));
         let wrapped = Stanza::new(Kind::Iq(IqType::Set), from, to, payload);
-        self.route_with(Stanza { id: Some(id.into()), ..wrapped }, RouteContext::default());
+        self.router.route_with(Stanza { id: Some(id.into()), ..wrapped }, RouteContext::default());
         None
     }
 
     /// Handles an IQ answer that is addressed to one of this server's domains. If a component
     /// answers a wrapped request, the answer inside is sent to the requester.
-    pub(crate) fn handle_delegated_answer(&self, answer: &Stanza) {
+    pub(super) fn unwrap_delegated_answer(&self, answer: &Stanza) {
         let Some(component) = answer.from.as_ref().map(Jid::domain) else { return };
         let id = answer.id.as_deref().unwrap_or_default();
         let Some(delegated) = DelegatedRequest::decode_id(id, component, &self.components.secret())
@@ -89,7 +89,7 @@ impl Router {
                 Stanza { id: Some(id), ..error }
             }
         };
-        self.route_with(reply, RouteContext::default());
+        self.router.route_with(reply, RouteContext::default());
     }
 }
 

@@ -4,9 +4,11 @@
 //! Several processes of a component can serve the same domain: each is an instance.
 
 use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use tracing::{debug, warn};
 
@@ -15,18 +17,21 @@ use crate::component::affinity;
 use crate::component::flows::ComponentFlowId;
 use crate::component::instance::{ComponentInstance, InstanceToken, InstanceWriteError};
 use crate::component::instance_requests::{AnswerContext, UnhandledStanza};
+use crate::component::registry::Components;
 use crate::net::outbox::OutboxItem;
 use crate::router::Router;
 use crate::router::account_queues::AccountQueueFull;
 use crate::router::dispatch::RouteContext;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::Modules;
 use crate::router::external_stanzas::InboundOrder;
+use crate::router::im::presence;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::SessionRef;
-use crate::util::supervision::spawn;
+use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::jid::{FullJid, Jid};
+use crate::xmpp::kind::{IqType, Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
 /// How often a stanza may be sent on to another node because the instance that was chosen for it
@@ -38,7 +43,7 @@ const HOPS_MAX: u8 = 8;
 const WAITING_MAX: usize = 10_000;
 
 /// Stanzas that wait for an instance, and the time at which the wait of each one ends.
-pub(crate) type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
+type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
 /// If this node owes other nodes more acknowledgements than this, it acknowledges a request to a
 /// component as soon as the component has answered. Otherwise, it waits until the answer is
@@ -47,10 +52,32 @@ pub(crate) type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 /// answer each other could wait for each other's acknowledgements for ever.
 const OWED_ACKS_MAX: usize = 512;
 
-impl Router {
+/// Routes stanzas from and to the components of all nodes.
+#[derive(Debug)]
+pub struct ComponentService {
+    pub(super) this: Weak<Self>,
+    pub(super) router: Arc<Router>,
+    pub(super) modules: Arc<Modules>,
+    pub(super) components: Arc<Components>,
+    /// Stanzas that wait for an instance of a component, by domain.
+    queues: DashMap<Box<str>, ComponentQueue>,
+}
+
+impl ComponentService {
+    /// Creates the service for these components.
+    pub fn new(router: &Arc<Router>, components: Arc<Components>) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            router: Arc::clone(router),
+            modules: Arc::clone(&router.modules),
+            components,
+            queues: DashMap::new(),
+        })
+    }
+
     /// Delivers a stanza to a component. Returns the stanza if the domain of its recipient belongs
     /// to no component.
-    pub(crate) fn route_to_component(
+    pub(super) fn route_to_component(
         &self,
         stanza: Stanza,
         context: RouteContext,
@@ -81,10 +108,10 @@ impl Router {
             return None;
         };
         if !self.may_reach_component(&stanza, &to) {
-            self.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
+            self.router.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
             return None;
         }
-        let me = self.me();
+        let me = self.router.me();
         let addresses = (stanza.from.as_ref(), Some(&to));
         let answered = affinity::split_instance_suffix(&stanza);
         let requester =
@@ -109,7 +136,11 @@ impl Router {
             self.write_to_instance(instance_ref, stanza.write(), context);
         } else if context.hops >= HOPS_MAX {
             debug!(%to, "no component instance has accepted a stanza");
-            self.return_to_sender(&stanza, context, StanzaCondition::ServiceUnavailable.into());
+            self.router.return_to_sender(
+                &stanza,
+                context,
+                StanzaCondition::ServiceUnavailable.into(),
+            );
         } else {
             // the deduplication id lets the other node recognise a stanza that the instance has got
             // before
@@ -119,7 +150,7 @@ impl Router {
                 hops: context.hops + 1,
                 dedup_id,
             };
-            self.send_envelope(instance_ref.owner, &header, &stanza.write(), context.token);
+            self.router.send_envelope(instance_ref.owner, &header, &stanza.write(), context.token);
         }
         None
     }
@@ -132,7 +163,7 @@ impl Router {
         instance: Option<SessionRef>,
         token: &mut DeliveryToken,
     ) -> bool {
-        let is_queue_busy = || self.account_queues.is_busy(&flow.queue_name());
+        let is_queue_busy = || self.router.account_queues.is_busy(&flow.queue_name());
         self.components.flows.begin(flow, instance, token, is_queue_busy)
     }
 
@@ -144,17 +175,17 @@ impl Router {
         stanza: Stanza,
         context: RouteContext,
     ) {
-        let Some(router) = self.this.upgrade() else { return };
-        let token = context.token.with_queue_duty(self.recovery(), &stanza);
+        let Some(service) = self.this.upgrade() else { return };
+        let token = context.token.with_queue_duty(self.router.recovery(), &stanza);
         let context = RouteContext { token, ..context };
-        let queued = self.account_queues.push_with(
+        let queued = self.router.account_queues.push_with(
             &flow.queue_name(),
             (stanza, context),
             |(stanza, mut context)| async move {
-                let instance = || router.instance_for(&stanza);
+                let instance = || service.instance_for(&stanza);
                 let token = std::mem::take(&mut context.token);
-                context.token = router.components.flows.wait_to_begin(flow, instance, token).await;
-                router.send_out_of_queue(stanza, context);
+                context.token = service.components.flows.wait_to_begin(flow, instance, token).await;
+                service.send_out_of_queue(stanza, context);
             },
         );
         if let Err(AccountQueueFull((stanza, context))) = queued {
@@ -165,7 +196,7 @@ impl Router {
     fn send_out_of_queue(&self, stanza: Stanza, context: RouteContext) {
         if let Some((stanza, context)) = self.send_to_component(stanza, context, false) {
             // the component has gone, and is not configured on this node
-            self.route_with(stanza, context);
+            self.router.route_with(stanza, context);
         }
     }
 
@@ -174,7 +205,7 @@ impl Router {
         let to = stanza.to.as_ref()?;
         let balance = self.components.balance(to.domain())?;
         let addresses = (stanza.from.as_ref(), Some(to));
-        let chosen = balance.choose(addresses, &[], self.me(), rand::random());
+        let chosen = balance.choose(addresses, &[], self.router.me(), rand::random());
         chosen.map(|chosen| chosen.instance_ref)
     }
 
@@ -188,7 +219,7 @@ impl Router {
     /// Writes a stanza to an instance of this node. If the instance has disconnected, the stanza is
     /// routed again, to another instance. Before that, the stanzas that the disconnected instance
     /// had not handled are routed again.
-    pub(crate) fn write_to_instance(
+    pub(super) fn write_to_instance(
         &self,
         instance_ref: SessionRef,
         stanza: Bytes,
@@ -209,13 +240,32 @@ impl Router {
         if let Some(unhandled) = late_stanzas.hold(instance_ref.number, unhandled) {
             let UnhandledStanza { bytes, token, .. } = unhandled;
             context.tried.push(instance_ref);
-            self.reroute(bytes, RouteContext { token, ..context });
+            self.router.reroute(bytes, RouteContext { token, ..context });
         }
+    }
+
+    /// Sends this node's component instances unavailable presence from lost sessions that had sent
+    /// them directed presence. A chat room service, for example, then removes these users.
+    pub(super) fn tell_local_instances_of_loss(&self, lost: &[FullJid]) {
+        for_each_caught(self.components.local_instances(), |instance| {
+            for jid in lost {
+                let recipients = instance.forget_presence_sender(jid);
+                if self.router.has_other_session(jid, 0) {
+                    continue;
+                }
+                for to in recipients {
+                    let from = jid.as_jid().clone();
+                    let stanza =
+                        presence::empty_presence(PresenceType::Unavailable, from, Some(to));
+                    self.write_only_to_instance(&instance, stanza.write());
+                }
+            }
+        });
     }
 
     /// Writes a stanza that concerns only this instance, such as presence from a session that was
     /// lost. If the instance has disconnected, the stanza is dropped.
-    pub(crate) fn write_only_to_instance(&self, instance: &ComponentInstance, stanza: Bytes) {
+    pub(super) fn write_only_to_instance(&self, instance: &ComponentInstance, stanza: Bytes) {
         match instance.write(stanza, DeliveryToken::default(), 0) {
             // the stanza concerns only this instance, so it is dropped if the instance has
             // disconnected
@@ -245,7 +295,7 @@ impl Router {
                 true => token.delivered(),
                 false => {
                     let context = RouteContext { token, dedup_id, ..RouteContext::default() };
-                    self.reroute(bytes, RouteContext { is_repeated: true, ..context });
+                    self.router.reroute(bytes, RouteContext { is_repeated: true, ..context });
                 }
             }
         }
@@ -266,7 +316,7 @@ impl Router {
             if self.modules.cluster.unacknowledged() > OWED_ACKS_MAX {
                 std::mem::take(&mut token).forwarded();
             }
-            return self.route_with(
+            return self.router.route_with(
                 stanza,
                 RouteContext { token, dedup_id, is_first: true, ..RouteContext::default() },
             );
@@ -279,7 +329,7 @@ impl Router {
                 stanza.id = stanza.id.map(|id| affinity::with_instance_suffix(&id, &instance.name));
             }
         }
-        self.route_external(stanza, order);
+        self.router.route_external(stanza, order);
     }
 
     /// Routes the stanzas again that an instance had not handled when its stream ended. The caller
@@ -309,7 +359,7 @@ impl Router {
 
     /// Handles changed rows of the component table: closes each instance of this node whose name a
     /// newer instance has taken, and routes the stanzas that have waited for a new instance.
-    pub fn handle_component_rows(&self, changes: &[RowChange]) {
+    pub(super) fn handle_component_rows(&self, changes: &[RowChange]) {
         self.reroute_unhandled(self.components.check_changes(changes));
         self.handle_observer_rows(changes);
         for change in changes {
@@ -322,10 +372,9 @@ impl Router {
     /// Handles a change of the visible nodes: closes each instance of this node whose name a newer
     /// instance has, and routes the stanzas that have waited for an instance on a node that is
     /// visible again.
-    pub fn handle_component_membership(&self) {
+    pub(super) fn handle_component_membership(&self) {
         self.reroute_unhandled(self.components.close_all_conflicting());
-        let domains: Vec<Box<str>> =
-            self.component_queues.iter().map(|entry| entry.key().clone()).collect();
+        let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
         for domain in &domains {
             if self.components.balance(domain).is_some() {
                 self.flush_component_queue(domain);
@@ -336,8 +385,7 @@ impl Router {
     /// Called when this node stops: routes all stanzas again that wait for an instance. If there is
     /// still none, they are returned to their senders.
     pub fn flush_component_queues(&self) {
-        let domains: Vec<Box<str>> =
-            self.component_queues.iter().map(|entry| entry.key().clone()).collect();
+        let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
         domains.iter().for_each(|domain| self.flush_component_queue(domain));
     }
 
@@ -355,14 +403,14 @@ impl Router {
         let policy = self.components.policy(to.domain());
         let hold = policy.hold.get();
         if hold.is_zero() || context.has_waited || stanza.kind.is_answer() {
-            return self.return_to_sender(
+            return self.router.return_to_sender(
                 &stanza,
                 context,
                 StanzaCondition::ServiceUnavailable.into(),
             );
         }
         let until = Instant::now() + hold;
-        context.token = context.token.with_queue_duty(self.recovery(), &stanza);
+        context.token = context.token.with_queue_duty(self.router.recovery(), &stanza);
         if keeps_order && let Some(from) = &stanza.from {
             let flow = ComponentFlowId::new(&policy, from, to);
             if !self.begin_in_order(flow, None, &mut context.token) {
@@ -372,10 +420,14 @@ impl Router {
         // after the wait every instance may be chosen: those that were tried are gone, or have
         // reconnected
         let context = RouteContext { tried: Default::default(), has_waited: true, ..context };
-        match self.component_queues.entry(to.domain().into()) {
+        match self.queues.entry(to.domain().into()) {
             Entry::Occupied(queue) if queue.get().len() >= WAITING_MAX => {
                 drop(queue);
-                self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());
+                self.router.return_to_sender(
+                    &stanza,
+                    context,
+                    StanzaCondition::ResourceConstraint.into(),
+                );
             }
             Entry::Occupied(mut queue) => queue.get_mut().push_back((until, stanza, context)),
             Entry::Vacant(entry) => {
@@ -392,23 +444,22 @@ impl Router {
     /// Starts a task that routes each queued stanza of a domain once more at the end of its wait.
     /// If there is still no instance, the stanza is then returned to its sender.
     fn expire_component_queue(&self, domain: &str) {
-        let (Some(router), domain) = (self.this.upgrade(), Box::<str>::from(domain)) else {
+        let (Some(service), domain) = (self.this.upgrade(), Box::<str>::from(domain)) else {
             return warn!("stanzas for a component are not returned: the router is shutting down");
         };
         spawn(async move {
             loop {
-                let until = router
-                    .component_queues
+                let until = service
+                    .queues
                     .get(&domain)
                     .and_then(|queue| queue.front().map(|(until, _, _)| *until));
                 let Some(until) = until else { break };
                 tokio::time::sleep_until(until.into()).await;
-                let expired = router.take_expired(&domain);
+                let expired = service.take_expired(&domain);
                 expired
                     .into_iter()
-                    .for_each(|(_, stanza, context)| router.route_with(stanza, context));
-                if router.component_queues.remove_if(&domain, |_, queue| queue.is_empty()).is_some()
-                {
+                    .for_each(|(_, stanza, context)| service.router.route_with(stanza, context));
+                if service.queues.remove_if(&domain, |_, queue| queue.is_empty()).is_some() {
                     break;
                 }
             }
@@ -416,7 +467,7 @@ impl Router {
     }
 
     fn take_expired(&self, domain: &str) -> Vec<(Instant, Stanza, RouteContext)> {
-        let Some(mut queue) = self.component_queues.get_mut(domain) else { return Vec::new() };
+        let Some(mut queue) = self.queues.get_mut(domain) else { return Vec::new() };
         let now = Instant::now();
         let count = queue.iter().take_while(|(until, _, _)| *until <= now).count();
         queue.drain(..count).collect()
@@ -424,9 +475,9 @@ impl Router {
 
     /// Routes all stanzas again that wait for an instance of a domain.
     fn flush_component_queue(&self, domain: &str) {
-        let Some((_, queue)) = self.component_queues.remove(domain) else { return };
+        let Some((_, queue)) = self.queues.remove(domain) else { return };
         for (_, stanza, context) in queue {
-            self.route_with(stanza, context);
+            self.router.route_with(stanza, context);
         }
     }
 }

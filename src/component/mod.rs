@@ -7,9 +7,10 @@ pub mod balance;
 pub mod config;
 mod delegated_disco_info;
 mod delegation;
-pub(crate) mod delivery;
+pub mod delivery;
 mod disco_info;
 mod flows;
+mod hooks;
 pub mod instance;
 mod instance_presence;
 mod instance_requests;
@@ -17,7 +18,7 @@ pub mod negotiation;
 mod pending_component;
 mod presence_observers;
 pub mod privilege;
-pub(crate) mod privileged_iq;
+mod privileged_iq;
 pub mod registry;
 mod stream;
 
@@ -31,6 +32,7 @@ use tokio::net::TcpStream;
 use tracing::{Instrument, debug, debug_span};
 
 use crate::component::config::Config;
+use crate::component::delivery::ComponentService;
 use crate::component::negotiation::{ComponentSecret, ComponentStreamSettings};
 use crate::component::pending_component::PendingComponent;
 use crate::component::registry::Components;
@@ -53,6 +55,7 @@ pub struct ComponentListener {
     config: Config,
     negotiation_settings: Arc<ComponentStreamSettings>,
     router: Arc<Router>,
+    service: Arc<ComponentService>,
     components: Arc<Components>,
     addresses: Arc<AddressLimiter>,
     tls: Arc<ServerConfig>,
@@ -71,7 +74,7 @@ impl ComponentListener {
         config: Config,
         local_domains: Vec<Domain>,
         secrets: BTreeMap<Domain, Vec<ComponentSecret>>,
-        (router, components): (Arc<Router>, Arc<Components>),
+        service: &Arc<ComponentService>,
         certificates: &Arc<Certificates>,
     ) -> Result<Self, rustls::Error> {
         let stanza_bytes_max = config.stanza_bytes_max.bytes();
@@ -83,8 +86,9 @@ impl ComponentListener {
         Ok(Self {
             config,
             negotiation_settings,
-            router,
-            components,
+            router: Arc::clone(&service.router),
+            service: Arc::clone(service),
+            components: Arc::clone(&service.components),
             addresses: Arc::new(addresses),
             tls: certificates.server_config(None, &[])?,
             refused_connections: RefusedConnections::new("components", metrics::COMPONENTS_REFUSED),

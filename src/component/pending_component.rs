@@ -149,7 +149,7 @@ impl PendingComponent {
         let outbox = Arc::clone(&self.outbox);
         let connecting = ConnectingInstance { domains, name, address: self.address, outbox };
         let (instance, unhandled) = self.listener.components.register(connecting);
-        self.listener.router.reroute_unhandled(unhandled);
+        self.listener.service.reroute_unhandled(unhandled);
         self.framer.set_limits(self.listener.authenticated_limits());
         let checks_from = component.is_none_or(|component| component.check_from);
         let rate = TrafficRateLimit {

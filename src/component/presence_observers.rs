@@ -11,8 +11,8 @@ use std::time::Duration;
 use crate::cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
 use crate::cluster::node::NodeId;
 use crate::component::balance::{Balance, InstanceCandidate};
+use crate::component::delivery::ComponentService;
 use crate::component::registry::PresencePermission;
-use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::session_manager::session::{BoundSession, SessionRef};
 use crate::util::supervision::spawn;
@@ -30,10 +30,10 @@ const PRESENCE_BATCH_PAUSE: Duration = Duration::from_millis(100);
 /// Selects the sessions whose presence an instance gets.
 type SessionFilter = Box<dyn Fn(&Jid) -> bool + Send>;
 
-impl Router {
+impl ComponentService {
     /// Sends broadcast presence from a session of this node to the components that receive the
     /// presence of accounts.
-    pub(crate) fn send_presence_to_observers(&self, presence: &Stanza) {
+    pub(super) fn send_presence_to_observers(&self, presence: &Stanza) {
         for (domain, _) in self.components.presence_observers() {
             self.send_presence_to_component(domain, presence);
         }
@@ -42,7 +42,7 @@ impl Router {
     /// Sends broadcast presence that `account` has got from a contact on another server to the
     /// components that also receive the presence of contacts ([`PresencePermission::Roster`]).
     /// Presence from accounts of this server is sent by their own nodes.
-    pub(crate) fn send_contact_presence_to_observers(&self, account: &Jid, presence: &Stanza) {
+    pub(super) fn send_contact_presence_to_observers(&self, account: &Jid, presence: &Stanza) {
         let Some(from) = presence.from.as_ref().filter(|from| !self.modules.serves(from.domain()))
         else {
             return;
@@ -69,7 +69,7 @@ impl Router {
     fn send_presence_to_component(&self, domain: &Domain, presence: &Stanza) {
         if self.components.balance(domain.as_str()).is_some() {
             let to = Some(domain.clone().into());
-            self.route_with(Stanza { to, ..presence.clone() }, RouteContext::default());
+            self.router.route_with(Stanza { to, ..presence.clone() }, RouteContext::default());
         }
     }
 
@@ -96,7 +96,7 @@ impl Router {
     /// they are responsible. Called when one of the two nodes sees the other for the first time or
     /// again. Before that, instances on other nodes were responsible for the sessions, or the
     /// instances on that node were told that the sessions are unavailable.
-    pub(crate) fn resend_presence_to_observers_on(&self, node: NodeId) {
+    pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
             self.send_moved_presence(domain, is_elsewhere, None);
@@ -120,7 +120,7 @@ impl Router {
             return;
         }
         let former = Balance::new(balance.policy().clone(), candidates);
-        let (to, me) = (Jid::from(domain.clone()), self.me());
+        let (to, me) = (Jid::from(domain.clone()), self.router.me());
         let has_moved = move |from: &Jid| {
             balance.differs_from(&former, (Some(from), Some(&to)), me, rand::random())
         };
@@ -130,16 +130,16 @@ impl Router {
     /// Sends the presence of all sessions of this node to all components that receive presence.
     /// Called after a node was lost: instances may have been lost with it, and it is unknown for
     /// which sessions they were responsible.
-    pub(crate) fn send_all_presence_to_observers(&self) {
+    pub(super) fn send_all_presence_to_observers(&self) {
         for (domain, _) in self.components.presence_observers() {
             self.send_session_presence(domain, Box::new(|_| true));
         }
     }
 
     fn send_session_presence(&self, domain: &Domain, is_selected: SessionFilter) {
-        let (Some(router), domain) = (self.this.upgrade(), domain.clone()) else { return };
+        let (Some(service), domain) = (self.this.upgrade(), domain.clone()) else { return };
         spawn(async move {
-            let sessions = router.modules.sessions.all_local();
+            let sessions = service.modules.sessions.all_local();
             let selected = sessions.iter().filter(|session| is_selected(session.jid.as_jid()));
             let selected: Vec<&Arc<BoundSession>> = selected.collect();
             for batch in selected.chunks(PRESENCE_BATCH_MAX) {
@@ -147,7 +147,7 @@ impl Router {
                     // the lock is held, so that the session's next presence follows this one
                     let sent_presence = session.sent_presence();
                     if let Some(last) = &sent_presence.last {
-                        router.send_presence_to_component(&domain, last);
+                        service.send_presence_to_component(&domain, last);
                     }
                 }
                 tokio::time::sleep(PRESENCE_BATCH_PAUSE).await;

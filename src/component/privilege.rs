@@ -145,7 +145,7 @@ pub(super) fn perform_privileged_action(
         PrivilegedAction::SendRequest(request, is_wrapped) => {
             let (listener, instance) = (Arc::clone(listener), Arc::clone(instance));
             spawn(async move {
-                let Some(answer) = listener.router.answer_privileged_iq(request).await else {
+                let Some(answer) = listener.service.answer_privileged_iq(request).await else {
                     return;
                 };
                 instance.send_request(&privileged_answer(&stanza, answer, is_wrapped));

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use crate::cluster::node_request::NodeRequest;
-use crate::router::Router;
+use crate::component::delivery::ComponentService;
 use crate::router::dispatch::RouteContext;
 use crate::router::extension::IqAddressee;
 use crate::util::supervision::spawn;
@@ -21,27 +21,29 @@ use crate::xmpp::stanza::Stanza;
 
 /// Topic number of the requests by which a node passes a component's request to the account's home
 /// node.
-pub(crate) const TOPIC: u8 = 18;
+pub(super) const TOPIC: u8 = 18;
 
 /// How long the account's home node may take to answer. Unmeasured default: longer than a change
 /// waits for other nodes.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-impl Router {
+impl ComponentService {
     /// Answers a request that a component makes in the name of an account of this server. A request
     /// that changes the account is handled on the account's home node. `None`: the stanza cannot be
     /// answered, for example because it has no `from`.
     pub async fn answer_privileged_iq(&self, request: Stanza) -> Option<Stanza> {
         let account = request.from.as_ref().map(|from| from.bare())?;
-        if !self.modules.serves(account.domain()) || !self.account_exists(&account.clone().into()) {
+        if !self.modules.serves(account.domain())
+            || !self.router.account_exists(&account.clone().into())
+        {
             return request.error(StanzaCondition::ServiceUnavailable.into());
         }
         if request.to.as_ref() != Some(&account.clone().into()) {
-            return self.send_iq_request(request).await;
+            return self.router.send_iq_request(request).await;
         }
         let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
         let changes_account = request.kind == Kind::Iq(IqType::Set);
-        if !changes_account || home == self.me() {
+        if !changes_account || home == self.router.me() {
             return self.answer_privileged_iq_here(request).await;
         }
         let result =
@@ -53,13 +55,13 @@ impl Router {
     }
 
     /// Answers a request that another node has sent to this node as the account's home node.
-    pub(crate) fn handle_privileged_iq_request(&self, node_request: NodeRequest) {
+    pub(super) fn handle_privileged_iq_request(&self, node_request: NodeRequest) {
         let Ok(request) = Stanza::parse_bytes(node_request.body.clone()) else {
             return warn!("cannot parse a request from another node");
         };
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         spawn(async move {
-            let answer = router.answer_privileged_iq_here(request).await;
+            let answer = service.answer_privileged_iq_here(request).await;
             node_request.answer(answer.map_or(Bytes::new(), |answer| answer.write()));
         });
     }
@@ -69,7 +71,7 @@ impl Router {
         let account = request.to.as_ref().map(|to| to.bare())?;
         let (sender, receiver) = oneshot::channel();
         let copy = request.clone();
-        self.run_in_account_queue(
+        self.router.run_in_account_queue(
             account.as_str(),
             request,
             RouteContext::default(),

@@ -81,7 +81,7 @@ impl Drop for ComponentStreamGuard {
             (Arc::clone(&self.0), Arc::clone(&self.1), Arc::clone(&self.2));
         runtime.spawn(async move {
             listener.components.release(&instance);
-            listener.router.handle_instance_end(&instance, outbox.close());
+            listener.service.handle_instance_end(&instance, outbox.close());
         });
     }
 }
@@ -103,7 +103,7 @@ impl ComponentStream {
             && !self.instance.has_overflowed()
         {
             // what the instance has received is still answered, or is being routed again already
-            self.listener.router.route_late_stanzas(&self.instance);
+            self.listener.service.route_late_stanzas(&self.instance);
         }
         match end {
             ComponentStreamEnd::Written => {}
@@ -113,7 +113,7 @@ impl ComponentStream {
                 // overtake the unwritten stanzas
                 let mut unwritten = connection.abandon();
                 unwritten.extend(self.outbox.close());
-                return self.listener.router.handle_instance_end(&self.instance, unwritten);
+                return self.listener.service.handle_instance_end(&self.instance, unwritten);
             }
             ComponentStreamEnd::Closed => self.outbox.finish("</stream:stream>".into()),
             ComponentStreamEnd::NodeStopping => self.outbox.finish(system_shutdown().last_words()),
@@ -131,7 +131,7 @@ impl ComponentStream {
         }
         let mut unwritten = connection.shutdown().await;
         unwritten.extend(self.outbox.close());
-        self.listener.router.handle_instance_end(&self.instance, unwritten);
+        self.listener.service.handle_instance_end(&self.instance, unwritten);
     }
 
     async fn process_events(
@@ -291,7 +291,7 @@ impl ComponentStream {
                     return Ok(());
                 };
                 let order = self.recent_subscriptions.order(&stanza, Instant::now());
-                self.listener.router.route_from_component(&self.instance, stanza, order);
+                self.listener.service.route_from_component(&self.instance, stanza, order);
             }
         }
         Ok(())

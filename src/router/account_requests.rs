@@ -38,7 +38,7 @@ impl Router {
                 || self.handle_by_extension(&stanza)
                 || self.handle_outbound_iq_answer(&stanza);
             if !is_handled {
-                self.handle_delegated_answer(&stanza);
+                self.privileged_hooks().for_each(|hooks| hooks.handle_delegated_answer(&stanza));
             }
             return;
         }
@@ -61,6 +61,12 @@ impl Router {
                 router.send_answer(&stanza, answer);
             },
         );
+    }
+
+    /// Passes a request to the service that answers its namespace in place of the server
+    /// (XEP-0355). Returns the request if there is no such service.
+    fn delegate(&self, request: Stanza) -> Option<Stanza> {
+        self.privileged_hooks().try_fold(request, |request, hooks| hooks.delegate(request))
     }
 
     /// Handles a request that changes the sender's account. If the account's home node is another

@@ -11,7 +11,7 @@ use tracing::warn;
 use crate::features::pep::displayed_sync;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
-use crate::router::extension::{CopySide, Effect, HookVerdict};
+use crate::router::extension::{Effect, HookVerdict};
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::recovery::{
     AbandonedMessage, RecoveryItem, RecoveryReceiver, TRIES_MAX,
@@ -69,11 +69,9 @@ impl Router {
         if let (Some(marker), Some(account)) = (marker, account) {
             self.answer_for_account(marker, &account, RouteContext::default());
         }
-        if !self.archive().is_on() || !self.archive_for_sender(&stanza, &context) {
-            self.deliver_copies(
-                self.local_router.copies_for_sessions(&stanza, CopySide::Sent),
-                context.token.dedup_id(),
-            );
+        let archive = self.archive_routing();
+        if !archive.is_some_and(|archive| archive.archive_for_sender(self, &stanza, &context)) {
+            self.copy_to_senders_sessions(&stanza, context.token.dedup_id());
         }
         self.route_with(stanza, RouteContext { is_first: true, ..context });
         changes_account

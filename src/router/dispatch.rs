@@ -230,7 +230,7 @@ impl Router {
 
     /// Parses a stanza that a node of this cluster has serialised, and passes it to `then`. A
     /// stanza that cannot be parsed is dropped.
-    pub(super) fn parse_for_routing(
+    pub(crate) fn parse_for_routing(
         &self,
         bytes: Bytes,
         context: RouteContext,

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::component::instance::InstanceNumber;
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
@@ -57,7 +56,7 @@ pub enum EnvelopeCommand {
     /// receiving node. The stanza is a presence probe.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
-    ComponentInstance(InstanceNumber),
+    ComponentInstance(u64),
     /// The receiving node has a connection to the recipient's server, or may be able to open one:
     /// send the stanza to that server.
     RemoteServer,

@@ -23,6 +23,7 @@ use crate::cluster::handle::Cluster;
 use crate::features::abuse::AbuseFilter;
 use crate::features::invitations::Invites;
 use crate::router::archive::MessageArchive;
+use crate::router::archive::routing::ArchiveRouting;
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::accounts::AccountStore;
 use crate::session_manager::accounts::external_accounts::ForwardError;
@@ -399,6 +400,12 @@ pub trait Extension: fmt::Debug + Send + Sync {
     /// The message archives, if this extension provides them. Called once, when the server starts.
     fn message_archive(&self, modules: &Modules) -> Option<Arc<dyn MessageArchive>> {
         let _ = modules;
+        None
+    }
+
+    /// Returns the hooks that bring messages to archives, if this extension provides archives.
+    /// Called once, when the server starts.
+    fn archive_routing(&self) -> Option<Arc<dyn ArchiveRouting>> {
         None
     }
 

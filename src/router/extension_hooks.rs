@@ -10,14 +10,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::router::dispatch::RouteContext;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::{
-    AccountJob, Effect, Modules, PresenceHooks, RequestAnswer, RouterHandle, VisibleAccounts,
-    WaitingPlace,
+    AccountJob, CopySide, Effect, Modules, PresenceHooks, RequestAnswer, RouterHandle,
+    VisibleAccounts, WaitingPlace,
 };
 use crate::router::resumption::are_all_disconnected;
 use crate::router::{Router, session_ref};
 use crate::session_manager::access_model::AccessModel;
+use crate::session_manager::dedup::DedupId;
 use crate::session_manager::session::{BoundSession, SessionRef};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
@@ -164,6 +166,28 @@ impl Router {
         });
     }
 
+    /// Delivers carbon copies of a message (XEP-0280) to the sessions that they are for.
+    /// `dedup_id`: the deduplication id of the message, from which the id of the copies is derived;
+    /// 0: none.
+    pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
+        for copy in copies {
+            match copy {
+                Effect::Write(session_refs, copy) if dedup_id != 0 => {
+                    let context = RouteContext { dedup_id: !dedup_id, ..RouteContext::default() };
+                    self.deliver(&copy, session_refs.into_iter().collect(), context);
+                }
+                other => self.apply_effects(vec![other]),
+            }
+        }
+    }
+
+    /// Sends carbon copies of a message to the other sessions of its sender, an account of this
+    /// server. `dedup_id`: the deduplication id of the message; 0: none.
+    pub(crate) fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
+        let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
+        self.deliver_copies(copies, dedup_id);
+    }
+
     /// Reports messages that wait for clients of an account to the extensions. `messages` returns
     /// all of these messages; it is called once for each extension.
     pub(super) fn report_waiting_messages<'a, I>(
@@ -216,6 +240,11 @@ impl Router {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
             hooks.client_connected(&self.modules, &account, resource);
         }
+    }
+
+    /// Reports to the services that a client has resumed a session of another node as `session`.
+    pub fn report_resumed_session(&self, session: &BoundSession) {
+        self.services().for_each(|service| service.session_resumed(session));
     }
 
     /// Reports that the client of a session is connected. The session may be on any node.

@@ -13,11 +13,10 @@ use crate::cluster::node::NodeId;
 use crate::net::outbox::OutboxItem;
 use crate::router::Router;
 use crate::router::dispatch::{FailedRecipient, HOPS_MAX, RouteContext};
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
-use crate::session_manager::dedup::DedupId;
+use crate::router::domain_service::{DomainService, ReturnedEnvelope, retry_context};
+use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
 use crate::session_manager::recovery::TRIES_MAX;
-use crate::session_manager::session::SessionRef;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::stanza::Stanza;
 
@@ -57,10 +56,6 @@ impl Router {
                     self.handle_change_of_sender(stanza, context)
                 });
             }
-            EnvelopeCommand::ComponentInstance(number) => {
-                self.write_to_instance(SessionRef { owner: self.me(), number }, stanza, context)
-            }
-            EnvelopeCommand::RemoteServer => self.reroute(stanza, context),
             EnvelopeCommand::AccountQueue => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     self.deliver_in_account_queue(stanza, context)
@@ -72,30 +67,26 @@ impl Router {
             EnvelopeCommand::Archive { party, time, is_repeated } => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     let context = RouteContext { time, is_repeated, hops: 0, ..context };
-                    self.archive_on_this_node(stanza, party, context);
+                    self.receive_for_archive(stanza, party, context);
                 });
             }
-            EnvelopeCommand::Room(session_ref) => {
-                self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.route_to_muc(stanza, session_ref, context)
-                });
-            }
-            command => {
-                self.handle_untracked_command(from, command, stanza, header.dedup_id);
-                context.token.delivered();
-            }
+            command => match self.service_with_command(&command) {
+                Some(service) => service.receive_envelope(from, command, stanza, context),
+                None => {
+                    self.handle_untracked_command(from, command, stanza);
+                    context.token.delivered();
+                }
+            },
         }
+    }
+
+    fn service_with_command(&self, command: &EnvelopeCommand) -> Option<&dyn DomainService> {
+        self.services().find(|service| service.has_command(command))
     }
 
     /// Handles commands that need no delivery token: requests between nodes, and stanzas for many
     /// recipients.
-    fn handle_untracked_command(
-        &self,
-        from: NodeId,
-        command: EnvelopeCommand,
-        stanza: Bytes,
-        dedup_id: DedupId,
-    ) {
+    fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {
             EnvelopeCommand::Presence(accounts) => {
                 self.parse_from_node(stanza, |stanza| {
@@ -125,8 +116,6 @@ impl Router {
             EnvelopeCommand::RemotePepClient => {
                 self.parse_from_node(stanza, |stanza| self.handle_remote_stanza(&stanza))
             }
-            EnvelopeCommand::RoomReplica => self.receive_replica_message(from, &stanza),
-            EnvelopeCommand::Occupants => self.receive_occupant_envelope(&stanza, dedup_id),
             EnvelopeCommand::Sessions(_)
             | EnvelopeCommand::HomeNode { .. }
             | EnvelopeCommand::SenderHomeNode
@@ -135,7 +124,9 @@ impl Router {
             | EnvelopeCommand::AccountQueue
             | EnvelopeCommand::FromPredecessor(_)
             | EnvelopeCommand::Archive { .. }
-            | EnvelopeCommand::Room(_) => {}
+            | EnvelopeCommand::Room(_)
+            | EnvelopeCommand::RoomReplica
+            | EnvelopeCommand::Occupants => {}
         }
     }
 
@@ -156,7 +147,8 @@ impl Router {
         }
     }
 
-    fn parse_from_node(&self, stanza: Bytes, then: impl FnOnce(Stanza)) {
+    /// Parses a stanza of another node, and passes it to `then`. An invalid one is dropped.
+    pub(crate) fn parse_from_node(&self, stanza: Bytes, then: impl FnOnce(Stanza)) {
         match Stanza::parse_bytes(stanza) {
             Ok(stanza) => then(stanza),
             Err(error) => warn!(%error, "cannot parse a stanza from another node"),
@@ -185,38 +177,13 @@ impl Router {
             }
             return envelope_token.complete();
         }
-        if header.command == EnvelopeCommand::RemoteServer {
-            return self.reroute_to_remote_server(stanza, envelope_token);
+        if let Some(service) = self.service_with_command(&header.command) {
+            let (content, token) = (stanza, envelope_token);
+            let returned = ReturnedEnvelope { by, reason, envelope, header, content, token };
+            return service.handle_returned_envelope(returned);
         }
-        match header.command {
-            EnvelopeCommand::Room(_) => {
-                return self.parse_from_node(stanza, |stanza| {
-                    self.handle_returned_room_stanza(&header, stanza, envelope_token)
-                });
-            }
-            EnvelopeCommand::RoomReplica => {
-                return self.handle_undelivered_replica_message(by, &stanza);
-            }
-            EnvelopeCommand::Occupants => {
-                return self.handle_returned_occupant_envelope(
-                    (by, reason),
-                    envelope,
-                    envelope_token,
-                );
-            }
-            _ => {}
-        }
-        let StanzaEnvelopeToken { token, time: sent } =
-            envelope_token.into_inner::<StanzaEnvelopeToken>().unwrap_or_default();
-        let hops = header.hops.saturating_sub(1);
-        let is_repeated = reason == ReturnReason::InDoubt;
-        let context = RouteContext {
-            hops,
-            token,
-            is_repeated,
-            dedup_id: header.dedup_id,
-            ..RouteContext::default()
-        };
+        let (context, sent) = retry_context(&header, envelope_token, reason);
+        let (hops, is_repeated) = (context.hops, context.is_repeated);
         match header.command {
             // Later messages of the same sender may be stored already, because they went to the new
             // home node at once. So a message is always marked as repeated: it is stored in front
@@ -230,9 +197,6 @@ impl Router {
                     self.handle_change_of_sender(stanza, context)
                 });
             }
-            // the instance was lost with its node, or its node is visible again: `reroute` chooses
-            // another instance if needed
-            EnvelopeCommand::ComponentInstance(_) => self.reroute(stanza, context),
             EnvelopeCommand::AccountQueue => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     self.deliver_in_account_queue(stanza, context)
@@ -251,7 +215,10 @@ impl Router {
                 // that may be in the archive already
                 let context = RouteContext { time, is_repeated: true, hops, ..context };
                 self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.resend_to_archive(stanza, party, context);
+                    match self.local_router.archive_routing() {
+                        Some(archive) => archive.resend_to_archive(self, stanza, party, context),
+                        None => context.token.returned(),
+                    }
                 });
             }
             EnvelopeCommand::Sessions(session_refs) => {
@@ -266,10 +233,11 @@ impl Router {
                 );
                 context.token.forwarded();
             }
-            EnvelopeCommand::FromPredecessor(_) | EnvelopeCommand::RemoteServer => {
-                context.token.returned()
-            }
-            EnvelopeCommand::Room(_)
+            EnvelopeCommand::FromPredecessor(_) => context.token.returned(),
+            // commands of services, which have handled them above
+            EnvelopeCommand::ComponentInstance(_)
+            | EnvelopeCommand::RemoteServer
+            | EnvelopeCommand::Room(_)
             | EnvelopeCommand::RoomReplica
             | EnvelopeCommand::Occupants => context.token.returned(),
             // the node and all its sessions are gone

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use crate::router::archive::routing::ArchiveRouting;
 use crate::router::archive::{MessageArchive, NoArchive};
 use crate::router::extension::{
     CopySide, Effect, Extension, HookVerdict, IqAddressee, IqContext, IqResult, MessageHooks,
@@ -41,6 +42,7 @@ pub struct LocalRouter {
     /// the extension in `extensions`.
     requesters: Vec<(&'static str, usize)>,
     archive: Arc<dyn MessageArchive>,
+    archive_routing: Option<Arc<dyn ArchiveRouting>>,
     modules: Arc<Modules>,
     started: Instant,
 }
@@ -79,6 +81,7 @@ impl LocalRouter {
             presence_hook_indexes: indexes_of(|extension| extension.presence_hooks().is_some()),
             requesters: prefixes.zip(0..).filter(|(prefix, _)| !prefix.is_empty()).collect(),
             archive,
+            archive_routing: extensions.iter().find_map(|extension| extension.archive_routing()),
             extensions,
             by_namespace,
             by_subdomain,
@@ -95,6 +98,12 @@ impl LocalRouter {
     /// The message archives, or [`NoArchive`] if no extension provides them.
     pub fn archive(&self) -> &Arc<dyn MessageArchive> {
         &self.archive
+    }
+
+    /// The hooks that bring messages to archives, also if archives are turned off. `None` if no
+    /// extension provides archives.
+    pub fn archive_routing(&self) -> Option<&Arc<dyn ArchiveRouting>> {
+        self.archive_routing.as_ref()
     }
 
     /// Answers an IQ request to the server, or one that the server answers on behalf of an account.

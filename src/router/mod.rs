@@ -2,7 +2,8 @@
 //!
 //! The node on which a stanza enters the cluster sends it to the nodes of the recipient's sessions.
 //! If no session can take the stanza, the home node of the recipient's account stores it or answers
-//! it. The home node makes all changes of an account.
+//! it. The home node makes all changes of an account. Stanzas for other domains go to a
+//! [`DomainService`].
 
 mod account_lookup;
 pub mod account_queues;
@@ -13,6 +14,7 @@ pub mod client_stanzas;
 pub mod cluster_backpressure;
 pub mod dispatch;
 pub mod domain_flow_control;
+pub mod domain_service;
 pub mod envelope;
 pub mod extension;
 mod extension_hooks;
@@ -36,7 +38,7 @@ pub mod resumption;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -49,13 +51,10 @@ use tracing::{trace, warn};
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::cluster::node::NodeId;
-use crate::component::delivery::ComponentQueue;
-use crate::component::registry::Components;
-use crate::features::archive::routing::ArchiveRetries;
-use crate::features::muc::service::Muc;
 use crate::router::account_queues::AccountQueues;
 use crate::router::archive::MessageArchive;
 use crate::router::dispatch::RouteContext;
+use crate::router::domain_service::{DomainService, PrivilegedHooks};
 use crate::router::envelope::SessionRefs;
 use crate::router::extension::{CopySide, HookVerdict, Modules};
 use crate::router::local_router::LocalRouter;
@@ -63,11 +62,8 @@ use crate::router::offline_storage::UnstoredMessages;
 use crate::router::outbound_iq::OutboundIqs;
 use crate::router::presence_repair::PresenceExchange;
 use crate::router::resumption::{FormerSession, is_better_stored};
-use crate::s2s::manager::links::S2sLinks;
-use crate::session_manager::archive_transfers::ArchiveTransfers;
 use crate::session_manager::congestion::Congestion;
 use crate::session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
-use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::recovery::RecoverySender;
 use crate::session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
 use crate::xmpp::error::{StanzaCondition, StanzaError};
@@ -78,41 +74,33 @@ use crate::xmpp::stanza::Stanza;
 /// Routes stanzas. Other modules decide what is to be done with a stanza, and the router does it.
 #[derive(Debug)]
 pub struct Router {
-    pub(crate) this: Weak<Self>,
+    this: Weak<Self>,
     pub(crate) modules: Arc<Modules>,
     pub(crate) local_router: LocalRouter,
-    pub(crate) s2s_links: Arc<S2sLinks<DeliveryToken>>,
-    pub(crate) config: im::config::Config,
+    /// Chat rooms, components and other servers: see [`Self::attach_services`].
+    services: OnceLock<Vec<Arc<dyn DomainService>>>,
+    config: im::config::Config,
     pub(crate) account_queues: Arc<AccountQueues>,
     /// The other nodes that were visible at the last change of membership.
-    pub(crate) known_nodes: Mutex<BTreeSet<NodeId>>,
+    known_nodes: Mutex<BTreeSet<NodeId>>,
     /// Whether this node was preferred as home node at the last change of membership: see
     /// `ClusterMembers::is_home_candidate`.
-    pub(crate) was_home_candidate: AtomicBool,
+    was_home_candidate: AtomicBool,
     /// Nodes that have asked for the presence of this node's sessions, but are not visible yet.
-    pub(crate) nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
+    nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
     /// When this node last noticed the loss of another node; `None`: never.
-    pub(crate) last_node_loss: Mutex<Option<Instant>>,
+    last_node_loss: Mutex<Option<Instant>>,
     /// Messages that wait to be written to the offline store, by account.
-    pub(crate) unstored_messages: DashMap<Box<str>, UnstoredMessages>,
+    unstored_messages: DashMap<Box<str>, UnstoredMessages>,
     /// For each session that has just become available, the sessions with which it has exchanged
     /// presence.
-    pub(crate) presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
+    presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
-    pub(crate) awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
+    awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
     /// Former sessions of this node that were resumed, here or on another node.
-    pub(crate) former_sessions: DashMap<SessionNumber, FormerSession>,
-    /// Messages that are being sent to archives.
-    pub(crate) archive_transfers: Arc<ArchiveTransfers>,
-    /// Messages that were sent to an archive again and may be in it already, by account.
-    pub(crate) archive_retries: DashMap<Box<str>, ArchiveRetries>,
-    pub(crate) components: Arc<Components>,
-    /// Stanzas that wait for an instance of a component, by domain.
-    pub(crate) component_queues: DashMap<Box<str>, ComponentQueue>,
-    /// The chat rooms.
-    pub(crate) muc: Muc,
+    former_sessions: DashMap<SessionNumber, FormerSession>,
     /// Requests of this server, and of components in the name of accounts, that wait for an answer.
-    pub(crate) outbound_iqs: OutboundIqs,
+    outbound_iqs: OutboundIqs,
 }
 
 /// Unfinished work of this node. If all fields are 0, the node may stop.
@@ -137,16 +125,13 @@ impl Router {
     pub fn new(
         modules: Arc<Modules>,
         local_router: LocalRouter,
-        s2s_links: Arc<S2sLinks<DeliveryToken>>,
         config: im::config::Config,
-        components: Arc<Components>,
-        muc: Muc,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             modules,
             local_router,
-            s2s_links,
+            services: OnceLock::new(),
             config,
             account_queues: Arc::default(),
             known_nodes: Mutex::default(),
@@ -157,13 +142,31 @@ impl Router {
             presence_exchanges: DashMap::default(),
             awaiting_predecessor: DashMap::new(),
             former_sessions: DashMap::new(),
-            archive_transfers: Arc::default(),
-            archive_retries: DashMap::new(),
-            components,
-            component_queues: DashMap::new(),
-            muc,
             outbound_iqs: OutboundIqs::default(),
         })
+    }
+
+    /// Sets the services that get the stanzas for other domains than those of accounts, in the
+    /// order in which they are asked. The services refer to the router, so they and the router
+    /// exist until the process ends.
+    ///
+    /// # Panics
+    /// If it is called twice.
+    pub fn attach_services(&self, services: Vec<Arc<dyn DomainService>>) {
+        assert!(self.services.set(services).is_ok(), "the router has its services already");
+    }
+
+    fn services(&self) -> impl Iterator<Item = &dyn DomainService> {
+        self.services.get().into_iter().flatten().map(|service| &**service)
+    }
+
+    fn privileged_hooks(&self) -> impl Iterator<Item = &dyn PrivilegedHooks> {
+        self.services().filter_map(DomainService::privileged_hooks)
+    }
+
+    /// Another reference to this router, for a task. `None` while the router is being dropped.
+    pub(crate) fn shared(&self) -> Option<Arc<Self>> {
+        self.this.upgrade()
     }
 
     /// Routes a stanza whose `from` has been verified.
@@ -195,18 +198,14 @@ impl Router {
 
     /// The work that only this node can finish.
     pub fn unfinished_work(&self) -> UnfinishedWork {
-        UnfinishedWork {
+        let mut work = UnfinishedWork {
             accounts: self.account_queues.count() + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered(),
-            links: self.s2s_links.busy_count(),
-            chat_rooms: self.rooms_to_hand_over(),
-        }
-    }
-
-    /// Number of chat rooms whose home node is this one.
-    pub fn chat_room_count(&self) -> usize {
-        self.muc.home_room_count()
+            ..UnfinishedWork::default()
+        };
+        self.services().for_each(|service| service.add_unfinished_work(&mut work));
+        work
     }
 
     /// Routes a stanza that has entered the cluster on this node, or that must be routed again.
@@ -218,17 +217,7 @@ impl Router {
         let Some(to) = stanza.to.clone() else { return context.token.returned() };
         trace!(kind = stanza.kind.name(), %to, "stanza routed");
         if !self.modules.serves(to.domain()) {
-            if self.muc.serves(to.domain()) {
-                return self.route_to_muc(stanza, None, context);
-            }
-            return match self.route_to_component(stanza, context) {
-                Some((stanza, context)) if self.local_router.serves_subdomain(&to) => {
-                    self.handle_host_stanza(stanza);
-                    context.token.delivered();
-                }
-                Some((stanza, context)) => self.send_to_remote_server(stanza, context),
-                None => {}
-            };
+            return self.route_to_other_domain(stanza, &to, context);
         }
         match to.local() {
             None => {
@@ -242,6 +231,20 @@ impl Router {
         }
     }
 
+    /// Routes a stanza for a domain that has no accounts of this server: to the first service that
+    /// serves the domain, or to the extension whose subdomain it is.
+    fn route_to_other_domain(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
+        let unrouted = self.services().try_fold((stanza, context), |(stanza, context), service| {
+            service.route(stanza, context)
+        });
+        let Some((stanza, context)) = unrouted else { return };
+        if self.serves_subdomain(to) {
+            self.handle_host_stanza(stanza);
+            return context.token.delivered();
+        }
+        self.return_to_sender(&stanza, context, StanzaCondition::RemoteServerNotFound.into());
+    }
+
     /// Routes a stanza for an account of this server, or one of its sessions.
     fn deliver_to_account(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
         match self.local_router.filter_arriving(&stanza) {
@@ -250,11 +253,14 @@ impl Router {
             HookVerdict::Ignore => return context.token.returned(),
         }
         if context.tried.is_empty() && matches!(stanza.kind, Kind::Presence(_)) {
-            self.send_contact_presence_to_observers(to, &stanza);
+            self.privileged_hooks().for_each(|hooks| hooks.presence_received(to, &stanza));
             self.report_remote_stanza(&stanza);
         }
-        if context.is_first && self.archive().is_on() && matches!(stanza.kind, Kind::Message(_)) {
-            return self.route_via_archive(stanza, to, context);
+        if context.is_first
+            && matches!(stanza.kind, Kind::Message(_))
+            && let Some(archive) = self.archive_routing()
+        {
+            return archive.route_via_archive(self, stanza, to, context);
         }
         self.plan_and_deliver(stanza, to, context, |stanza| stanza);
     }

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tracing::info;
 
+use crate::cluster::ephemeral_rows::RowChange;
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
+use crate::router::domain_service::PrivilegedHooks;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::PresenceHooks;
 use crate::router::im::presence;
@@ -34,8 +36,14 @@ const UNANNOUNCED_MAX: usize = 256;
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {
+    /// Handles changed rows of ephemeral tables.
+    pub fn handle_row_changes(&self, changes: &[RowChange]) {
+        self.handle_session_rows(changes);
+        self.services().for_each(|service| service.rows_changed(changes));
+    }
+
     /// Handles a change of the visible nodes.
-    pub fn handle_membership_change(&self, members: &ClusterMembers) {
+    pub fn handle_membership_change(&self, members: &Arc<ClusterMembers>) {
         let current: BTreeSet<NodeId> = members.others().map(|member| member.node.id).collect();
         let previous = {
             let mut known = self.known_nodes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -47,14 +55,14 @@ impl Router {
             self.handle_lost_node(*node);
         }
         if !previous.is_subset(&current) {
-            self.send_all_presence_to_observers();
+            self.privileged_hooks().for_each(PrivilegedHooks::nodes_lost);
         }
         for node in current.difference(&previous) {
             // this node's sessions have not seen the sessions of the other node yet, or were told
             // that those sessions are offline
             let header = EnvelopeHeader::new(EnvelopeCommand::ResendPresence, 1);
             self.modules.cluster.deliver(*node, header.pack(&Bytes::new()));
-            self.resend_presence_to_observers_on(*node);
+            self.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(*node));
             self.handle_joined_node(*node);
             if self.nodes_to_announce_to.lock().unwrap_or_else(PoisonError::into_inner).remove(node)
             {
@@ -74,6 +82,7 @@ impl Router {
         self.modules.offline.home_nodes_changed(members);
         // a lost node may have begun to remove accounts whose home node is now this one
         self.finish_removals();
+        self.services().for_each(|service| service.members_changed(members));
     }
 
     /// Sends the presence of this node's sessions to a node that has requested it, as soon as that
@@ -125,7 +134,7 @@ impl Router {
                     lost.entry(jid.bare()).or_default().push(jid);
                 }
             });
-            router.tell_local_instances_of_loss(&all_sessions);
+            router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
             if lost.is_empty() {
                 return;
             }
@@ -180,25 +189,6 @@ impl Router {
                 }
             }
         }
-    }
-
-    /// Sends this node's component instances unavailable presence from lost sessions that had sent
-    /// them directed presence. A chat room service, for example, then removes these users.
-    fn tell_local_instances_of_loss(&self, lost: &[FullJid]) {
-        for_each_caught(self.components.local_instances(), |instance| {
-            for jid in lost {
-                let recipients = instance.forget_presence_sender(jid);
-                if self.has_other_session(jid, 0) {
-                    continue;
-                }
-                for to in recipients {
-                    let from = jid.as_jid().clone();
-                    let stanza =
-                        presence::empty_presence(PresenceType::Unavailable, from, Some(to));
-                    self.write_only_to_instance(&instance, stanza.write());
-                }
-            }
-        });
     }
 
     /// Handles accounts that have lost sessions and whose home node is this one. For each of them,

@@ -7,8 +7,6 @@ use bytes::Bytes;
 use tracing::{info, warn};
 
 use crate::cluster::node_request::NodeRequest;
-use crate::component::privileged_iq;
-use crate::features::muc::service as muc;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::extension::Effect;
@@ -52,17 +50,14 @@ impl Router {
                 request.answer(addresses);
             }
             all_nodes::topic::ANNOUNCE => self.handle_announcement(request),
-            privileged_iq::TOPIC => self.handle_privileged_iq_request(request),
-            muc::topic::HAND_OVER => self.answer_replica_request(request),
-            muc::topic::LIST_PUBLIC => self.answer_public_rooms_request(request),
-            muc::topic::SNAPSHOT_PART => self.answer_snapshot_part_request(request),
-            muc::topic::LIST_ALL => self.answer_room_page_request(request),
-            muc::topic::ADMIN_COMMAND => self.handle_room_command(request),
             offline_copies::TOPIC => self.answer_offline_copy_request(request),
             congestion::topic::SESSION | congestion::topic::DOMAIN => {
                 drop(self.modules.sessions.congestion.answer(request));
             }
             _ => {
+                let request = self
+                    .services()
+                    .try_fold(request, |request, service| service.answer_node_request(request))?;
                 let request = self.archive().answer_node_request(request)?;
                 return self.answer_offline_request(request);
             }

@@ -41,8 +41,7 @@ impl Router {
     /// Handles new rows of sessions on other nodes. If this node is the home node of such a
     /// session's account, it tells the session to fetch the account's stored messages. So messages
     /// that were stored during a network split are delivered when the split ends.
-    pub fn handle_session_rows(&self, changes: &[RowChange]) {
-        self.s2s_links.handle_row_changes(changes);
+    pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()
                 && let Some(EphemeralRow::Session(row)) = &change.new

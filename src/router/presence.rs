@@ -249,6 +249,22 @@ impl Router {
         }
     }
 
+    /// Routes directed presence from a session of this node.
+    fn send_directed_presence(&self, session: &BoundSession, presence: Stanza) {
+        let unrouted = self.services().try_fold(presence, |presence, service| {
+            service.route_directed_presence(session, presence)
+        });
+        if let Some(presence) = unrouted {
+            self.route_with(presence, RouteContext::default());
+        }
+    }
+
+    /// Passes broadcast presence from a session of this node to the services that follow the
+    /// presence of accounts.
+    pub(super) fn send_presence_to_observers(&self, presence: &Stanza) {
+        self.privileged_hooks().for_each(|hooks| hooks.presence_broadcast(presence));
+    }
+
     /// Routes stanzas again that a session has not received. Another task does it, because the caller
     /// may hold locks.
     pub(crate) fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {

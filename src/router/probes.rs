@@ -170,7 +170,7 @@ impl Router {
     /// Sends the presence of all sessions of this node to a node that had lost its connection to
     /// this node.
     pub(super) fn resend_presence_to(&self, to: NodeId) {
-        self.resend_presence_to_observers_on(to);
+        self.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(to));
         let Some(router) = self.this.upgrade() else { return };
         spawn(Arc::clone(&router).resend_presence_to_groups(to));
         tokio::task::spawn_blocking(move || {
@@ -262,7 +262,7 @@ impl Router {
 
     /// Whether an available session on any node has this full JID. The session of this node with
     /// the number `except` is ignored; 0: no session is ignored.
-    pub(super) fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
+    pub(crate) fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.iter().any(|entry| {
             *entry.row.jid == *jid.as_str()

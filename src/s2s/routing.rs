@@ -7,17 +7,20 @@ use bytes::Bytes;
 use tracing::{trace, warn};
 
 use crate::cluster::envelope_token::EnvelopeToken;
+use crate::cluster::ephemeral_rows::RowChange;
 use crate::cluster::node::NodeId;
-use crate::features::abuse::AbuseRefusal;
+use crate::features::abuse::{AbuseFilter, AbuseRefusal};
 use crate::net::outbox::{OutboxError, OutboxItem, OutboxLevel};
-use crate::router::Router;
 use crate::router::dispatch::RouteContext;
+use crate::router::domain_service::{DomainService, ReturnedEnvelope};
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::{Router, UnfinishedWork};
 use crate::s2s::manager::flow_queues::{
     self, OutboundS2sStanza, S2sRouteProvider, UnsentS2sStanza,
 };
 use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::link_selection::FlowId;
+use crate::s2s::manager::links::S2sLinks;
 use crate::s2s::manager::route_selection::S2sRouteScope;
 use crate::s2s::manager::transit::{SourceFlow, TransitToken};
 use crate::s2s::negotiation::DomainPair;
@@ -34,26 +37,83 @@ use crate::xmpp::stanza::Stanza;
 /// stanza is sent on. The last node opens a connection of its own. Unmeasured default.
 const HOPS_MAX: u8 = 4;
 
-impl Router {
+/// The service for all domains that this cluster does not serve. It is the router's last one.
+#[derive(Debug)]
+pub struct RemoteServers {
+    router: Arc<Router>,
+    links: Arc<S2sLinks<DeliveryToken>>,
+    abuse: Arc<AbuseFilter>,
+}
+
+impl DomainService for RemoteServers {
+    fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
+        if stanza.to.as_ref().is_some_and(|to| self.router.serves_subdomain(to)) {
+            return Some((stanza, context));
+        }
+        self.send_to_remote_server(stanza, context);
+        None
+    }
+
+    fn has_command(&self, command: &EnvelopeCommand) -> bool {
+        *command == EnvelopeCommand::RemoteServer
+    }
+
+    fn receive_envelope(
+        &self,
+        _from: NodeId,
+        _command: EnvelopeCommand,
+        content: Bytes,
+        context: RouteContext,
+    ) {
+        self.router.reroute(content, context);
+    }
+
+    fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
+        self.reroute_to_remote_server(returned.content, returned.token);
+    }
+
+    fn rows_changed(&self, changes: &[RowChange]) {
+        self.links.handle_row_changes(changes);
+    }
+
+    fn add_unfinished_work(&self, work: &mut UnfinishedWork) {
+        work.links += self.links.busy_count();
+    }
+}
+
+impl RemoteServers {
+    /// Creates the service. `abuse` knows the accounts on other servers that operators have blocked.
+    pub fn new(
+        router: &Arc<Router>,
+        links: Arc<S2sLinks<DeliveryToken>>,
+        abuse: Arc<AbuseFilter>,
+    ) -> Arc<Self> {
+        Arc::new(Self { router: Arc::clone(router), links, abuse })
+    }
+
     /// Sends a stanza to a domain that this cluster does not serve.
-    pub(crate) fn send_to_remote_server(&self, mut stanza: Stanza, context: RouteContext) {
+    fn send_to_remote_server(&self, mut stanza: Stanza, context: RouteContext) {
         let Some(pair) = domain_pair(&stanza) else {
-            return self.return_to_sender(&stanza, context, StanzaCondition::JidMalformed.into());
+            return self.router.return_to_sender(
+                &stanza,
+                context,
+                StanzaCondition::JidMalformed.into(),
+            );
         };
         // answers are sent even to a blocked account, to tell it why its stanzas are refused
-        let is_blocked = |to: &Jid| self.modules.abuse.blocks.has_account(to);
+        let is_blocked = |to: &Jid| self.abuse.blocks.has_account(to);
         if stanza.to.as_ref().is_some_and(is_blocked) && !stanza.kind.is_answer() {
-            return self.return_to_sender(&stanza, context, AbuseRefusal::Blocked.error());
+            return self.router.return_to_sender(&stanza, context, AbuseRefusal::Blocked.error());
         }
         stanza.payload = translated(&stanza.payload, CLIENT, SERVER, Depth::Content);
         let source = match context.token.duty() {
             Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
-            _ => self.me(),
+            _ => self.router.me(),
         };
         let flow = SourceFlow { id: flow_id(&stanza), source, hops: context.hops };
         let outbound = OutboundS2sStanza { pair, bytes: stanza.write(), token: context.token };
         if let Err(UnsentS2sStanza { reason, token, .. }) =
-            self.s2s_links.flow_queues.send(flow, outbound, self)
+            self.links.flow_queues.send(flow, outbound, self)
         {
             self.return_unsent(&stanza, reason);
             token.returned();
@@ -64,9 +124,9 @@ impl Router {
     /// acknowledged. Runs for ever.
     pub async fn resume_remote_flows(self: Arc<Self>) {
         loop {
-            for flow in self.s2s_links.flow_queues.next_ready().await {
+            for flow in self.links.flow_queues.next_ready().await {
                 for UnsentS2sStanza { bytes, token, reason } in
-                    self.s2s_links.flow_queues.resume_flow(flow, &*self)
+                    self.links.flow_queues.resume_flow(flow, &*self)
                 {
                     self.return_unsent_bytes(bytes, reason);
                     token.returned();
@@ -77,14 +137,14 @@ impl Router {
 
     /// Sends a stanza again that another node has not accepted, if necessary on another route. It
     /// is sent before later stanzas to the same server.
-    pub(crate) fn reroute_to_remote_server(&self, stanza: Bytes, envelope_token: EnvelopeToken) {
+    fn reroute_to_remote_server(&self, stanza: Bytes, envelope_token: EnvelopeToken) {
         let pair = match Stanza::parse_bytes(stanza.clone()) {
             Ok(stanza) => domain_pair(&stanza),
             Err(_) => None,
         };
         match (pair, envelope_token.into_inner::<TransitToken<DeliveryToken>>()) {
             (Some(pair), Some(token)) => {
-                self.s2s_links.flow_queues.put_back(&pair, OutboxItem { bytes: stanza, token });
+                self.links.flow_queues.put_back(&pair, OutboxItem { bytes: stanza, token });
             }
             _ => warn!("cannot parse a stanza that this node has written"),
         }
@@ -93,7 +153,7 @@ impl Router {
     /// Returns a stanza to its sender, because no connection can carry it.
     fn return_unsent(&self, stanza: &Stanza, kind: S2sLinkErrorKind) {
         metrics::count(metrics::S2S_RETURNED, kind.word());
-        self.bounce(stanza, kind.stanza_error());
+        self.router.bounce(stanza, kind.stanza_error());
     }
 
     fn return_unsent_bytes(&self, bytes: Bytes, kind: S2sLinkErrorKind) {
@@ -111,7 +171,7 @@ impl Router {
             hops: token.hops() + 1,
             dedup_id,
         };
-        self.modules.cluster.deliver_with_token(
+        self.router.modules.cluster.deliver_with_token(
             node,
             header.pack(&bytes),
             EnvelopeToken::of(token),
@@ -119,7 +179,7 @@ impl Router {
     }
 }
 
-impl S2sRouteProvider<DeliveryToken> for Router {
+impl S2sRouteProvider<DeliveryToken> for RemoteServers {
     fn choose_route(
         &self,
         pair: &DomainPair,
@@ -127,15 +187,15 @@ impl S2sRouteProvider<DeliveryToken> for Router {
     ) -> Result<flow_queues::S2sRoute, S2sLinkErrorKind> {
         let scope =
             if flow.hops < HOPS_MAX { S2sRouteScope::AllNodes } else { S2sRouteScope::ThisNode };
-        self.s2s_links.choose_route(pair, flow.id, scope)
+        self.links.choose_route(pair, flow.id, scope)
     }
 
     fn is_route_usable(&self, pair: &DomainPair, route: flow_queues::S2sRoute) -> bool {
-        self.s2s_links.is_route_usable(pair, route)
+        self.links.is_route_usable(pair, route)
     }
 
     fn accepts_size(&self, pair: &DomainPair, route: flow_queues::S2sRoute, bytes: usize) -> bool {
-        self.s2s_links.accepts_size(pair, route, bytes)
+        self.links.accepts_size(pair, route, bytes)
     }
 
     fn send_on_route(
@@ -148,9 +208,9 @@ impl S2sRouteProvider<DeliveryToken> for Router {
         match route {
             flow_queues::S2sRoute::Link(number) => {
                 let stanza = item.bytes.clone();
-                let link = self.s2s_links.enqueue(pair, number, item)?;
+                let link = self.links.enqueue(pair, number, item)?;
                 if link.is_half_full() {
-                    self.modules.sessions.congestion.note_stanza((number, link), &stanza);
+                    self.router.modules.sessions.congestion.note_stanza((number, link), &stanza);
                 }
                 Ok(())
             }

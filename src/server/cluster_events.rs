@@ -74,17 +74,16 @@ pub async fn dispatch_events(
             ClusterEvent::Rows(changes) => {
                 changes.iter().for_each(|change| fault("rows", session_address(change)));
                 modules.sessions.check_changes(&changes);
-                modules.router.handle_session_rows(&changes);
-                modules.router.handle_component_rows(&changes);
+                modules.router.handle_row_changes(&changes);
             }
             ClusterEvent::OfflineMessages(accounts) => {
                 modules.router.handle_stored_messages(&accounts)
             }
-            ClusterEvent::ArchiveRows(keys) => modules.router.handle_archived_rows(&keys),
+            ClusterEvent::ArchiveRows(keys) => {
+                Arc::clone(modules.router.archive()).note_replicated_messages(&keys);
+            }
             ClusterEvent::Members(members) => {
                 modules.router.handle_membership_change(&members);
-                modules.router.handle_component_membership();
-                modules.router.check_rooms(&members);
                 modules.sessions.close_all_conflicting();
             }
             ClusterEvent::NodeRequest(request) => {

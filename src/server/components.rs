@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use crate::cluster::handle::Cluster;
 use crate::component::ComponentListener;
+use crate::component::delivery::ComponentService;
 use crate::component::negotiation::ComponentSecret;
 use crate::component::registry::{ComponentRules, Components, PresencePermission};
 use crate::config::Config;
 use crate::net::tls::Certificates;
-use crate::router::Router;
 use crate::session_manager::cluster_secret::ClusterSecret;
 use crate::xmpp::jid::Domain;
 
@@ -51,15 +51,14 @@ pub(super) fn new_registry(
 pub(super) fn new_handler(
     config: &Config,
     secrets: BTreeMap<Domain, Vec<ComponentSecret>>,
-    (router, components): (&Arc<Router>, &Arc<Components>),
+    service: &Arc<ComponentService>,
     certificates: &Arc<Certificates>,
 ) -> Result<Arc<ComponentListener>, rustls::Error> {
-    let modules = (Arc::clone(router), Arc::clone(components));
     let listener = ComponentListener::new(
         config.component.clone(),
         config.domains(),
         secrets,
-        modules,
+        service,
         certificates,
     )?;
     Ok(Arc::new(listener))

@@ -16,6 +16,7 @@ use crate::s2s::manager::links::S2sLinks;
 use crate::s2s::manager::received_stanza::{self, CHANNELS_MAX, S2sStanzaSink};
 use crate::s2s::manager::resolver::S2sResolver;
 use crate::s2s::manager::trust::Trust;
+use crate::s2s::routing::RemoteServers;
 use crate::s2s::{self, S2sListener};
 use crate::server::errors::ServerStartError;
 use crate::session_manager::delivery_token::DeliveryToken;
@@ -78,10 +79,10 @@ impl Federation {
         self,
         config: &Config,
         certificates: &Arc<Certificates>,
-        router: &Arc<Router>,
+        (router, service): (&Arc<Router>, Arc<RemoteServers>),
     ) -> Result<Arc<S2sListener>, ServerStartError> {
         let Self { links, incoming_streams, received_stanzas } = self;
-        spawn_critical("stanzas for other servers", Arc::clone(router).resume_remote_flows());
+        spawn_critical("stanzas for other servers", service.resume_remote_flows());
         spawn_critical(
             "stanzas of other servers",
             s2s::link_input::route_links(Arc::clone(router), received_stanzas),

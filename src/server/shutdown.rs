@@ -54,7 +54,7 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     }
     let deadline = Instant::now() + STOP_AFTER_CLIENTS_TIME_MAX;
     let s2s_deadline = deadline - LEAVE_TIME_RESERVED;
-    server.admin.router.flush_component_queues();
+    server.admin.component_service.flush_component_queues();
     let work_deadline = match server.admin.s2s_links.active_count() {
         0 => s2s_deadline,
         _ => s2s_deadline - S2S_CLOSE_TIME_RESERVED,
@@ -91,7 +91,7 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
 async fn wait_for_pending_work(admin: &Admin) {
     wait_until_idle(admin).await;
     // some stanzas may have waited for earlier ones, and only then for an instance of a component
-    admin.router.flush_component_queues();
+    admin.component_service.flush_component_queues();
     wait_until_idle(admin).await;
 }
 

@@ -95,7 +95,7 @@ async fn list(
     QueryParams(query): QueryParams<RoomListQuery>,
 ) -> Result<axum::Json<RoomList>, Problem> {
     let (limit, from) = (parse_limit(query.limit)?, query.from.unwrap_or_default());
-    let page = admin.router.list_all_rooms(query.domain.as_deref(), &from, limit).await?;
+    let page = admin.rooms.list_all_rooms(query.domain.as_deref(), &from, limit).await?;
     Ok(axum::Json(RoomList { rooms: page.rooms, next: page.next, silent: page.silent }))
 }
 

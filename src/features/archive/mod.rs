@@ -12,7 +12,7 @@ pub mod mam_xml;
 pub mod reader;
 pub mod replicated_log;
 mod room_requests;
-pub(crate) mod routing;
+mod routing;
 pub mod store;
 
 use std::sync::{Arc, OnceLock};
@@ -20,8 +20,10 @@ use std::sync::{Arc, OnceLock};
 use crate::features::announcements::FeatureAnnouncement;
 use crate::features::archive::config::Config;
 use crate::features::archive::mam_request::MamQuery;
+use crate::features::archive::routing::ArchiveRouter;
 use crate::features::archive::store::ArchiveStore;
 use crate::router::archive::MessageArchive;
+use crate::router::archive::routing::ArchiveRouting;
 use crate::router::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, RouterHandle,
 };
@@ -117,6 +119,10 @@ impl Extension for MessageArchiveManagement {
     fn message_archive(&self, modules: &Modules) -> Option<Arc<dyn MessageArchive>> {
         let store = Arc::clone(self.store(modules));
         Some(store)
+    }
+
+    fn archive_routing(&self) -> Option<Arc<dyn ArchiveRouting>> {
+        Some(ArchiveRouter::new())
     }
 }
 

@@ -10,8 +10,9 @@
 //! protects both archives: see `DeliveryToken::expect_archive`.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use dashmap::DashMap;
 use tracing::debug;
 
 use crate::cluster::node::NodeId;
@@ -19,12 +20,12 @@ use crate::router::Router;
 use crate::router::account_queues::AccountQueueFull;
 use crate::router::archive::content::is_conversation;
 use crate::router::archive::id::ArchiveId;
+use crate::router::archive::routing::ArchiveRouting;
 use crate::router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_forged_ids};
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::{CopySide, Effect, HookVerdict};
-use crate::session_manager::archive_transfers::ArchiveTransfer;
-use crate::session_manager::dedup::DedupId;
+use crate::router::extension::HookVerdict;
+use crate::session_manager::archive_transfers::{ArchiveTransfer, ArchiveTransfers};
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
 use crate::util::metrics;
 use crate::util::supervision::spawn;
@@ -38,7 +39,7 @@ use crate::xmpp::stanza::Stanza;
 const ARCHIVE_RETRIES_MAX: usize = 10_000;
 
 /// Messages that were sent again to the archive of one account, which may contain them already.
-pub(crate) type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
+type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
 
 impl ArchiveParty {
     /// The account in whose archive the message belongs, and the other party of the conversation.
@@ -52,12 +53,20 @@ impl ArchiveParty {
     }
 }
 
-impl Router {
-    /// Sends a copy of a message to the home node of its sender, an account of this server. That
-    /// node adds the copy to the sender's archive, and sends it to the sender's other sessions.
-    /// Returns `false`, and sends nothing, if the message is addressed to the sender's own account
-    /// or has another type than `chat` and `normal`.
-    pub(crate) fn archive_for_sender(&self, stanza: &Stanza, context: &RouteContext) -> bool {
+/// The messages that this node sends to the archives of accounts, or has got for them.
+#[derive(Debug)]
+pub(super) struct ArchiveRouter {
+    this: Weak<Self>,
+    /// Messages that are being sent to archives.
+    transfers: Arc<ArchiveTransfers>,
+    /// Messages that were sent to an archive again and may be in it already, by account.
+    retries: DashMap<Box<str>, ArchiveRetries>,
+}
+
+impl ArchiveRouting for ArchiveRouter {
+    /// Messages to the sender's own account, and those of another type than `chat` and `normal`, do
+    /// not belong in the sender's archive.
+    fn archive_for_sender(&self, router: &Router, stanza: &Stanza, context: &RouteContext) -> bool {
         let is_to_oneself = ArchiveParty::Sender
             .account_and_contact(stanza)
             .is_none_or(|(account, to)| account == to.bare());
@@ -66,20 +75,31 @@ impl Router {
         }
         let (token, is_repeated) = (context.token.share(), context.is_repeated);
         let context = RouteContext { token, is_repeated, ..RouteContext::default() };
-        self.send_to_archive_in_order(stanza.clone(), ArchiveParty::Sender, context);
+        self.send_to_archive_in_order(router, stanza.clone(), ArchiveParty::Sender, context);
         true
     }
 
-    /// Archives a message from a chat room for its recipient, if that is an account of this server.
-    pub(crate) fn archive_room_message(&self, stanza: &Stanza) {
+    fn route_via_archive(&self, router: &Router, stanza: Stanza, to: &Jid, context: RouteContext) {
+        if is_conversation(stanza.kind) {
+            return self.send_to_archive_in_order(router, stanza, ArchiveParty::Recipient, context);
+        }
+        match without_forged_ids(stanza, &to.bare()) {
+            Ok(stanza) => router.plan_and_deliver(stanza, to, context, |stanza| stanza),
+            Err(ForgedStanzaId(stanza)) => {
+                router.return_to_sender(&stanza, context, StanzaCondition::NotAcceptable.into());
+            }
+        }
+    }
+
+    fn archive_room_message(&self, router: &Router, stanza: &Stanza) {
         let is_recipient_local =
-            stanza.to.as_ref().is_some_and(|to| self.modules.serves(to.domain()));
+            stanza.to.as_ref().is_some_and(|to| router.modules.serves(to.domain()));
         if is_recipient_local
-            && self.archive().is_on()
             && is_conversation(stanza.kind)
-            && self.local_router.filter_arriving(stanza) == HookVerdict::Pass
+            && router.local_router.filter_arriving(stanza) == HookVerdict::Pass
         {
             self.send_to_archive_in_order(
+                router,
                 stanza.clone(),
                 ArchiveParty::RoomReader,
                 RouteContext::default(),
@@ -87,25 +107,68 @@ impl Router {
         }
     }
 
-    /// Handles a message that has just entered the cluster, for an account of this server. A
-    /// message of a one-to-one conversation is sent to the account's home node, which archives and
-    /// delivers it. Other messages are delivered directly.
-    pub(crate) fn route_via_archive(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
-        if is_conversation(stanza.kind) {
-            return self.send_to_archive_in_order(stanza, ArchiveParty::Recipient, context);
+    /// If the message was sent again, first checks whether the archive contains it already.
+    fn archive_on_this_node(
+        &self,
+        router: &Router,
+        stanza: Stanza,
+        party: ArchiveParty,
+        context: RouteContext,
+    ) {
+        if !context.is_repeated {
+            return self.archive_and_deliver(router, stanza, party, context, None);
         }
-        match without_forged_ids(stanza, &to.bare()) {
-            Ok(stanza) => self.plan_and_deliver(stanza, to, context, |stanza| stanza),
-            Err(ForgedStanzaId(stanza)) => {
-                self.return_to_sender(&stanza, context, StanzaCondition::NotAcceptable.into());
+        let Some((account, _)) = party.account_and_contact(&stanza) else {
+            return context.token.returned();
+        };
+        let refused = {
+            let mut retries = self.retries.entry(account.as_str().into()).or_default();
+            match retries.len() {
+                ARCHIVE_RETRIES_MAX.. => Some((stanza, context)),
+                waiting_count => {
+                    retries.push((stanza, party, context));
+                    drop(retries);
+                    if waiting_count == 0 {
+                        self.process_archive_retries(router, account);
+                    }
+                    None
+                }
             }
+        };
+        if let Some((stanza, context)) = refused {
+            self.refuse_archive(router, &stanza, party, context);
         }
+    }
+
+    fn resend_to_archive(
+        &self,
+        router: &Router,
+        stanza: Stanza,
+        party: ArchiveParty,
+        context: RouteContext,
+    ) {
+        let Some((account, _)) = party.account_and_contact(&stanza) else {
+            return context.token.returned();
+        };
+        let home = router.home_node_of(&account);
+        self.send_to_archive(router, stanza, party, context, home);
+    }
+}
+
+impl ArchiveRouter {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            transfers: Arc::default(),
+            retries: DashMap::new(),
+        })
     }
 
     /// Sends a message to the home node of the account in whose archive it belongs, after all
     /// earlier messages for this archive.
     fn send_to_archive_in_order(
         &self,
+        router: &Router,
         stanza: Stanza,
         party: ArchiveParty,
         mut context: RouteContext,
@@ -119,11 +182,11 @@ impl Router {
             // each archive has its own deduplication id for the message
             (dedup_id, ArchiveParty::Sender | ArchiveParty::RoomReader) => dedup_id.rotate_left(32),
         };
-        context.time = self.modules.offline.next_sent_time();
+        context.time = router.modules.offline.next_sent_time();
         context.token.expect_archive();
-        match self.archive_transfers.begin(&account, self.home_node_of(&account)) {
-            Some(transfer) => self.start_archive_transfer(stanza, party, context, transfer),
-            None => self.wait_for_former_home_node(account, stanza, party, context),
+        match self.transfers.begin(&account, router.home_node_of(&account)) {
+            Some(transfer) => self.start_archive_transfer(router, stanza, party, context, transfer),
+            None => self.wait_for_former_home_node(router, account, stanza, party, context),
         }
     }
 
@@ -131,38 +194,50 @@ impl Router {
     /// former home node has handled all earlier messages.
     fn wait_for_former_home_node(
         &self,
+        router: &Router,
         account: BareJid,
         stanza: Stanza,
         party: ArchiveParty,
         context: RouteContext,
     ) {
-        let Some(router) = self.this.upgrade() else { return };
+        let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
         let (name, queue) = (account.clone(), format!("archive {account}"));
         let context = RouteContext {
-            token: context.token.with_queue_duty(self.recovery(), &stanza),
+            token: context.token.with_queue_duty(router.recovery(), &stanza),
             ..context
         };
-        let queued = self.account_queues.push_with(
+        let queued = router.account_queues.push_with(
             &queue,
             (stanza, context),
             |(stanza, context)| async move {
+                let router = shared;
                 let home = || router.home_node_of(&account);
-                let transfer = router.archive_transfers.wait_to_begin(&account, home).await;
-                router.start_archive_transfer(stanza, party, context, transfer);
+                let transfer = this.transfers.wait_to_begin(&account, home).await;
+                this.start_archive_transfer(&router, stanza, party, context, transfer);
             },
         );
         if let Err(AccountQueueFull((stanza, context))) = queued {
-            self.archive_transfers.give_up(&name);
-            self.refuse_archive(&stanza, party, context);
+            self.transfers.give_up(&name);
+            self.refuse_archive(router, &stanza, party, context);
         }
     }
 
     /// Handles a message that is not archived because a queue is full. If the archive is that of
     /// the recipient, the message is not delivered either, and its sender gets an error.
-    fn refuse_archive(&self, stanza: &Stanza, party: ArchiveParty, context: RouteContext) {
+    fn refuse_archive(
+        &self,
+        router: &Router,
+        stanza: &Stanza,
+        party: ArchiveParty,
+        context: RouteContext,
+    ) {
         match party {
             ArchiveParty::Recipient => {
-                self.return_to_sender(stanza, context, StanzaCondition::ResourceConstraint.into());
+                router.return_to_sender(
+                    stanza,
+                    context,
+                    StanzaCondition::ResourceConstraint.into(),
+                );
             }
             // the message is delivered, but missing from this archive
             ArchiveParty::Sender | ArchiveParty::RoomReader => {
@@ -174,6 +249,7 @@ impl Router {
 
     fn start_archive_transfer(
         &self,
+        router: &Router,
         stanza: Stanza,
         party: ArchiveParty,
         mut context: RouteContext,
@@ -186,33 +262,24 @@ impl Router {
                 Duty::SenderArchive(transfer, context.token)
             }
         });
-        self.send_to_archive(stanza, party, context, home);
-    }
-
-    /// Sends a message again that another node has returned. The message goes to the current home
-    /// node of the account in whose archive it belongs, without waiting for earlier messages.
-    pub(crate) fn resend_to_archive(
-        &self,
-        stanza: Stanza,
-        party: ArchiveParty,
-        context: RouteContext,
-    ) {
-        let Some((account, _)) = party.account_and_contact(&stanza) else {
-            return context.token.returned();
-        };
-        let home = self.home_node_of(&account);
-        self.send_to_archive(stanza, party, context, home);
+        self.send_to_archive(router, stanza, party, context, home);
     }
 
     fn send_to_archive(
         &self,
+        router: &Router,
         stanza: Stanza,
         party: ArchiveParty,
         context: RouteContext,
         home: NodeId,
     ) {
-        if home == self.me() || context.hops >= HOPS_MAX {
-            return self.archive_on_this_node(stanza, party, RouteContext { hops: 0, ..context });
+        if home == router.me() || context.hops >= HOPS_MAX {
+            return self.archive_on_this_node(
+                router,
+                stanza,
+                party,
+                RouteContext { hops: 0, ..context },
+            );
         }
         let command = EnvelopeCommand::Archive {
             party,
@@ -220,62 +287,30 @@ impl Router {
             is_repeated: context.is_repeated,
         };
         let header = EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-        self.send_envelope(home, &header, &stanza.write(), context.token);
-    }
-
-    /// Archives and delivers a message on this node, which is the account's home node, or believes
-    /// so. If the message was sent again, first checks whether the archive contains it already.
-    pub(crate) fn archive_on_this_node(
-        &self,
-        stanza: Stanza,
-        party: ArchiveParty,
-        context: RouteContext,
-    ) {
-        if !context.is_repeated {
-            return self.archive_and_deliver(stanza, party, context, None);
-        }
-        let Some((account, _)) = party.account_and_contact(&stanza) else {
-            return context.token.returned();
-        };
-        let refused = {
-            let mut retries = self.archive_retries.entry(account.as_str().into()).or_default();
-            match retries.len() {
-                ARCHIVE_RETRIES_MAX.. => Some((stanza, context)),
-                waiting_count => {
-                    retries.push((stanza, party, context));
-                    drop(retries);
-                    if waiting_count == 0 {
-                        self.process_archive_retries(account);
-                    }
-                    None
-                }
-            }
-        };
-        if let Some((stanza, context)) = refused {
-            self.refuse_archive(&stanza, party, context);
-        }
+        router.send_envelope(home, &header, &stanza.write(), context.token);
     }
 
     /// Archives and delivers the messages of an account that were sent again. A former home node,
     /// or this node, may have archived them already without acknowledging them. So this function
     /// first waits for all rows that are on their way to this node's disk, and then checks which of
     /// the messages the archive contains.
-    fn process_archive_retries(&self, account: BareJid) {
-        let Some(router) = self.this.upgrade() else { return };
+    fn process_archive_retries(&self, router: &Router, account: BareJid) {
+        let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
         let name = account.clone();
-        let take_retries = |router: &Self, account: &BareJid| {
-            let retries = router.archive_retries.remove(account.as_str());
+        let take_retries = |this: &Self, account: &BareJid| {
+            let retries = this.retries.remove(account.as_str());
             retries.map(|(_, retries)| retries).unwrap_or_default()
         };
-        let queued = self.account_queues.push(name.as_str(), async move {
-            let retries = take_retries(&router, &account);
+        let queued = router.account_queues.push(name.as_str(), async move {
+            let router = shared;
+            let retries = take_retries(&this, &account);
             router.wait_for_lost_node_changes().await;
             let recent_ids = Arc::clone(router.archive()).recent_ids(&account).await;
             let mut known_tokens = Vec::new();
             for (stanza, party, context) in retries {
                 let known = recent_ids.get(&context.dedup_id).copied();
                 known_tokens.extend(known.map(|_| context.token.share()));
-                router.archive_and_deliver(stanza, party, context, known);
+                this.archive_and_deliver(&router, stanza, party, context, known);
             }
             if !known_tokens.is_empty() {
                 // these messages must be on another node's disk too, but neither their delivery
@@ -289,7 +324,7 @@ impl Router {
         if queued.is_err() {
             let refused = take_retries(self, &name);
             for (stanza, party, context) in refused {
-                self.refuse_archive(&stanza, party, context);
+                self.refuse_archive(router, &stanza, party, context);
             }
         }
     }
@@ -298,6 +333,7 @@ impl Router {
     /// been archived already.
     fn archive_and_deliver(
         &self,
+        router: &Router,
         stanza: Stanza,
         party: ArchiveParty,
         context: RouteContext,
@@ -310,7 +346,7 @@ impl Router {
         let stanza = match (without_forged_ids(stanza, &account), party) {
             (Ok(stanza), _) => stanza,
             (Err(ForgedStanzaId(stanza)), ArchiveParty::Recipient) => {
-                return self.return_to_sender(
+                return router.return_to_sender(
                     &stanza,
                     context,
                     StanzaCondition::NotAcceptable.into(),
@@ -322,7 +358,7 @@ impl Router {
             }
         };
         let is_reported =
-            party == ArchiveParty::Recipient && self.wants_archived_messages(&account);
+            party == ArchiveParty::Recipient && router.wants_archived_messages(&account);
         let reported = is_reported.then(|| stanza.clone());
         // sessions need not remember the id of a message that only this node has ever had, and
         // whose token has the id too
@@ -333,7 +369,7 @@ impl Router {
         // the archive's share of the delivery token; ended below if the message is not archived
         let archive_token = Cell::new(context.token.share_with_archive());
         let mut message = Some((stanza, context));
-        self.archive().with_account_archive(&account, &mut |archive| {
+        router.archive().with_account_archive(&account, &mut |archive| {
             let Some((stanza, context)) = message.take() else { return };
             let mut add_to_archive = |stanza: Stanza| {
                 let id = known
@@ -346,7 +382,7 @@ impl Router {
             };
             match (party, stanza.to.clone()) {
                 (ArchiveParty::Recipient, Some(to)) => {
-                    self.plan_and_deliver(
+                    router.plan_and_deliver(
                         stanza,
                         &to,
                         RouteContext {
@@ -362,40 +398,14 @@ impl Router {
                     context.token.delivered();
                 }
                 _ => {
-                    self.deliver_copies(
-                        self.local_router
-                            .copies_for_sessions(&add_to_archive(stanza), CopySide::Sent),
-                        dedup_id,
-                    );
+                    router.copy_to_senders_sessions(&add_to_archive(stanza), dedup_id);
                     context.token.delivered();
                 }
             }
         });
         archive_token.take().returned();
         if let Some(message) = reported.filter(|_| is_archived.get()) {
-            self.report_archived_message(&account, &message);
+            router.report_archived_message(&account, &message);
         }
-    }
-
-    /// Delivers carbon copies of a message (XEP-0280) to the sessions that they are for.
-    /// `dedup_id`: the deduplication id of the message, from which the id of the copies is derived;
-    /// 0: none.
-    pub(crate) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
-        for copy in copies {
-            match copy {
-                Effect::Write(session_refs, copy) if dedup_id != 0 => {
-                    let context = RouteContext { dedup_id: !dedup_id, ..RouteContext::default() };
-                    self.deliver(&copy, session_refs.into_iter().collect(), context);
-                }
-                other => self.apply_effects(vec![other]),
-            }
-        }
-    }
-
-    /// Tells the archive which messages were copied from other nodes to this one. `keys`: the keys
-    /// of their rows. Clients that have fetched newer messages already would miss a message that
-    /// arrives late, so the archive moves it to the end.
-    pub fn handle_archived_rows(&self, keys: &[Vec<u8>]) {
-        Arc::clone(self.archive()).note_replicated_messages(keys);
     }
 }

@@ -10,6 +10,7 @@
 pub mod content;
 pub mod id;
 pub mod rooms;
+pub mod routing;
 pub mod stanza_id;
 
 use std::collections::HashMap;

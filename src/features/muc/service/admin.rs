@@ -20,11 +20,11 @@ use crate::features::muc::closed_room::{self, ClosedRoom};
 use crate::features::muc::merge::close_room;
 use crate::features::muc::operator::set_affiliation;
 use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::service::topic::LIST_ALL;
 use crate::features::muc::settings::RoomSettings;
 use crate::features::muc::state::RoomState;
-use crate::router::Router;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::store::change::DurableChange;
 use crate::store::engine::StoreError;
@@ -84,7 +84,7 @@ struct RoomPageRequest {
 /// fit; `None`: all of them fitted.
 type RoomPagePart = (Vec<RoomSummary>, Option<String>);
 
-impl Router {
+impl MucService {
     /// Lists up to `limit` rooms of one domain, or of all domains, beginning at the address `from`.
     ///
     /// # Errors
@@ -131,7 +131,7 @@ impl Router {
     }
 
     /// Answers another node with a page of the rooms whose home node is this one.
-    pub(crate) fn answer_room_page_request(&self, node_request: NodeRequest) {
+    pub(super) fn answer_room_page_request(&self, node_request: NodeRequest) {
         if let Ok(request) = serde_json::from_slice::<RoomPageRequest>(&node_request.body) {
             let part = serde_json::to_vec(&self.rooms_in_memory(&request));
             node_request.answer(part.unwrap_or_default().into());
@@ -140,15 +140,15 @@ impl Router {
 
     /// Carries out an operator's command for a room, in the room's queue. The command may come from
     /// any node.
-    pub(crate) fn handle_room_command(&self, node_request: NodeRequest) {
+    pub(super) fn handle_room_command(&self, node_request: NodeRequest) {
         let command = serde_json::from_slice::<RoomAdminCommand>(&node_request.body).ok();
         let command =
             command.and_then(|command| Some((BareJid::parse(&command.room).ok()?, command.action)));
-        let (Some((room, action)), Some(router)) = (command, self.this.upgrade()) else { return };
+        let (Some((room, action)), Some(service)) = (command, self.this.upgrade()) else { return };
         let name = room.to_string();
         // if the queue is full, the command is dropped, and the node that sent it gets a timeout
-        let _ = self.account_queues.push(&name, async move {
-            let outcome = router.execute_room_command(&room, action).await;
+        let _ = self.router.account_queues.push(&name, async move {
+            let outcome = service.execute_room_command(&room, action).await;
             node_request.answer(serde_json::to_vec(&outcome).unwrap_or_default().into());
         });
     }
@@ -159,10 +159,12 @@ impl Router {
         action: RoomAdminAction,
     ) -> RoomAdminOutcome {
         if !self.has_home_replica(room) {
-            if self.modules.cluster.members().home_node(room.as_str().as_bytes()) != self.me() {
+            if self.modules.cluster.members().home_node(room.as_str().as_bytes())
+                != self.router.me()
+            {
                 return RoomAdminOutcome::Elsewhere;
             }
-            self.wait_for_lost_node_changes().await;
+            self.router.wait_for_lost_node_changes().await;
             self.become_room_home_node(room).await;
         }
         self.apply_stored_row(room).await;
@@ -209,14 +211,14 @@ impl Router {
         let row = DurableChange::put(Table::Rooms, room.as_str(), stored.encode());
         let result = self.modules.durable.change([row]).await;
         result.map_err(|error| RoomError::Unable(error.to_string()))?;
-        self.muc.stored_room_counts.record(room, Some(&stored));
+        self.stored_room_counts.record(room, Some(&stored));
         info!(%room, "room created by an operator");
         Ok(())
     }
 
     async fn close_room_here(&self, room: &BareJid, reason: String) {
         let closed = ClosedRoom::new(now_seconds(), Some(reason), None);
-        let step = match self.muc.replicas.get_mut(room.as_str()).as_deref_mut() {
+        let step = match self.replicas.get_mut(room.as_str()).as_deref_mut() {
             Some(RoomReplica::Home(home)) => close_room(&mut home.state, &closed, rand::random()),
             Some(RoomReplica::Backup(_)) | None => return,
         };
@@ -231,7 +233,7 @@ impl Router {
         account: &BareJid,
         new: Affiliation,
     ) -> Result<(), RoomError> {
-        let (step, is_persistent) = match self.muc.replicas.get_mut(room.as_str()).as_deref_mut() {
+        let (step, is_persistent) = match self.replicas.get_mut(room.as_str()).as_deref_mut() {
             Some(RoomReplica::Home(home)) => (
                 set_affiliation(&mut home.state, account, new, rand::random()),
                 home.state.stored.settings.is_persistent,
@@ -263,7 +265,7 @@ impl Router {
     /// Rooms in memory whose home node is this one.
     fn rooms_in_memory(&self, request: &RoomPageRequest) -> RoomPagePart {
         let mut rooms = BTreeMap::new();
-        for replica in &self.muc.replicas {
+        for replica in &self.replicas {
             let RoomReplica::Home(home) = replica.value() else { continue };
             let state = &home.state;
             let is_requested = request.matches(state.jid.as_str(), state.jid.domain());

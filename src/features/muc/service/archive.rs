@@ -13,9 +13,9 @@ use tracing::{debug, warn};
 use crate::features::muc::affiliation::Role;
 use crate::features::muc::handler::{self, RoomContext, RoomInput};
 use crate::features::muc::retraction;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::step::RoomStep;
-use crate::router::Router;
 use crate::router::archive::id::ArchiveId;
 use crate::router::archive::rooms::SenderVisibility;
 use crate::util::supervision::spawn;
@@ -54,7 +54,7 @@ impl Default for ArchiveReadLimits {
     }
 }
 
-impl Router {
+impl MucService {
     /// Lets a room on this node handle a stanza, and returns the changes of the room and the
     /// stanzas to send. If the stanza is to be archived, it gets its position in the room's
     /// archive. `None`: this node is not the room's home node.
@@ -65,8 +65,8 @@ impl Router {
         room_context: RoomContext<'_>,
     ) -> Option<RoomStep> {
         let mut step = None;
-        self.archive().with_room_archive(name, &mut |archive| {
-            let mut replica = self.muc.replicas.get_mut(name.as_str());
+        self.router.archive().with_room_archive(name, &mut |archive| {
+            let mut replica = self.replicas.get_mut(name.as_str());
             let Some(RoomReplica::Home(home)) = replica.as_deref_mut() else { return None };
             let context = RoomContext { archive, ..room_context };
             let result = step.insert(handler::handle_stanza(&mut home.state, input, context));
@@ -87,7 +87,7 @@ impl Router {
         room_context: RoomContext<'_>,
         is_on: bool,
     ) -> Result<RoomStep, StanzaError> {
-        if let Some(change) = self.archive().room_choice_change(name, is_on) {
+        if let Some(change) = self.router.archive().room_choice_change(name, is_on) {
             self.modules.durable.change([change]).await.inspect_err(|error| {
                 warn!(%error, room = %name, "cannot store whether a room has an archive");
             })?;
@@ -111,7 +111,7 @@ impl Router {
         }
         // if the disk is slower, the message is retracted only in the history, not in the archive
         let found =
-            timeout(DISK_TIME_MAX, self.archive().find_room_message(name, id)).await.ok()?;
+            timeout(DISK_TIME_MAX, self.router.archive().find_room_message(name, id)).await.ok()?;
         found.unwrap_or_else(|error| {
             warn!(%error, room = %name, "cannot read the archive of a room");
             None
@@ -121,7 +121,7 @@ impl Router {
     /// Whether a moderator of a room has sent the stanza. Always false if this node is not the
     /// room's home node.
     fn is_from_moderator(&self, name: &BareJid, stanza: &Stanza) -> bool {
-        let replica = self.muc.replicas.get(name.as_str());
+        let replica = self.replicas.get(name.as_str());
         let Some(RoomReplica::Home(home)) = replica.as_deref() else { return false };
         let occupant = stanza.from.as_ref().and_then(|from| home.state.occupant_by_jid(from));
         occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
@@ -129,7 +129,7 @@ impl Router {
 
     /// Replaces a message that a moderator has retracted by its tombstone.
     pub(super) async fn store_tombstone(&self, name: &BareJid, id: ArchiveId, tombstone: &Bytes) {
-        let archive = self.archive();
+        let archive = self.router.archive();
         if let Err(error) = archive.replace_room_message(name, id, tombstone.clone()).await {
             warn!(%error, room = %name, "a retracted message is still in the archive of its room");
         }
@@ -139,7 +139,7 @@ impl Router {
     /// room cannot be entered before the archive is deleted, because its occupants must not see the
     /// old messages.
     pub(super) async fn clear_archive(&self, name: &BareJid) {
-        while let Err(error) = self.archive().clear_room(name).await {
+        while let Err(error) = self.router.archive().clear_room(name).await {
             warn!(%error, room = %name, "cannot delete the archive of a room; trying again");
             sleep(RETRY_PAUSE).await;
         }
@@ -148,12 +148,12 @@ impl Router {
     /// Waits for the disks if too many of the room's messages are not stored yet: the backup node
     /// keeps only a limited number of them.
     pub(super) async fn wait_for_disks(&self, name: &BareJid) {
-        let is_behind = match self.muc.replicas.get(name.as_str()).as_deref() {
+        let is_behind = match self.replicas.get(name.as_str()).as_deref() {
             Some(RoomReplica::Home(home)) => home.is_behind(),
             _ => false,
         };
         if is_behind && self.modules.durable.store_error().is_none() {
-            let flushed = timeout(DISK_TIME_MAX, self.archive().flush()).await;
+            let flushed = timeout(DISK_TIME_MAX, self.router.archive().flush()).await;
             if flushed.is_err() {
                 warn!(room = %name, "the disks are too slow for the messages of a room");
             }
@@ -167,23 +167,22 @@ impl Router {
         request: Stanza,
         visibility: SenderVisibility,
     ) {
-        let Some(router) = self.this.upgrade() else { return };
-        let Ok(waiting_permit) =
-            Arc::clone(&self.muc.archive_read_limits.waiting).try_acquire_owned()
+        let Some(service) = self.this.upgrade() else { return };
+        let Ok(waiting_permit) = Arc::clone(&self.archive_read_limits.waiting).try_acquire_owned()
         else {
             debug!(room = %name, "refused an archive request: too many are waiting");
             let busy = StanzaError::from(StanzaCondition::ResourceConstraint);
-            return self.bounce(&request, busy.with_type(ErrorType::Wait));
+            return self.router.bounce(&request, busy.with_type(ErrorType::Wait));
         };
         spawn(async move {
-            let reading_permit = router.muc.archive_read_limits.reading.acquire().await;
+            let reading_permit = service.archive_read_limits.reading.acquire().await;
             if request.kind == Kind::Iq(IqType::Set) {
-                router.wait_for_lost_node_changes().await;
+                service.router.wait_for_lost_node_changes().await;
             }
-            let archive = Arc::clone(router.archive());
+            let archive = Arc::clone(service.router.archive());
             match archive.answer_room_request(&name, &request, visibility).await {
-                Ok(stanzas) => router.answer_occupant(&request, stanzas),
-                Err(error) => router.bounce(&request, error),
+                Ok(stanzas) => service.answer_occupant(&request, stanzas),
+                Err(error) => service.router.bounce(&request, error),
             }
             drop((waiting_permit, reading_permit));
         });

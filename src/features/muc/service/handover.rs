@@ -15,12 +15,12 @@ use tracing::{debug, warn};
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest};
 use crate::features::muc::fork::Fork;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::{BackupReplica, RoomReplica, RoomSnapshot};
 use crate::features::muc::service::replica_message::{
     MESSAGE_BYTES_MAX, ReplicaMessage, encode_with_fork,
 };
 use crate::features::muc::service::topic::{HAND_OVER, SNAPSHOT_PART};
-use crate::router::Router;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
@@ -85,7 +85,7 @@ pub(super) struct SnapshotPartRequest {
 #[derive(Debug)]
 pub(super) struct NoReplicaAnswer;
 
-impl Router {
+impl MucService {
     /// Requests a node's replica of a room. Returns `Ok(None)` if the node has no replica.
     pub(super) async fn request_room_replica(
         &self,
@@ -97,7 +97,7 @@ impl Router {
                 // the node handed over the room at the first request, but its answer was lost: its
                 // replica is the room itself, not a copy
                 if let Some(replica) = replica.as_mut().filter(|_| attempt > 0)
-                    && replica.copy_of == Some(self.me())
+                    && replica.copy_of == Some(self.router.me())
                 {
                     replica.copy_of = None;
                 }
@@ -161,11 +161,11 @@ impl Router {
 
     /// Sends another node a part of a room that was offered to it. An empty answer means that the
     /// offer has expired.
-    pub(crate) fn answer_snapshot_part_request(&self, node_request: NodeRequest) {
+    pub(super) fn answer_snapshot_part_request(&self, node_request: NodeRequest) {
         let Ok(request) = postcard::from_bytes::<SnapshotPartRequest>(&node_request.body) else {
             return warn!("cannot decode a request for a part of a room");
         };
-        let offer = self.muc.snapshot_offers.get(&request.room);
+        let offer = self.snapshot_offers.get(&request.room);
         let part = offer.filter(|offer| offer.id == request.id).and_then(|offer| {
             let start = usize::try_from(request.offset).ok()?;
             let end = start.saturating_add(PART_BYTES).min(offer.bytes.len());
@@ -189,13 +189,13 @@ impl Router {
         if bytes.len() <= NODE_REQUEST_BYTES_MAX {
             return request.answer(bytes);
         }
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         let (id, length, room) =
             (rand::random::<u64>(), bytes.len() as u64, Box::from(name.as_str()));
-        self.muc.snapshot_offers.insert(Box::clone(&room), SnapshotOffer { id, bytes });
+        self.snapshot_offers.insert(Box::clone(&room), SnapshotOffer { id, bytes });
         spawn(async move {
             sleep(OFFER_TIME_MAX).await;
-            router.muc.snapshot_offers.remove_if(&room, |_, offer| offer.id == id);
+            service.snapshot_offers.remove_if(&room, |_, offer| offer.id == id);
         });
         let offer = postcard::to_stdvec(&(id, length)).expect("two numbers");
         request.answer([&[IN_PARTS][..], &offer].concat().into());
@@ -205,7 +205,7 @@ impl Router {
     /// has none. This node keeps a copy of the room until the new home node has confirmed that it
     /// has the room. Then this node becomes the backup node, or is told to delete the copy.
     pub(super) fn hand_over_room(&self, name: &BareJid, to: NodeId) -> Option<HandedOverReplica> {
-        let mut replica = self.muc.replicas.get_mut(name.as_str())?;
+        let mut replica = self.replicas.get_mut(name.as_str())?;
         let (snapshot, backup_node) = match &*replica {
             RoomReplica::Home(home) => (home.snapshot(), home.backup_node),
             RoomReplica::Backup(copy) => {
@@ -230,17 +230,17 @@ impl Router {
         spawn(async move {
             for _ in 0..REMINDERS_MAX {
                 sleep(CONFIRM_TIME_MAX).await;
-                let Some(router) =
-                    this.upgrade().filter(|router| router.is_room_handover_unconfirmed(&name))
+                let Some(service) =
+                    this.upgrade().filter(|service| service.is_room_handover_unconfirmed(&name))
                 else {
                     return;
                 };
                 debug!(room = %name, "the new home node has not confirmed a room; reminding it");
-                router.queue_room_check(name.clone(), None);
+                service.queue_room_check(name.clone(), None);
             }
-            if let Some(router) = this.upgrade()
+            if let Some(service) = this.upgrade()
                 && let Some(RoomReplica::Backup(copy)) =
-                    router.muc.replicas.get_mut(name.as_str()).as_deref_mut()
+                    service.replicas.get_mut(name.as_str()).as_deref_mut()
             {
                 copy.is_unconfirmed = false;
             }
@@ -248,7 +248,7 @@ impl Router {
     }
 
     pub(super) fn is_room_handover_unconfirmed(&self, name: &BareJid) -> bool {
-        let replica = self.muc.replicas.get(name.as_str());
+        let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Backup(copy)) if copy.is_unconfirmed)
     }
 }

@@ -17,13 +17,13 @@ use crate::cluster::node::{NodeId, NodeName};
 use crate::cluster::node_request::NodeRequest;
 use crate::features::muc::exit::remove_lost_sessions;
 use crate::features::muc::replica_merge::merge_replicas;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::handover::HandedOverReplica;
 use crate::features::muc::service::replica::{HomeReplica, RoomReplica, RoomSnapshot};
 use crate::features::muc::service::replica_message::ReplicaMessage;
 use crate::features::muc::service::room_rows;
 use crate::features::muc::state::RoomState;
 use crate::features::muc::step::RoomStep;
-use crate::router::Router;
 use crate::router::im::presence;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{BoundSession, SessionRef};
@@ -66,17 +66,16 @@ enum SeparatedNode {
     Gone,
 }
 
-impl Router {
+impl MucService {
     /// Checks all room replicas of this node after nodes have joined or gone.
-    pub fn check_rooms(&self, members: &Arc<ClusterMembers>) {
+    pub(super) fn check_rooms(&self, members: &Arc<ClusterMembers>) {
         self.record_forks();
         let previous = {
-            let mut known = self.muc.members.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.members.lock().unwrap_or_else(PoisonError::into_inner);
             known.replace(Arc::clone(members))
         };
-        self.muc.partial_messages.retain_nodes(members);
-        let rooms =
-            self.muc.replicas.iter().filter_map(|replica| BareJid::parse(replica.key()).ok());
+        self.partial_messages.retain_nodes(members);
+        let rooms = self.replicas.iter().filter_map(|replica| BareJid::parse(replica.key()).ok());
         let rooms: Vec<BareJid> = rooms.collect();
         rooms.into_iter().for_each(|room| self.queue_room_check(room, None));
         let has_lost_node = |previous: &ClusterMembers| {
@@ -90,7 +89,7 @@ impl Router {
     /// Records for each room whether a lost node has a replica too: the room may still exist on
     /// that node, on the other side of a network split.
     fn record_forks(&self) {
-        for mut replica in self.muc.replicas.iter_mut() {
+        for mut replica in self.replicas.iter_mut() {
             let (state, other) = match replica.value_mut() {
                 RoomReplica::Home(home) => (&mut home.state, home.backup_node),
                 RoomReplica::Backup(copy) => (&mut copy.state, Some(copy.home_node)),
@@ -107,7 +106,7 @@ impl Router {
         if self.modules.cluster.members().contains(other) {
             return;
         }
-        let before = self.muc.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let before = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(lost) = before.as_ref().and_then(|before| before.get(other)) {
             state.begin_fork(lost.node.name.as_str());
         }
@@ -118,30 +117,25 @@ impl Router {
     /// longer occupants, and get an answer that says so. `before` and `now`: the visible nodes
     /// before and after the loss.
     fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
-            for_each_caught(router.modules.sessions.all_local(), |session| {
-                router
+            for_each_caught(service.modules.sessions.all_local(), |session| {
+                service
                     .probe_rooms(&session, |room| !now.contains(before.home_node(room.as_bytes())));
             });
         });
     }
 
-    /// Announces a session that has resumed an earlier one to its chat rooms, which know only the
-    /// earlier session.
-    pub fn notify_rooms_of_resumption(&self, session: &BoundSession) {
-        self.probe_rooms(session, |_| true);
-    }
-
-    fn probe_rooms(&self, session: &BoundSession, is_selected: impl Fn(&str) -> bool) {
+    /// Sends a probe from a session to each room that it has entered and that `is_selected` accepts.
+    pub(super) fn probe_rooms(&self, session: &BoundSession, is_selected: impl Fn(&str) -> bool) {
         let directed: Vec<Jid> = {
             let sent_presence = session.sent_presence();
-            let rooms = sent_presence.directed_to.iter().filter(|to| self.muc.serves(to.domain()));
+            let rooms = sent_presence.directed_to.iter().filter(|to| self.serves(to.domain()));
             rooms.filter(|to| is_selected(to.bare_str())).cloned().collect()
         };
         for to in directed {
             let from = session.jid.as_jid().clone();
-            self.send_directed_presence(
+            self.route_session_presence(
                 session,
                 presence::empty_presence(PresenceType::Probe, from, Some(to)),
             );
@@ -149,11 +143,11 @@ impl Router {
     }
 
     pub(super) fn queue_room_check(&self, room: BareJid, replica_node: Option<NodeId>) {
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         let name = room.clone();
-        let queued = self.account_queues.push(room.as_str(), async move {
-            router.wait_for_lost_node_changes().await;
-            router.check_room(&name, replica_node).await;
+        let queued = self.router.account_queues.push(room.as_str(), async move {
+            service.router.wait_for_lost_node_changes().await;
+            service.check_room(&name, replica_node).await;
         });
         if queued.is_err() {
             warn!(%room, "a room's queue is full; its replicas are not checked");
@@ -166,8 +160,8 @@ impl Router {
     /// `replica_node`: another node that has reported a replica of the room.
     async fn check_room(&self, name: &BareJid, replica_node: Option<NodeId>) {
         let members = self.modules.cluster.members();
-        let (home, me) = (members.home_node(name.as_str().as_bytes()), self.me());
-        let copy_of = match self.muc.replicas.get(name.as_str()).as_deref() {
+        let (home, me) = (members.home_node(name.as_str().as_bytes()), self.router.me());
+        let copy_of = match self.replicas.get(name.as_str()).as_deref() {
             None if replica_node.is_none() => return,
             None => None,
             Some(RoomReplica::Backup(copy)) => Some(copy.home_node),
@@ -203,7 +197,7 @@ impl Router {
             has_awaited.fetch_or(is_awaited, Ordering::Relaxed);
             !members.contains(session_ref.owner) && !is_awaited
         };
-        let lost = match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+        let lost = match self.replicas.get_mut(name.as_str()).as_deref_mut() {
             Some(RoomReplica::Home(home)) => {
                 remove_lost_sessions(&mut home.state, is_lost, rand::random())
             }
@@ -229,10 +223,11 @@ impl Router {
         let (this, name) = (self.this.clone(), name.clone());
         spawn(async move {
             sleep(pause).await;
-            if let Some(router) = this.upgrade()
-                && replica_node.is_none_or(|other| router.modules.cluster.members().contains(other))
+            if let Some(service) = this.upgrade()
+                && replica_node
+                    .is_none_or(|other| service.modules.cluster.members().contains(other))
             {
-                router.queue_room_check(name, replica_node);
+                service.queue_room_check(name, replica_node);
             }
         });
     }
@@ -240,7 +235,7 @@ impl Router {
     /// Makes this node the room's home node, with the latest state of the room that any node has.
     pub(super) async fn become_room_home_node(&self, name: &BareJid) {
         let members = self.modules.cluster.members();
-        let own = match self.muc.replicas.get(name.as_str()).as_deref() {
+        let own = match self.replicas.get(name.as_str()).as_deref() {
             Some(RoomReplica::Home(_)) => return,
             Some(RoomReplica::Backup(copy)) => {
                 Some(HandedOverReplica { snapshot: copy.snapshot(), copy_of: copy.copy_of() })
@@ -280,7 +275,7 @@ impl Router {
                 self.send_replica_message(sender, name, &ReplicaMessage::DeleteCopy)
             });
         }
-        self.archive().take_over_room(name);
+        self.router.archive().take_over_room(name);
         let row = self.modules.durable.get(Table::Rooms, name.as_str().as_bytes());
         let row = row.unwrap_or_else(|error| {
             warn!(%error, room = %name, "cannot read a room's row; the room starts with default settings");
@@ -291,7 +286,7 @@ impl Router {
         state.closed = closed;
         let mut home = HomeReplica::new(state, 0);
         home.may_exist_elsewhere = may_exist_elsewhere;
-        self.muc.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
+        self.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
     }
 
     /// Requests a room's replica from all other nodes, and sorts the results together with `own`,
@@ -304,14 +299,14 @@ impl Router {
         own: Option<HandedOverReplica>,
     ) -> FoundReplicas {
         let requests = members.others().filter_map(|other| {
-            let (id, name, router) = (other.node.id, name.clone(), self.this.upgrade()?);
+            let (id, name, service) = (other.node.id, name.clone(), self.this.upgrade()?);
             Some(spawn(async move {
-                let replica = router.request_room_replica(&name, id).await;
+                let replica = service.request_room_replica(&name, id).await;
                 // a node that was lost in the meantime is not waited for
-                let is_silent = replica.is_err() && router.modules.cluster.members().contains(id);
+                let is_silent = replica.is_err() && service.modules.cluster.members().contains(id);
                 if is_silent {
                     // the silent node may have the room too
-                    router.check_room_later(&name, MERGE_RETRY_PAUSE, Some(id));
+                    service.check_room_later(&name, MERGE_RETRY_PAUSE, Some(id));
                 }
                 (id, replica.ok(), is_silent)
             }))
@@ -342,14 +337,14 @@ impl Router {
     /// Continues a room from a snapshot. Recent changes that may not have reached all occupants are
     /// delivered again before anything new; occupants who have got them do not get them twice.
     fn resume_room(&self, name: &BareJid, snapshot: RoomSnapshot) {
-        self.archive().take_over_room(name);
+        self.router.archive().take_over_room(name);
         let mut home = HomeReplica::new(snapshot.state.rebuild_indexes(), snapshot.epoch + 1);
         let delivery_tokens: Vec<_> =
             snapshot.recent_steps.iter().map(|_| DeliveryToken::default().child()).collect();
         for ((number, step), delivery_token) in snapshot.recent_steps.iter().zip(&delivery_tokens) {
             home.record_step((*number, step), delivery_token);
         }
-        self.muc.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
+        self.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
         for ((number, step), delivery_token) in snapshot.recent_steps.iter().zip(delivery_tokens) {
             self.deliver_numbered_room_step(name, (*number, step), &delivery_token);
             delivery_token.forwarded();
@@ -358,10 +353,10 @@ impl Router {
 
     /// Sends this node's replica of a room to another node, which is about to become the room's
     /// home node.
-    pub(crate) fn answer_replica_request(&self, request: NodeRequest) {
+    pub(super) fn answer_replica_request(&self, request: NodeRequest) {
         let name = std::str::from_utf8(&request.body).ok();
         let Some(name) = name.and_then(|name| BareJid::parse(name).ok()) else { return };
-        let replica = match self.muc.replicas.get(name.as_str()).as_deref() {
+        let replica = match self.replicas.get(name.as_str()).as_deref() {
             None => None,
             Some(RoomReplica::Backup(copy)) => {
                 Some(HandedOverReplica { snapshot: copy.snapshot(), copy_of: copy.copy_of() })
@@ -373,11 +368,11 @@ impl Router {
     }
 
     fn hand_over_in_room_queue(&self, name: BareJid, request: NodeRequest) {
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         let room = name.clone();
-        let queued = self.account_queues.push(name.as_str(), async move {
-            let replica = router.hand_over_room(&room, request.from);
-            router.answer_with_replica(&room, request, &replica);
+        let queued = self.router.account_queues.push(name.as_str(), async move {
+            let replica = service.hand_over_room(&room, request.from);
+            service.answer_with_replica(&room, request, &replica);
         });
         if queued.is_err() {
             warn!(room = %name, "a room's queue is full: it is not handed over");
@@ -414,7 +409,7 @@ impl Router {
 
     /// Merges the occupants and settings of another replica into the room.
     async fn merge_room_replica(&self, name: &BareJid, snapshot: RoomSnapshot) {
-        let step: RoomStep = match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+        let step: RoomStep = match self.replicas.get_mut(name.as_str()).as_deref_mut() {
             Some(RoomReplica::Home(home)) => {
                 info!(room = %name, "merging a room after a network split");
                 home.epoch = home.epoch.max(snapshot.epoch) + 1;
@@ -431,7 +426,7 @@ impl Router {
     /// visible again. If several such nodes were lost, the first one counts.
     fn separated_node(&self, name: &BareJid, members: &ClusterMembers) -> SeparatedNode {
         let lost: NodeName = {
-            let replica = self.muc.replicas.get(name.as_str());
+            let replica = self.replicas.get(name.as_str());
             let Some(RoomReplica::Home(home)) = replica.as_deref() else {
                 return SeparatedNode::None;
             };
@@ -441,7 +436,7 @@ impl Router {
             }
         };
         match members.named(&lost) {
-            Some(member) if member.node.id == self.me() => SeparatedNode::Gone,
+            Some(member) if member.node.id == self.router.me() => SeparatedNode::Gone,
             Some(member) => SeparatedNode::Visible(member.node.id),
             None if self.modules.cluster.is_removed(&lost) => SeparatedNode::Gone,
             None => SeparatedNode::StillLost,
@@ -450,16 +445,14 @@ impl Router {
 
     /// Records that no replica from the other side of a network split remains to be merged.
     fn end_fork(&self, name: &BareJid) {
-        if let Some(RoomReplica::Home(home)) =
-            self.muc.replicas.get_mut(name.as_str()).as_deref_mut()
-        {
+        if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.end_fork();
             home.is_backup_outdated = true;
         }
     }
 
     fn room_backup_node(&self, name: &BareJid) -> Option<NodeId> {
-        match self.muc.replicas.get(name.as_str()).as_deref() {
+        match self.replicas.get(name.as_str()).as_deref() {
             Some(RoomReplica::Home(home)) => home.backup_node,
             _ => None,
         }

@@ -1,7 +1,7 @@
 //! Chat rooms on several nodes (XEP-0045). A stanza for a room is sent to the room's home node, and
 //! handled there in the room's queue. The result is copied to the backup node before any occupant
 //! gets it (`replication`). So if the home node dies, the backup node has the room with all its
-//! occupants (`home_change`). `src/features/muc` decides what happens in a room.
+//! occupants (`home_change`). `features/muc` decides what happens in a room.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
@@ -10,6 +10,7 @@ pub mod admin;
 mod archive;
 mod handover;
 mod home_change;
+mod hooks;
 mod occupant_delivery;
 mod replica;
 mod replica_message;
@@ -23,7 +24,7 @@ mod vcard;
 mod wire_format;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use dashmap::DashMap;
@@ -46,6 +47,7 @@ use crate::router::account_queues::AccountQueueFull;
 use crate::router::archive::rooms::RoomArchiveState;
 use crate::router::dispatch::RouteContext;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::router::extension::Modules;
 use crate::sasl::hash::HashFunction;
 use crate::session_manager::cluster_secret::ClusterSecret;
 use crate::session_manager::dedup::DedupId;
@@ -59,17 +61,17 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
 /// The numbers by which nodes recognise requests about chat rooms.
-pub(crate) mod topic {
+mod topic {
     /// Request for the receiving node's replica of a room. The room's new home node sends it.
-    pub(crate) const HAND_OVER: u8 = 40;
+    pub(super) const HAND_OVER: u8 = 40;
     /// Request for the receiving node's public rooms of one domain.
-    pub(crate) const LIST_PUBLIC: u8 = 41;
+    pub(super) const LIST_PUBLIC: u8 = 41;
     /// Request for one part of a room that is too large to be handed over in one answer.
-    pub(crate) const SNAPSHOT_PART: u8 = 42;
+    pub(super) const SNAPSHOT_PART: u8 = 42;
     /// Request for a page of the receiving node's rooms, public or not.
-    pub(crate) const LIST_ALL: u8 = 43;
+    pub(super) const LIST_ALL: u8 = 43;
     /// Request to create, change or close a room whose home node is the receiving node.
-    pub(crate) const ADMIN_COMMAND: u8 = crate::admin::actions::rooms::TOPIC;
+    pub(super) const ADMIN_COMMAND: u8 = crate::admin::actions::rooms::TOPIC;
 }
 
 /// Maximum number of times that a stanza is sent from node to node in search of the room's home
@@ -81,13 +83,16 @@ const HOPS_MAX: u8 = 6;
 /// default.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum number of entries in [`Muc::routes`]. Above this limit, the entries of rooms to which no
+/// Maximum number of entries in [`MucService::routes`]. Above this limit, the entries of rooms to which no
 /// stanza is on its way are removed.
 const ROUTES_MAX: usize = 10_000;
 
-/// The room replicas of this node, and the routes to rooms on other nodes.
+/// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
 #[derive(Debug)]
-pub struct Muc {
+pub struct MucService {
+    this: Weak<Self>,
+    router: Arc<Router>,
+    modules: Arc<Modules>,
     config: Config,
     domains: BTreeSet<Box<str>>,
     /// The server's administrators, who may create a room again after it was closed.
@@ -111,7 +116,7 @@ pub struct Muc {
 }
 
 /// What this node keeps while a stanza is on its way to a room's home node: the stanza's delivery
-/// token, and its clone of the `Arc` in [`Muc::routes`], if it has one. As long as the clone
+/// token, and its clone of the `Arc` in [`MucService::routes`], if it has one. As long as the clone
 /// exists, later stanzas take the same route.
 #[derive(Debug)]
 struct RoomEnvelopeToken(
@@ -131,9 +136,9 @@ impl EnvelopeObserver for RoomEnvelopeToken {
     }
 }
 
-impl Muc {
+impl MucService {
     /// Number of rooms whose home node is this one.
-    pub(crate) fn home_room_count(&self) -> usize {
+    pub fn home_room_count(&self) -> usize {
         self.replicas
             .iter()
             .filter(|replica| matches!(replica.value(), RoomReplica::Home(_)))
@@ -143,17 +148,21 @@ impl Muc {
     /// Creates the chat room service for `domains`. `admins` are the administrators of the whole
     /// server.
     pub fn new(
+        router: &Arc<Router>,
         config: Config,
         domains: &[Domain],
         admins: BTreeSet<BareJid>,
         secret: Arc<ClusterSecret>,
-    ) -> Self {
+    ) -> Arc<Self> {
         let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
         let (replicas, routes) = (DashMap::new(), DashMap::new());
         let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());
         let (partial_messages, snapshot_offers) =
             (PartialReplicaMessages::default(), DashMap::new());
-        Self {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            router: Arc::clone(router),
+            modules: Arc::clone(&router.modules),
             config,
             domains,
             admins,
@@ -166,11 +175,11 @@ impl Muc {
             snapshot_offers,
             stored_room_counts: StoredRoomCounts::default(),
             rooms_max_warning: Mutex::default(),
-        }
+        })
     }
 
     /// Whether a domain has chat rooms.
-    pub fn serves(&self, domain: &str) -> bool {
+    fn serves(&self, domain: &str) -> bool {
         self.domains.contains(domain)
     }
 
@@ -186,25 +195,16 @@ impl Muc {
         }
         route.clone()
     }
-}
 
-impl Router {
-    /// Delivers directed presence. If the recipient is a chat room, the room is told which session
-    /// has sent the stanza.
-    pub(crate) fn send_directed_presence(&self, session: &BoundSession, stanza: Stanza) {
-        let is_for_room = stanza.to.as_ref().is_some_and(|to| self.muc.serves(to.domain()));
-        match is_for_room {
-            true => {
-                let session_ref = SessionRef { owner: self.me(), number: session.number };
-                self.route_to_muc(stanza, Some(session_ref), RouteContext::default());
-            }
-            false => self.route_with(stanza, RouteContext::default()),
-        }
+    /// Sends directed presence to a room, and tells the room which session of this node has sent it.
+    fn route_session_presence(&self, session: &BoundSession, presence: Stanza) {
+        let session_ref = SessionRef { owner: self.router.me(), number: session.number };
+        self.route_to_muc(presence, Some(session_ref), RouteContext::default());
     }
 
     /// Handles a stanza for a room, an occupant or the service itself. `session_ref` is the session
     /// that has sent the stanza, if it is directed presence from a client of this server.
-    pub(crate) fn route_to_muc(
+    pub(super) fn route_to_muc(
         &self,
         stanza: Stanza,
         session_ref: Option<SessionRef>,
@@ -223,18 +223,18 @@ impl Router {
         }
         // a former home node handles stanzas until the room is handed over
         let home = match self.has_home_replica(&room) {
-            true => self.me(),
+            true => self.router.me(),
             false => self.modules.cluster.members().home_node(room.as_str().as_bytes()),
         };
         // a returned stanza is sent directly to the current home node, before later stanzas
         let (to, route_guard) = match context.is_repeated {
             true => (home, None),
             false => {
-                let (to, route_guard) = self.muc.route_to(room.as_str(), home);
+                let (to, route_guard) = self.route_to(room.as_str(), home);
                 (to, Some(route_guard))
             }
         };
-        if to == self.me() || context.hops >= HOPS_MAX {
+        if to == self.router.me() || context.hops >= HOPS_MAX {
             return self.queue_in_room(
                 &room,
                 RoomInput { stanza, session_ref, dedup_id: context.dedup_id },
@@ -272,7 +272,7 @@ impl Router {
 
     /// Sends a stanza for a room again, because another node has not accepted it. It goes to the
     /// room's current home node.
-    pub(crate) fn handle_returned_room_stanza(
+    pub(super) fn handle_returned_room_stanza(
         &self,
         header: &EnvelopeHeader,
         stanza: Stanza,
@@ -305,24 +305,24 @@ impl Router {
         context: RouteContext,
         route_guard: Option<Arc<()>>,
     ) {
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         let name = room.clone();
         let context = match input.stanza.kind {
             Kind::Message(_) => RouteContext {
-                token: context.token.with_queue_duty(self.recovery(), &input.stanza),
+                token: context.token.with_queue_duty(self.router.recovery(), &input.stanza),
                 ..context
             },
             _ => context,
         };
-        let queued = self.account_queues.push_with(
+        let queued = self.router.account_queues.push_with(
             room.as_str(),
             (input, context),
             |(input, context)| async move {
                 // the home node need not wait: it has the latest state of the room
-                if !router.has_home_replica(&name) {
-                    router.wait_for_lost_node_changes().await;
+                if !service.has_home_replica(&name) {
+                    service.router.wait_for_lost_node_changes().await;
                 }
-                router.handle_in_room(&name, input, context).await;
+                service.handle_in_room(&name, input, context).await;
                 drop(route_guard);
             },
         );
@@ -335,7 +335,7 @@ impl Router {
                     self.retry_leave(stanza, session_ref, dedup_id);
                     context.token.forwarded();
                 }
-                _ => self.return_to_sender(
+                _ => self.router.return_to_sender(
                     &stanza,
                     context,
                     StanzaCondition::ResourceConstraint.into(),
@@ -347,10 +347,10 @@ impl Router {
     /// Sends unavailable presence to a room again after a pause, because the room's queue was full
     /// and the client will not repeat it. There are never more such repetitions than occupants.
     fn retry_leave(&self, stanza: Stanza, session_ref: Option<SessionRef>, dedup_id: DedupId) {
-        let Some(router) = self.this.upgrade() else { return };
+        let Some(service) = self.this.upgrade() else { return };
         spawn(async move {
             tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
-            router.route_to_muc(
+            service.route_to_muc(
                 stanza,
                 session_ref,
                 RouteContext { dedup_id, ..RouteContext::default() },
@@ -362,7 +362,7 @@ impl Router {
     async fn handle_in_room(&self, name: &BareJid, input: RoomInput, context: RouteContext) {
         if !self.has_home_replica(name) {
             let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
-            if home != self.me() && context.hops < HOPS_MAX {
+            if home != self.router.me() && context.hops < HOPS_MAX {
                 return self.send_to_room_node(home, input, context, None);
             }
             self.become_room_home_node(name).await;
@@ -381,9 +381,9 @@ impl Router {
             self.clear_room_data(name).await;
         }
         let secret = if is_entering { self.occupant_id_key() } else { Vec::new() };
-        let (config, now) = (&self.muc.config, SystemTime::now());
+        let (config, now) = (&self.config, SystemTime::now());
         let from = input.stanza.from.as_ref().map(Jid::bare);
-        let is_admin = is_entering && from.is_some_and(|from| self.muc.admins.contains(&from));
+        let is_admin = is_entering && from.is_some_and(|from| self.admins.contains(&from));
         let archive = RoomArchiveState::Unavailable;
         let archived_message = self.find_retracted_message(name, &input.stanza).await;
         let vcard = self.vcard_for(name, &input.stanza);
@@ -410,7 +410,7 @@ impl Router {
             (None, None) => Ok(step),
         };
         let step = step.unwrap_or_else(|error| {
-            self.bounce(&input.stanza, error);
+            self.router.bounce(&input.stanza, error);
             RoomStep::default()
         });
         let (archive_access, has_ended) =
@@ -457,7 +457,7 @@ impl Router {
 
     /// Removes a room from memory, because it has ended or is completely on disk.
     fn unload_room(&self, name: &BareJid) {
-        if let Some((_, RoomReplica::Home(home))) = self.muc.replicas.remove(name.as_str())
+        if let Some((_, RoomReplica::Home(home))) = self.replicas.remove(name.as_str())
             && let Some(backup_node) = home.backup_node
         {
             self.send_replica_message(backup_node, name, &ReplicaMessage::DeleteCopy);
@@ -467,7 +467,7 @@ impl Router {
     /// Why the sender of `stanza` may not create the room `name`; `None`: the sender may.
     fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
-        let config = &self.muc.config;
+        let config = &self.config;
         if !self.modules.serves(from.domain()) && !config.creation_by_others {
             return Some(StanzaCondition::NotAllowed.into());
         }
@@ -483,8 +483,7 @@ impl Router {
         }
         let RoomCount { total, owned } = self.count_rooms(&from.bare());
         if total >= config.rooms_max {
-            let mut warning =
-                self.muc.rooms_max_warning.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut warning = self.rooms_max_warning.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(refused) = warning.record_event() {
                 warn!(
                     rooms = total,
@@ -504,7 +503,7 @@ impl Router {
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
-        for replica in &self.muc.replicas {
+        for replica in &self.replicas {
             if let RoomReplica::Home(home) = replica.value()
                 && home.state.exists()
             {
@@ -518,7 +517,7 @@ impl Router {
             }
         }
         // the count of stored rooms includes those in memory, but is incomplete right after a start
-        let stored = self.muc.stored_room_counts.count(account);
+        let stored = self.stored_room_counts.count(account);
         RoomCount {
             total: temporary.total + persistent.total,
             owned: temporary.owned + persistent.owned.max(stored.owned),
@@ -528,39 +527,39 @@ impl Router {
     /// The key for computing occupant ids (XEP-0421). It is derived from the cluster's secret, so
     /// it is the same on all nodes.
     fn occupant_id_key(&self) -> Vec<u8> {
-        HashFunction::Sha256.hmac(&*self.muc.secret.secret(), b"urn:xmpp:occupant-id:0")
+        HashFunction::Sha256.hmac(&*self.secret.secret(), b"urn:xmpp:occupant-id:0")
     }
 
     /// Whether this node has the room itself, not only a backup copy. A former home node has the
     /// room until it is handed over to the new one.
     fn has_home_replica(&self, name: &BareJid) -> bool {
-        matches!(self.muc.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_)))
+        matches!(self.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_)))
     }
 
     /// Whether a room has neither occupants nor history, so that everything about it is on disk.
     fn is_room_completely_stored(&self, name: &BareJid) -> bool {
-        let replica = self.muc.replicas.get(name.as_str());
+        let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.is_idle())
     }
 
     /// Whether another node may have the room, because it did not answer when this node took over
     /// the room.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
-        let replica = self.muc.replicas.get(name.as_str());
+        let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.may_exist_elsewhere)
     }
 
     fn room_exists_here(&self, name: &BareJid) -> bool {
-        let replica = self.muc.replicas.get(name.as_str());
+        let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.exists())
     }
 
     /// Number of rooms on this node whose home node is another one by now. They must be handed over
     /// before this node may stop.
-    pub(crate) fn rooms_to_hand_over(&self) -> usize {
-        let (members, me) = (self.modules.cluster.members(), self.me());
+    pub(super) fn rooms_to_hand_over(&self) -> usize {
+        let (members, me) = (self.modules.cluster.members(), self.router.me());
         let is_elsewhere = |name: &str| members.home_node(name.as_bytes()) != me;
-        let replicas = self.muc.replicas.iter();
+        let replicas = self.replicas.iter();
         replicas
             .filter(|replica| {
                 matches!(replica.value(), RoomReplica::Home(_)) && is_elsewhere(replica.key())

@@ -16,6 +16,7 @@ use crate::cluster::core_events::ReturnReason;
 use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use crate::cluster::node::NodeId;
 use crate::features::muc::room_parts::OccupantSession;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::stanzas::{self, without_recipient};
 use crate::features::muc::state::RoomState;
@@ -23,7 +24,7 @@ use crate::features::muc::step::{RoomOutput, RoomRecipients, RoomStep};
 use crate::net::outbox::OutboxItem;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::HookVerdict;
-use crate::router::{Router, session_ref};
+use crate::router::session_ref;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{
@@ -128,7 +129,7 @@ impl NodeEnvelopes {
     }
 }
 
-impl Router {
+impl MucService {
     /// Delivers the stanzas that the room's latest event (`step`) has caused.
     pub(super) fn deliver_room_step(
         &self,
@@ -136,7 +137,7 @@ impl Router {
         step: &RoomStep,
         delivery_token: &DeliveryToken,
     ) {
-        let number = match self.muc.replicas.get(name.as_str()).as_deref() {
+        let number = match self.replicas.get(name.as_str()).as_deref() {
             Some(RoomReplica::Home(home)) if step.is_replicated() => home.state.steps,
             Some(RoomReplica::Home(home)) => home.state.steps + 1,
             _ => return,
@@ -153,11 +154,11 @@ impl Router {
         (number, step): (u64, &RoomStep),
         delivery_token: &DeliveryToken,
     ) {
-        if !matches!(self.muc.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_))) {
+        if !matches!(self.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_))) {
             return;
         }
         if let Some(message) = step.archived_message() {
-            self.archive().archive_room_message(
+            self.router.archive().archive_room_message(
                 name,
                 step.dedup_id,
                 message,
@@ -166,7 +167,7 @@ impl Router {
         }
         let mut deliveries = OccupantDeliveries::default();
         for output in &step.outputs {
-            match self.muc.replicas.get(name.as_str()).as_deref() {
+            match self.replicas.get(name.as_str()).as_deref() {
                 Some(RoomReplica::Home(home)) => {
                     self.collect_deliveries(&home.state, number, output, &mut deliveries);
                 }
@@ -177,8 +178,10 @@ impl Router {
             }
         }
         self.send_to_occupants(&mut deliveries, true, step.dedup_id, delivery_token);
-        if let Some(message) = &step.private_message {
-            self.archive_room_message(message);
+        if let Some(message) = &step.private_message
+            && let Some(archive) = self.router.archive_routing()
+        {
+            archive.archive_room_message(&self.router, message);
         }
     }
 
@@ -216,7 +219,7 @@ impl Router {
         }
         for (to, stanza) in std::mem::take(&mut deliveries.elsewhere) {
             match Stanza::parse_bytes(stanza) {
-                Ok(stanza) => self.route(Stanza { to: Some(to), ..stanza }),
+                Ok(stanza) => self.router.route(Stanza { to: Some(to), ..stanza }),
                 Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
             }
         }
@@ -326,7 +329,7 @@ impl Router {
         dedup_id: DedupId,
         delivery_token: &DeliveryToken,
     ) {
-        if node == self.me() {
+        if node == self.router.me() {
             return self.write_to_occupants(stanzas, dedup_id);
         }
         let body = postcard::to_stdvec(stanzas).expect("it has only fields that postcard knows");
@@ -338,7 +341,7 @@ impl Router {
     /// Handles an envelope with a room's stanzas that the node `by` has not accepted. If the queue
     /// to that node was full, or the envelope is too large, the envelope is dropped, and the node's
     /// sessions miss the stanzas. Otherwise it is sent again if the node is still visible.
-    pub(crate) fn handle_returned_occupant_envelope(
+    pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
         envelope: Bytes,
@@ -356,7 +359,7 @@ impl Router {
     }
 
     /// Delivers an envelope from a room on another node to sessions of this node.
-    pub(crate) fn receive_occupant_envelope(&self, body: &Bytes, dedup_id: DedupId) {
+    pub(super) fn receive_occupant_envelope(&self, body: &Bytes, dedup_id: DedupId) {
         match postcard::from_bytes::<Vec<OccupantStanza>>(body) {
             Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id),
             Err(error) => warn!(%error, "cannot decode stanzas from a room"),
@@ -377,13 +380,13 @@ impl Router {
             for number in recipients {
                 let session = sessions.entry(*number).or_insert_with(|| {
                     let session = self.modules.sessions.local(*number);
-                    let session = session.or_else(|| self.former_session(*number));
+                    let session = session.or_else(|| self.router.former_session(*number));
                     session.filter(|session| !session.dedup_window().contains(dedup_id))
                 });
                 // a session that has ended and was not resumed leaves the room separately
                 let Some(session) = session else { continue };
                 stanza.to = Some(session.jid.as_jid().clone());
-                if self.local_router.filter_arriving(&stanza) != HookVerdict::Pass {
+                if self.router.local_router.filter_arriving(&stanza) != HookVerdict::Pass {
                     trace!("stanza from a room dropped: the recipient blocks it");
                     continue;
                 }
@@ -406,22 +409,22 @@ impl Router {
         match self.modules.sessions.write(number, bytes, DeliveryToken::default(), 0) {
             Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
-                self.report_messages_of_session(session, &[message]);
+                self.router.report_messages_of_session(session, &[message]);
             }
             Err(SessionWriteError::SessionEnded(OutboxItem { bytes, token })) => {
                 // by this id, the new session recognises the stanza if the room has got another
                 // home node, which sends it again
                 let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
-                match self.forward_to_successor(number, item) {
+                match self.router.forward_to_successor(number, item) {
                     Ok(()) => {}
                     // too many stanzas wait for the new session
-                    Err(item) if self.former_session(number).is_some() => {
-                        self.reroute_in_task(vec![item]);
+                    Err(item) if self.router.former_session(number).is_some() => {
+                        self.router.reroute_in_task(vec![item]);
                     }
                     Err(item) => item.token.returned(),
                 }
             }
-            Err(SessionWriteError::Overflow(items)) => self.reroute_in_task(items),
+            Err(SessionWriteError::Overflow(items)) => self.router.reroute_in_task(items),
         }
     }
 }

@@ -13,12 +13,12 @@ use tracing::{debug, warn};
 use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use crate::cluster::node::NodeId;
 use crate::features::muc::fork::Fork;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::{BackupReplica, RoomReplica};
 use crate::features::muc::service::replica_message::{
     ReplicaMessage, encode_message, split_into_envelopes,
 };
 use crate::features::muc::step::RoomStep;
-use crate::router::Router;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::jid::BareJid;
@@ -49,7 +49,7 @@ impl EnvelopeObserver for CopyAckSignal {
     fn on_processed(self: Arc<Self>) {}
 }
 
-impl Router {
+impl MucService {
     /// Copies a change of a room (`step`) to the backup node. Waits until the backup node has
     /// accepted it, at most [`COPY_TIME_MAX`].
     pub(super) async fn replicate_room_step(
@@ -58,9 +58,7 @@ impl Router {
         step: &RoomStep,
         delivery_token: &DeliveryToken,
     ) {
-        if let Some(RoomReplica::Home(home)) =
-            self.muc.replicas.get_mut(name.as_str()).as_deref_mut()
-        {
+        if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.record_step((home.state.steps, step), delivery_token);
         }
         self.replicate_room(name, Some(step)).await;
@@ -73,7 +71,7 @@ impl Router {
     pub(super) async fn replicate_room(&self, name: &BareJid, step: Option<&RoomStep>) {
         for _ in 0..TRIES_MAX {
             let members = self.modules.cluster.members();
-            let next = members.backup_node(name.as_str().as_bytes(), self.me());
+            let next = members.backup_node(name.as_str().as_bytes(), self.router.me());
             let Some((message, former)) = self.next_replica_message(name, next, step) else {
                 return;
             };
@@ -99,7 +97,7 @@ impl Router {
             if timeout(COPY_TIME_MAX, accepted).await.is_err() {
                 return warn!(room = %name, node = %next, "the backup node does not accept a room");
             }
-            let replica = self.muc.replicas.get(name.as_str());
+            let replica = self.replicas.get(name.as_str());
             match replica.as_deref() {
                 // the copy was refused or returned: try again
                 Some(RoomReplica::Home(home)) if home.backup_node.is_none() => {}
@@ -113,9 +111,7 @@ impl Router {
 
     /// Records that the backup node has the whole room, or that there is no backup node.
     fn confirm_room_backup(&self, name: &BareJid) {
-        if let Some(RoomReplica::Home(home)) =
-            self.muc.replicas.get_mut(name.as_str()).as_deref_mut()
-        {
+        if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.mark_replicated();
         }
     }
@@ -130,7 +126,7 @@ impl Router {
         next: Option<NodeId>,
         step: Option<&RoomStep>,
     ) -> Option<(Option<ReplicaMessage>, Option<NodeId>)> {
-        let mut replica = self.muc.replicas.get_mut(name.as_str())?;
+        let mut replica = self.replicas.get_mut(name.as_str())?;
         let RoomReplica::Home(home) = &mut *replica else { return None };
         // a step above this limit is hardly smaller than the whole room
         let fits = step.is_none_or(|step| step.bytes() <= STEP_BYTES_MAX);
@@ -169,7 +165,7 @@ impl Router {
     }
 
     /// Handles a message about a room from another node.
-    pub(crate) fn receive_replica_message(&self, from: NodeId, body: &Bytes) {
+    pub(super) fn receive_replica_message(&self, from: NodeId, body: &Bytes) {
         let Ok(((name, message), rest)) =
             postcard::take_from_bytes::<(Box<str>, ReplicaMessage)>(body)
         else {
@@ -178,7 +174,7 @@ impl Router {
         match message {
             ReplicaMessage::Part { offset, length, bytes } => {
                 if let Some(snapshot) =
-                    self.muc.partial_messages.add_part((from, &name), (offset, length), &bytes)
+                    self.partial_messages.add_part((from, &name), (offset, length), &bytes)
                 {
                     self.receive_replica_message(from, &snapshot);
                 }
@@ -193,12 +189,12 @@ impl Router {
                 // the new home node may be lost, and another one may have the room
                 let is_home = |home| home == from || !members.contains(home);
                 let is_copy = |replica: &RoomReplica| matches!(replica, RoomReplica::Backup(copy) if is_home(copy.home_node));
-                self.muc.replicas.remove_if(&name, |_, replica| is_copy(replica));
+                self.replicas.remove_if(&name, |_, replica| is_copy(replica));
             }
             ReplicaMessage::Snapshot(mut snapshot) => {
                 snapshot.state.fork = Fork::decode(rest);
                 let members = self.modules.cluster.members();
-                let is_newer = match self.muc.replicas.get(&name).as_deref() {
+                let is_newer = match self.replicas.get(&name).as_deref() {
                     None => true,
                     Some(RoomReplica::Backup(copy)) => {
                         copy.epoch <= snapshot.epoch
@@ -210,15 +206,14 @@ impl Router {
                 };
                 match is_newer {
                     true => drop(
-                        self.muc
-                            .replicas
+                        self.replicas
                             .insert(name, RoomReplica::Backup(BackupReplica::new(*snapshot, from))),
                     ),
                     false => debug!(room = %name, "two nodes have the same room"),
                 }
             }
             ReplicaMessage::Step { epoch, number, delivered_up_to, step } => {
-                let mut replica = self.muc.replicas.get_mut(&name);
+                let mut replica = self.replicas.get_mut(&name);
                 let Some(RoomReplica::Backup(copy)) = replica.as_deref_mut() else { return };
                 if copy.home_node != from || copy.epoch != epoch {
                     return;
@@ -226,7 +221,7 @@ impl Router {
                 if !copy.apply_step((number, delivered_up_to), *step) {
                     drop(replica);
                     warn!(room = %name, "a step of a room is missing; its copy is deleted");
-                    self.muc.replicas.remove(&name);
+                    self.replicas.remove(&name);
                 }
             }
         }
@@ -234,11 +229,11 @@ impl Router {
 
     /// Handles a message about a room that did not reach the backup node `by`. The next update goes
     /// to the room's current backup node, and contains the whole room.
-    pub(crate) fn handle_undelivered_replica_message(&self, by: NodeId, body: &Bytes) {
+    pub(super) fn handle_undelivered_replica_message(&self, by: NodeId, body: &Bytes) {
         let Ok((name, _)) = postcard::from_bytes::<(Box<str>, ReplicaMessage)>(body) else {
             return;
         };
-        if let Some(RoomReplica::Home(home)) = self.muc.replicas.get_mut(&name).as_deref_mut()
+        if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(&name).as_deref_mut()
             && home.backup_node == Some(by)
         {
             home.backup_node = None;

@@ -7,9 +7,9 @@ use tracing::warn;
 use crate::features::muc::closed_room::{self, ClosedRoom};
 use crate::features::muc::merge::{become_stored_room, close_room, merge_row};
 use crate::features::muc::room_parts::StoredRoom;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::{KnownRoomRow, RoomReplica};
 use crate::features::muc::step::{RoomRowAction, RoomStep};
-use crate::router::Router;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::store::Table;
 use crate::store::change::{ChangeError, DurableChange};
@@ -28,7 +28,7 @@ pub(super) fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>)
     (closed, room)
 }
 
-impl Router {
+impl MucService {
     /// Writes or removes the row of a persistent room, if the change of the room (`step`) affects
     /// it.
     pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) {
@@ -40,7 +40,7 @@ impl Router {
             }
             (RoomRowAction::Remove, None) => DurableChange::remove(Table::Rooms, name.as_str()),
             (RoomRowAction::Write, _) => {
-                let replica = self.muc.replicas.get(name.as_str());
+                let replica = self.replicas.get(name.as_str());
                 let Some(RoomReplica::Home(home)) = replica.as_deref() else { return };
                 known =
                     step.row_before.as_ref().or(home.row.content.as_ref()).map(StoredRoom::encode);
@@ -50,7 +50,7 @@ impl Router {
             }
         };
         let result = self.write_room_row(name, change, known).await;
-        self.muc.stored_room_counts.record(name, written.as_ref());
+        self.stored_room_counts.record(name, written.as_ref());
         if let Err(error) = result {
             // two nodes have the room in memory, and its row is written with the next change
             return warn!(%error, room = %name, "cannot store a room's row");
@@ -60,9 +60,7 @@ impl Router {
         let stored = stored.ok().flatten();
         let stored = stored
             .and_then(|(stamp, row)| Some((stamp, StoredRoom::decode(without_field_times(&row))?)));
-        if let Some(RoomReplica::Home(home)) =
-            self.muc.replicas.get_mut(name.as_str()).as_deref_mut()
-        {
+        if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             match written {
                 Some(room) => home.row.record_written(room, stored),
                 None => home.row = KnownRoomRow::default(),
@@ -98,7 +96,7 @@ impl Router {
     /// room would be deleted when the temporary one ends.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
         let changes = self.modules.durable.write_count_of_owner(Table::Rooms, name.as_str());
-        match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+        match self.replicas.get_mut(name.as_str()).as_deref_mut() {
             Some(RoomReplica::Home(home)) if home.row_changes != Some(changes) => {
                 home.row_changes = Some(changes);
             }
@@ -111,8 +109,7 @@ impl Router {
             Ok(None) => return,
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
-        let step = match (self.muc.replicas.get_mut(name.as_str()).as_deref_mut(), decode_row(&row))
-        {
+        let step = match (self.replicas.get_mut(name.as_str()).as_deref_mut(), decode_row(&row)) {
             (Some(RoomReplica::Home(home)), (Some(closed), _))
                 if home.state.stored.settings.is_persistent && !home.row.is_applied(stamp) =>
             {

@@ -12,10 +12,10 @@ use crate::cluster::node_request::NodeRequest;
 use crate::features::muc::closed_room::ClosedRoom;
 use crate::features::muc::disco;
 use crate::features::muc::room_parts::StoredRoom;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::service::topic::LIST_PUBLIC;
 use crate::features::muc::state::RoomState;
-use crate::router::Router;
 use crate::store::Table;
 use crate::store::change::DurableChange;
 use crate::store::fields::without_field_times;
@@ -46,7 +46,7 @@ const LIST_TIME_MAX: Duration = Duration::from_secs(2);
 /// Addresses and names of rooms.
 pub(super) type RoomNames = BTreeMap<BareJid, Box<str>>;
 
-impl Router {
+impl MucService {
     /// Handles a stanza for the service itself.
     pub(super) fn handle_service_stanza(&self, stanza: Stanza) {
         let child = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
@@ -58,32 +58,32 @@ impl Router {
             // the service ignores presence
             (Kind::Presence(_), _) => return,
             (Kind::Iq(IqType::Get), DISCO_INFO | DISCO_ITEMS) if has_node() => {
-                return self.bounce(&stanza, StanzaCondition::ItemNotFound.into());
+                return self.router.bounce(&stanza, StanzaCondition::ItemNotFound.into());
             }
             (Kind::Iq(IqType::Get), DISCO_INFO) => disco::service_info().to_bytes(CLIENT),
             (Kind::Iq(IqType::Get), DISCO_ITEMS) => return self.answer_disco_items(stanza),
             (Kind::Iq(IqType::Get), PING) => Bytes::new(),
-            _ => return self.bounce(&stanza, StanzaCondition::ServiceUnavailable.into()),
+            _ => return self.router.bounce(&stanza, StanzaCondition::ServiceUnavailable.into()),
         };
         if let Some(result) = stanza.result(payload) {
-            self.route_with(result, Default::default());
+            self.router.route_with(result, Default::default());
         }
     }
 
     /// Answers with the public rooms of all nodes.
     fn answer_disco_items(&self, stanza: Stanza) {
-        let (Some(router), Some(to)) = (self.this.upgrade(), stanza.to.clone()) else { return };
+        let (Some(service), Some(to)) = (self.this.upgrade(), stanza.to.clone()) else { return };
         spawn(async move {
             let domain = Bytes::copy_from_slice(to.domain().as_bytes());
-            let members = router.modules.cluster.members();
+            let members = service.modules.cluster.members();
             let requests = members.others().map(|other| {
-                let (id, cluster) = (other.node.id, Arc::clone(&router.modules.cluster));
+                let (id, cluster) = (other.node.id, Arc::clone(&service.modules.cluster));
                 let domain = domain.clone();
                 spawn(async move { cluster.request(id, LIST_PUBLIC, domain, LIST_TIME_MAX).await })
             });
             let requests: Vec<_> = requests.collect();
-            let mut names = router.public_rooms_here(to.domain());
-            names.extend(router.public_rooms_on_disk(to.domain()));
+            let mut names = service.public_rooms_here(to.domain());
+            names.extend(service.public_rooms_on_disk(to.domain()));
             for answer in requests {
                 if let Ok(Ok(answer)) = answer.await
                     && let Ok(more) = postcard::from_bytes::<RoomNames>(&answer)
@@ -93,14 +93,14 @@ impl Router {
             }
             let list = disco::room_items(limit_room_list(names.into_iter())).to_bytes(CLIENT);
             if let Some(result) = stanza.result(list) {
-                router.route_with(result, Default::default());
+                service.router.route_with(result, Default::default());
             }
         });
     }
 
     /// Answers another node with the public rooms that are in this node's memory and whose home
     /// node is this one.
-    pub(crate) fn answer_public_rooms_request(&self, request: NodeRequest) {
+    pub(super) fn answer_public_rooms_request(&self, request: NodeRequest) {
         let names = self.public_rooms_here(&String::from_utf8_lossy(&request.body));
         let answer = postcard::to_stdvec(&names).expect("names can be written");
         request.answer(answer.into());
@@ -110,7 +110,7 @@ impl Router {
         let is_listed =
             |state: &RoomState| state.stored.settings.is_public && state.jid.domain() == domain;
         let name = |state: &RoomState| (state.jid.clone(), state.title().into());
-        let replicas = self.muc.replicas.iter();
+        let replicas = self.replicas.iter();
         let rooms = replicas.filter_map(|replica| match replica.value() {
             RoomReplica::Home(home) => is_listed(&home.state).then(|| name(&home.state)),
             RoomReplica::Backup(_) => None,
@@ -151,12 +151,12 @@ impl Router {
     /// Deletes the rows of rooms that were closed long ago, each in its room's queue, because the
     /// room may be created again at this moment.
     fn remove_expired_closed_rooms(&self, keys: Vec<Vec<u8>>) {
-        let (members, me) = (self.modules.cluster.members(), self.me());
+        let (members, me) = (self.modules.cluster.members(), self.router.me());
         for key in keys.into_iter().filter(|key| members.home_node(key) == me) {
             let (durable, room) =
                 (Arc::clone(&self.modules.durable), String::from_utf8_lossy(&key).into_owned());
             // if the queue is full, the row is deleted with the next list
-            let _ = self.account_queues.push(&room, async move {
+            let _ = self.router.account_queues.push(&room, async move {
                 let row = durable.get(Table::Rooms, &key).ok().flatten();
                 let now = now_seconds();
                 if row.is_none_or(|row| !ClosedRoom::is_expired_row(without_field_times(&row), now))

@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::cluster::members::ClusterMembers;
 use crate::features::muc::closed_room::persistent_room;
 use crate::features::muc::room_parts::StoredRoom;
-use crate::router::Router;
+use crate::features::muc::service::MucService;
 use crate::store::Table;
 use crate::store::fields::without_field_times;
 use crate::util::supervision::spawn;
@@ -148,20 +148,20 @@ impl StoredRoomCounts {
     }
 }
 
-impl Router {
+impl MucService {
     /// Counts the persistent rooms again in the background, if that is due.
     pub(super) fn update_stored_room_counts(&self) {
         let members = self.modules.cluster.members();
-        let Some(router) = self.this.upgrade() else { return };
-        if !self.muc.stored_room_counts.begin_count(&members) {
+        let Some(service) = self.this.upgrade() else { return };
+        if !self.stored_room_counts.begin_count(&members) {
             return;
         }
         spawn(async move {
-            let reader = Arc::clone(&router);
+            let reader = Arc::clone(&service);
             let read = move || reader.read_room_owners(&members);
             // a panic has been logged
             let counted = tokio::task::spawn_blocking(read).await.ok().flatten();
-            router.muc.stored_room_counts.finish_count(counted);
+            service.stored_room_counts.finish_count(counted);
         });
     }
 
@@ -181,7 +181,7 @@ impl Router {
                 if members.home_node(&room) == members.me()
                     && let Some(stored) = persistent_room(without_field_times(&row))
                 {
-                    let counts = &self.muc.stored_room_counts;
+                    let counts = &self.stored_room_counts;
                     owners.apply(counts.owners_change(&room, Some(&stored)));
                 }
             }

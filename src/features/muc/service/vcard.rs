@@ -4,17 +4,17 @@ use bytes::Bytes;
 use tracing::warn;
 
 use crate::features::muc::handler::RoomInput;
+use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::step::RoomStep;
 use crate::features::muc::vcard::{announce_vcard, needs_vcard};
-use crate::router::Router;
 use crate::store::Table;
 use crate::store::change::{ChangeError, DurableChange};
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-impl Router {
+impl MucService {
     /// The vCard of a room, if the room needs it to handle this stanza.
     pub(super) fn vcard_for(&self, name: &BareJid, stanza: &Stanza) -> Option<Bytes> {
         if !needs_vcard(stanza) {
@@ -43,7 +43,7 @@ impl Router {
         vcard: &Bytes,
     ) -> Result<RoomStep, StanzaError> {
         self.store_vcard(name, vcard).await?;
-        match self.muc.replicas.get_mut(name.as_str()).as_deref_mut() {
+        match self.replicas.get_mut(name.as_str()).as_deref_mut() {
             Some(RoomReplica::Home(home)) => Ok(announce_vcard(&mut home.state, request, vcard)),
             Some(RoomReplica::Backup(_)) | None => Err(StanzaCondition::ItemNotFound.into()),
         }

@@ -1,0 +1,100 @@
+//! The hooks by which the router calls the service for components.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::cluster::ephemeral_rows::RowChange;
+use crate::cluster::members::ClusterMembers;
+use crate::cluster::node::NodeId;
+use crate::cluster::node_request::NodeRequest;
+use crate::component::delivery::ComponentService;
+use crate::component::privileged_iq;
+use crate::router::dispatch::RouteContext;
+use crate::router::domain_service::{
+    DomainService, PrivilegedHooks, ReturnedEnvelope, retry_context,
+};
+use crate::router::envelope::EnvelopeCommand;
+use crate::session_manager::session::SessionRef;
+use crate::xmpp::jid::{FullJid, Jid};
+use crate::xmpp::stanza::Stanza;
+
+impl DomainService for ComponentService {
+    fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
+        self.route_to_component(stanza, context)
+    }
+
+    fn has_command(&self, command: &EnvelopeCommand) -> bool {
+        matches!(command, EnvelopeCommand::ComponentInstance(_))
+    }
+
+    fn receive_envelope(
+        &self,
+        _from: NodeId,
+        command: EnvelopeCommand,
+        content: Bytes,
+        context: RouteContext,
+    ) {
+        let EnvelopeCommand::ComponentInstance(number) = command else {
+            return context.token.returned();
+        };
+        self.write_to_instance(SessionRef { owner: self.router.me(), number }, content, context);
+    }
+
+    /// The instance was lost with its node, or its node is visible again. Routing the stanza again
+    /// chooses another instance if needed.
+    fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
+        let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
+        self.router.reroute(returned.content, context);
+    }
+
+    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
+        if request.topic != privileged_iq::TOPIC {
+            return Some(request);
+        }
+        self.handle_privileged_iq_request(request);
+        None
+    }
+
+    fn rows_changed(&self, changes: &[RowChange]) {
+        self.handle_component_rows(changes);
+    }
+
+    fn members_changed(&self, _members: &Arc<ClusterMembers>) {
+        self.handle_component_membership();
+    }
+
+    fn privileged_hooks(&self) -> Option<&dyn PrivilegedHooks> {
+        Some(self)
+    }
+}
+
+impl PrivilegedHooks for ComponentService {
+    fn delegate(&self, request: Stanza) -> Option<Stanza> {
+        self.delegate_to_component(request)
+    }
+
+    fn handle_delegated_answer(&self, answer: &Stanza) {
+        self.unwrap_delegated_answer(answer);
+    }
+
+    fn presence_broadcast(&self, presence: &Stanza) {
+        self.send_presence_to_observers(presence);
+    }
+
+    fn presence_received(&self, account: &Jid, presence: &Stanza) {
+        self.send_contact_presence_to_observers(account, presence);
+    }
+
+    fn node_needs_presence(&self, node: NodeId) {
+        self.resend_presence_to_observers_on(node);
+    }
+
+    fn nodes_lost(&self) {
+        self.send_all_presence_to_observers();
+    }
+
+    fn sessions_lost(&self, sessions: &[FullJid]) {
+        self.tell_local_instances_of_loss(sessions);
+    }
+}

@@ -1,0 +1,103 @@
+//! The hooks by which the router calls the chat room service.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::cluster::members::ClusterMembers;
+use crate::cluster::node::NodeId;
+use crate::cluster::node_request::NodeRequest;
+use crate::features::muc::service::{MucService, topic};
+use crate::router::UnfinishedWork;
+use crate::router::dispatch::RouteContext;
+use crate::router::domain_service::{DomainService, ReturnedEnvelope};
+use crate::router::envelope::EnvelopeCommand;
+use crate::session_manager::session::BoundSession;
+use crate::xmpp::stanza::Stanza;
+
+impl MucService {
+    fn is_addressee_of(&self, stanza: &Stanza) -> bool {
+        stanza.to.as_ref().is_some_and(|to| self.serves(to.domain()))
+    }
+}
+
+impl DomainService for MucService {
+    fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
+        if !self.is_addressee_of(&stanza) {
+            return Some((stanza, context));
+        }
+        self.route_to_muc(stanza, None, context);
+        None
+    }
+
+    fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
+        if !self.is_addressee_of(&presence) {
+            return Some(presence);
+        }
+        self.route_session_presence(session, presence);
+        None
+    }
+
+    fn has_command(&self, command: &EnvelopeCommand) -> bool {
+        matches!(
+            command,
+            EnvelopeCommand::Room(_) | EnvelopeCommand::RoomReplica | EnvelopeCommand::Occupants
+        )
+    }
+
+    fn receive_envelope(
+        &self,
+        from: NodeId,
+        command: EnvelopeCommand,
+        content: Bytes,
+        context: RouteContext,
+    ) {
+        match command {
+            EnvelopeCommand::Room(session_ref) => {
+                return self.router.parse_for_routing(content, context, |stanza, context| {
+                    self.route_to_muc(stanza, session_ref, context)
+                });
+            }
+            EnvelopeCommand::RoomReplica => self.receive_replica_message(from, &content),
+            _ => self.receive_occupant_envelope(&content, context.dedup_id),
+        }
+        context.token.delivered();
+    }
+
+    fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
+        let ReturnedEnvelope { by, reason, envelope, header, content, token } = returned;
+        match header.command {
+            EnvelopeCommand::Room(_) => self.router.parse_from_node(content, |stanza| {
+                self.handle_returned_room_stanza(&header, stanza, token)
+            }),
+            EnvelopeCommand::RoomReplica => self.handle_undelivered_replica_message(by, &content),
+            _ => self.handle_returned_occupant_envelope((by, reason), envelope, token),
+        }
+    }
+
+    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
+        match request.topic {
+            topic::HAND_OVER => self.answer_replica_request(request),
+            topic::LIST_PUBLIC => self.answer_public_rooms_request(request),
+            topic::SNAPSHOT_PART => self.answer_snapshot_part_request(request),
+            topic::LIST_ALL => self.answer_room_page_request(request),
+            topic::ADMIN_COMMAND => self.handle_room_command(request),
+            _ => return Some(request),
+        }
+        None
+    }
+
+    fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        self.check_rooms(members);
+    }
+
+    /// Announces a session that has resumed an earlier one to its chat rooms, which know only the
+    /// earlier session.
+    fn session_resumed(&self, session: &BoundSession) {
+        self.probe_rooms(session, |_| true);
+    }
+
+    fn add_unfinished_work(&self, work: &mut UnfinishedWork) {
+        work.chat_rooms += self.rooms_to_hand_over();
+    }
+}
