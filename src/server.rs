@@ -204,6 +204,9 @@ pub async fn serve(
         Arc::clone(&accounts),
     ));
     let abuse = abuse::new_abuse(&config, (&durable, &contacts, &sessions));
+    let mut shared = hyper::http::Extensions::new();
+    shared.insert(Arc::clone(&invites));
+    shared.insert(Arc::clone(&abuse));
     let modules = Arc::new(extension::Modules {
         domains,
         muc_domains,
@@ -217,8 +220,8 @@ pub async fn serve(
         contacts,
         offline,
         last_activity: Arc::new(LastSeen::new(Arc::clone(&durable))),
-        invites: Arc::clone(&invites),
-        abuse: Arc::clone(&abuse),
+        preapprovals: Arc::<Invites>::clone(&invites),
+        shared,
     });
     let extensions: Vec<Box<dyn Extension>> = im::all(&config.im)
         .into_iter()

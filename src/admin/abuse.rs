@@ -11,6 +11,7 @@ use crate::admin::control_protocol::{
     AbuseReportInfo, AbuseRequest, BlockInfo, ControlResponse, ReportedMessage,
 };
 use crate::admin::responses::{done, failed, name_older_nodes};
+use crate::features::abuse::AbuseFilter;
 use crate::features::abuse::block_table::BlockRow;
 use crate::features::abuse::blocks::BlockTarget;
 use crate::features::abuse::reports::StoredAbuseReport;
@@ -46,7 +47,7 @@ pub async fn run(admin: &Admin, request: AbuseRequest) -> ControlResponse {
         AbuseRequest::ReportsRemove { mut ids } => {
             let mut counted_ids = BTreeSet::new();
             ids.retain(|id| counted_ids.insert(id.clone()));
-            match admin.modules.abuse.reports.remove(&ids).await {
+            match AbuseFilter::of(&admin.modules).reports.remove(&ids).await {
                 Ok(None) if ids.len() == 1 => done("1 report removed"),
                 Ok(None) => done(format!("{} reports removed", ids.len())),
                 Ok(Some(missing)) => failed(format!("there is no report {missing}")),
@@ -133,6 +134,6 @@ pub fn list_reports(
     from: &str,
     limit: usize,
 ) -> Result<(Vec<AbuseReportInfo>, Option<String>), StoreError> {
-    let (reports, next) = admin.modules.abuse.reports.page(from, limit)?;
+    let (reports, next) = AbuseFilter::of(&admin.modules).reports.page(from, limit)?;
     Ok((reports.into_iter().map(AbuseReportInfo::from).collect(), next))
 }

@@ -13,7 +13,6 @@ use crate::admin::control_protocol::{
     ContactSettings, ControlResponse, OfflineMessageInfo, RosterContact,
 };
 use crate::admin::responses::{command_response, done, failed, parse_bare_jid, stored_on};
-use crate::features::time::utc;
 use crate::router::im::config::Config;
 use crate::router::im::roster_admin::mirrored;
 use crate::session_manager::account_commands::{AccountCommand, AccountCommandError};
@@ -22,6 +21,7 @@ use crate::session_manager::subscription::SubscriptionState;
 use crate::store::Table;
 use crate::util::unix_time::system_time;
 use crate::xml::element::Element;
+use crate::xmpp::date::utc;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::VCARD;
 use crate::xmpp::stanza::Stanza;

@@ -5,11 +5,11 @@ use crate::admin::actions::accounts::{AccountDetails, AccountFilter};
 use crate::admin::actions::{ActionError, accounts};
 use crate::admin::control_protocol::{BannedAccount, ControlResponse, UserInfo};
 use crate::admin::responses::{done, failed, stored_on};
-use crate::features::time::utc;
 use crate::session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandResult,
 };
 use crate::units::Span;
+use crate::xmpp::date::utc;
 use crate::xmpp::jid::BareJid;
 
 /// Maximum number of accounts in one response. If there are more, the response says where the next

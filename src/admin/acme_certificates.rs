@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::Admin;
 use crate::admin::acme::CertificateStatus;
-use crate::features::time::utc;
+use crate::xmpp::date::utc;
 
 /// A certificate that the cluster orders by ACME.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

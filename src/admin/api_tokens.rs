@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
 use crate::admin::Admin;
-use crate::features::time::utc;
 use crate::sasl::hash::HashFunction;
 use crate::store::change::{ChangeError, DurableChange, Precondition};
 use crate::store::engine::StoreError;
 use crate::store::{Table, key_of};
 use crate::util::unix_time::{now_seconds, system_time};
+use crate::xmpp::date::utc;
 
 /// First part of the key of a token's row; the id of the token follows.
 const SETTING_NAME: &str = "API tokens";

@@ -14,11 +14,11 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::parse_x509_certificate;
 
-use crate::features::time::utc;
 use crate::net::peer_certificate::{Roots, S2sCertificateError, names_domain};
 use crate::net::tls::Certificates;
 use crate::util::metrics;
 use crate::util::unix_time::since_1970;
+use crate::xmpp::date::utc;
 use crate::xmpp::jid::Domain;
 
 /// Certificates that expire within this time are reported. Automatic renewal takes place a month

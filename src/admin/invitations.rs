@@ -9,10 +9,11 @@ use crate::admin::control_protocol::{
     ControlResponse, InvitationInfo, InvitationsRequest, NewInvitation, PendingRegistration,
 };
 use crate::admin::responses::{done, failed};
+use crate::features::invitations::Invites;
 use crate::features::invitations::{CreatedInvitation, ListedInvitation};
-use crate::features::time::utc;
 use crate::store::engine::StoreError;
 use crate::units::Span;
+use crate::xmpp::date::utc;
 
 impl From<CreatedInvitation> for NewInvitation {
     fn from(created: CreatedInvitation) -> Self {
@@ -66,7 +67,7 @@ pub async fn run(admin: &Admin, request: InvitationsRequest) -> ControlResponse 
             .map(|invitations| ControlResponse::Invitations { invitations })
             .map_err(ActionError::from),
         InvitationsRequest::Revoke { id } => {
-            let revoked = modules.invites.revoke(&id).await;
+            let revoked = Invites::of(modules).revoke(&id).await;
             revoked.map(|()| done(format!("{id} is revoked"))).map_err(ActionError::from)
         }
         InvitationsRequest::Registrations => registrations(admin)
@@ -90,7 +91,7 @@ pub async fn run(admin: &Admin, request: InvitationsRequest) -> ControlResponse 
 ///
 /// [`StoreError`].
 pub fn list(admin: &Admin) -> Result<Vec<InvitationInfo>, StoreError> {
-    Ok(admin.modules.invites.list()?.into_iter().map(InvitationInfo::from).collect())
+    Ok(Invites::of(&admin.modules).list()?.into_iter().map(InvitationInfo::from).collect())
 }
 
 /// The registrations that wait for an administrator, ordered by address.
@@ -99,7 +100,7 @@ pub fn list(admin: &Admin) -> Result<Vec<InvitationInfo>, StoreError> {
 ///
 /// [`StoreError`].
 pub fn registrations(admin: &Admin) -> Result<Vec<PendingRegistration>, StoreError> {
-    let waiting = admin.modules.invites.pending_registrations()?.into_iter();
+    let waiting = Invites::of(&admin.modules).pending_registrations()?.into_iter();
     let info = |registration: crate::features::invitations::approval::UnapprovedRegistration| {
         PendingRegistration {
             account: registration.account,

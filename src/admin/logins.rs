@@ -9,6 +9,7 @@ use crate::admin::actions::accounts::parse_account;
 use crate::admin::alarms::{self, Alarm};
 use crate::admin::report::ClusterStatus;
 use crate::cluster::node::NodeState;
+use crate::features::invitations::Invites;
 use crate::session_manager::failed_logins::{self, FailedLogins};
 use crate::util::unix_time::since_1970;
 use crate::xmpp::jid::BareJid;
@@ -90,7 +91,7 @@ fn account_obstacles(admin: &Admin, account: &BareJid) -> Result<(bool, Vec<Alar
         );
         return Ok((false, obstacle(words, cure)));
     }
-    if modules.invites.pending_credentials(account)?.is_some() {
+    if Invites::of(modules).pending_credentials(account)?.is_some() {
         let words = format!("{account} has registered, and waits for approval");
         let cure = format!("`jabiru user accept {account}` accepts it");
         return Ok((false, obstacle(words, cure)));

@@ -11,13 +11,13 @@ use crate::c2s::negotiation::{
 };
 use crate::c2s::pending_client::PendingClient;
 use crate::c2s::resumption::ResumedSession;
-use crate::features::time::utc;
 use crate::sasl::failure::SaslFailure;
 use crate::sasl::plain::PlainPasswordCheck;
 use crate::sasl::token::{FastTokenLogin, TokenMechanism};
 use crate::session_manager::accounts::login_tokens::IssuedLoginToken;
 use crate::session_manager::csi::CsiState;
 use crate::session_manager::session;
+use crate::xmpp::date::utc;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::namespaces::FAST;

@@ -6,11 +6,11 @@ use std::time::Instant;
 use tracing::info;
 
 use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::registration::NewAccountRequest;
 use crate::c2s::pending_client::PendingClient;
 use crate::features::invitations::registration::{
     Applicant, RegisterError, RegistrationOutcome, needs_approval,
 };
+use crate::features::register::request::NewAccountRequest;
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::{BareJid, Domain, Jid};

@@ -11,8 +11,8 @@ use crate::admin::control_protocol::{
 };
 use crate::admin::gone_nodes::GoneNode;
 use crate::admin::report::{ClusterStatus, NodeStatus};
-use crate::features::time::utc;
 use crate::util::unix_time::{since_1970, system_time};
+use crate::xmpp::date::utc;
 
 /// Table of all nodes, followed by a summary, everything that is wrong, and remarks that are no
 /// faults.

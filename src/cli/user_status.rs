@@ -10,8 +10,8 @@ use crate::cli::Exit;
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, print_json, print_response, send_request,
 };
-use crate::features::time::utc;
 use crate::util::unix_time::system_time;
+use crate::xmpp::date::utc;
 
 /// Arguments of `jabiru user status`.
 #[derive(Debug, Args)]

@@ -37,7 +37,7 @@ pub(super) async fn decide_admission(
     let Some(registry) = cluster.registry.get().and_then(Weak::upgrade) else {
         return AdmissionVerdict::ReturnNotStored;
     };
-    match registry.revoke_removal(&node.name).await {
+    match registry.readmit(&node.name).await {
         Ok(()) => {
             info!(node = %node.name, "a removed node was admitted again");
             AdmissionVerdict::Admitted

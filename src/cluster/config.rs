@@ -11,7 +11,6 @@ use crate::cluster::core_settings::CoreSettings;
 use crate::cluster::node::NodeName;
 use crate::cluster::protocol::Protocol;
 use crate::net::listen_address;
-use crate::store::events;
 use crate::units::Span;
 
 /// Settings of the configuration section `[cluster]`.
@@ -98,17 +97,6 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Settings of the durable tables: those in `[cluster]`, and defaults for the others.
-    pub fn durable_settings(&self) -> events::DurableSettings {
-        let defaults = events::DurableSettings::default();
-        let tombstones_kept = self.tombstones_kept.get();
-        // Connected nodes regularly compare their rows and record that these are equal. The
-        // interval of these comparisons must be much shorter than `tombstones_kept`, after which a
-        // node counts as having been away for too long.
-        let interval = defaults.comparison_interval.min(tombstones_kept / 8);
-        events::DurableSettings { tombstones_kept, comparison_interval: interval, ..defaults }
-    }
-
     /// How long a node may leave gossip unanswered before it counts as silent.
     pub(super) fn gossip_silence_max(&self) -> Duration {
         self.gossip_interval.get() * u32::from(self.phi) / 2

@@ -2,6 +2,8 @@
 //! Ephemeral rows say who is connected to which node. Envelopes are messages that the receiver must
 //! acknowledge. The driver writes the length before each frame.
 
+use crate::net::connections::config::STANZA_BYTES_MAX;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -25,6 +27,8 @@ const HEADER_BYTES_MAX: usize = 128;
 /// hold a body of this size on every path and in every protocol version. A larger delivery is
 /// returned to its sender at once.
 pub const ENVELOPE_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
+
+const _: () = assert!(STANZA_BYTES_MAX * 3 < ENVELOPE_BYTES_MAX);
 
 /// Maximum size of a frame in bytes before compression; a larger one is neither sent nor accepted.
 /// Four times [`FRAME_BYTES_MAX`], because rows compress to about a third.

@@ -34,6 +34,7 @@ use crate::cluster::events::{ClusterEventSender, ClusterEvents};
 use crate::cluster::frame::ENVELOPE_BYTES_MAX;
 use crate::cluster::frame::MeshFrame;
 use crate::cluster::history::{ClusterHistory, ClusterHistoryEvent};
+use crate::cluster::known_nodes::KnownNodes;
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::moment::Moment;
 use crate::cluster::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
@@ -42,7 +43,6 @@ use crate::cluster::peer_view::PeerView;
 use crate::cluster::protocol::Protocol;
 use crate::cluster::readiness_state::Readiness;
 use crate::cluster::seed_list::Seeds;
-use crate::store::node_registry::NodeRegistry;
 use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::supervision::lock;
 
@@ -86,7 +86,7 @@ pub struct Cluster {
     failing_stores: Mutex<BTreeSet<&'static str>>,
     /// Table of all nodes of the cluster, including removed ones. Set when the durable tables are
     /// open.
-    pub(crate) registry: OnceLock<Weak<NodeRegistry>>,
+    pub(crate) registry: OnceLock<Weak<dyn KnownNodes>>,
 }
 
 /// Deliveries of other nodes that upper modules have processed since the last flush.

@@ -2,8 +2,8 @@
 //! choice of home nodes.
 //!
 //! The protocol logic does no I/O: `core` consumes events with the current time and emits actions.
-//! Sockets and the clock are in `driver`, the secret that all nodes share in `keyring`, and tables
-//! on the disk in `durable`.
+//! Sockets and the clock are in `driver`, and the secret that all nodes share in `keyring`. Tables
+//! on the disk are in the module `store`.
 
 pub mod moment;
 pub mod node;
@@ -63,6 +63,7 @@ pub mod ack_duty;
 pub mod events;
 pub mod handle;
 pub mod history;
+pub mod known_nodes;
 pub mod node_request;
 pub mod peer_view;
 

@@ -22,7 +22,6 @@ use crate::cluster::node_request;
 use crate::cluster::proof::{AdmissionVerdict, HandshakeProof, HandshakeRequest, HandshakeRole};
 use crate::cluster::protocol::Protocol;
 use crate::cluster::seal::{DatagramOpener, DatagramSealer};
-use crate::store::node_registry::{NodeRow, Removal};
 use crate::util::wire_format::WireFormatTest;
 
 const FILE: &str = "cluster";
@@ -281,17 +280,5 @@ fn node_requests_keep_their_format() {
     let mut format_test = WireFormatTest::load(FILE, "questions");
     let body = Bytes::from_static(b"what?");
     format_test.check_encoding("a question", &node_request::encode_message(300, 9, body));
-    format_test.finish();
-}
-
-#[test]
-fn node_rows_keep_their_format() {
-    let mut format_test = WireFormatTest::load(FILE, "table nodes");
-    let member =
-        NodeRow { address: "192.0.2.1:4369".into(), version: "0.1.0".into(), removed: None };
-    let removal = Removal { by: "n0".into(), at: 1_790_000_000_000 };
-    let removed = NodeRow { removed: Some(removal), ..member.clone() };
-    format_test.check_codec("a member", &member, NodeRow::encode, NodeRow::decode);
-    format_test.check_codec("one that was removed", &removed, NodeRow::encode, NodeRow::decode);
     format_test.finish();
 }

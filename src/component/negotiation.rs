@@ -16,8 +16,8 @@ use sha1::{Digest, Sha1};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use crate::c2s::negotiation::messages::random_id;
 use crate::net::stanza_limit;
+use crate::util::random_id::random_id;
 use crate::xml::head::{Header, Raw};
 use crate::xml::header::write_header;
 use crate::xmpp::error::{StreamCondition, StreamError};

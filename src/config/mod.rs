@@ -65,7 +65,7 @@ pub struct Config {
     /// Sessions and offline messages.
     pub session_manager: crate::session_manager::config::Config,
     /// Message archives.
-    pub archive: crate::features::archive::config::Config,
+    pub archive: crate::router::archive::config::Config,
     /// Rosters and subscriptions.
     pub im: crate::router::im::config::Config,
     /// Shared groups that the configuration defines.

@@ -103,6 +103,10 @@ impl StanzaHooks for Carbons {
 }
 
 impl MessageHooks for Carbons {
+    fn is_copied(&self, message: &Stanza) -> bool {
+        is_eligible(message, CopySide::Received(&[], &[]))
+    }
+
     /// Removes `<private/>`, by which a client has told the servers not to copy the message (§9).
     fn clean_for_delivery(&self, message: &mut Stanza) {
         if let Some(payload) = without_private(&message.payload) {
@@ -188,11 +192,6 @@ fn contains_copy(stanza: &Stanza) -> bool {
 
 fn is_copy_element(element: &Element) -> bool {
     element.is("sent", CARBONS) || element.is("received", CARBONS)
-}
-
-/// Whether other sessions of the recipient get a copy of this message.
-pub fn is_copied(message: &Stanza) -> bool {
-    is_eligible(message, CopySide::Received(&[], &[]))
 }
 
 /// Whether other sessions of the sender or of the recipient, as `side` says, get a copy of a

@@ -9,11 +9,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::features::config::{Config, ExternalService};
-use crate::features::time::utc;
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::sasl::hash::HashFunction;
 use crate::util::unix_time::since_1970;
 use crate::xml::element::Element;
+use crate::xmpp::date::utc;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind};

@@ -29,7 +29,7 @@ pub mod vcard;
 pub mod vcard4;
 pub mod version;
 
-use crate::features::archive::config::Config as ArchiveConfig;
+use crate::router::archive::config::Config as ArchiveConfig;
 use crate::router::extension::Extension;
 use crate::xml::head::Raw;
 use crate::xml::pieces::pieces;

@@ -8,6 +8,7 @@ pub mod answer_timer;
 pub mod client_hello;
 pub mod connection;
 pub mod connections;
+pub mod dns_name;
 pub mod listen_address;
 pub mod listener;
 pub mod network;

@@ -16,7 +16,7 @@ use webpki::{
 use x509_parser::asn1_rs::{Any, Class, Error, FromDer, Sequence, Tag, ToDer};
 use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 
-use crate::s2s::manager::resolver::{server_name, to_ascii};
+use crate::net::dns_name::{server_name, to_ascii};
 use crate::xmpp::jid::Domain;
 
 /// Maximum number of certificates that are checked besides the server's own; further ones are

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use crate::features::pep::displayed_sync;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::extension::{Effect, HookVerdict};
@@ -63,7 +62,7 @@ impl Router {
     /// last message that the user has read (XEP-0490). Such a message also changes the sender's
     /// account.
     fn send_message(&self, mut stanza: Stanza, context: RouteContext) -> bool {
-        let marker = displayed_sync::take_marker(&mut stanza);
+        let marker = self.local_router.take_account_request(&mut stanza);
         let account = marker.as_ref().and_then(|marker| marker.to.as_ref()).map(Jid::bare);
         let changes_account = account.is_some();
         if let (Some(marker), Some(account)) = (marker, account) {

@@ -20,8 +20,6 @@ use bytes::Bytes;
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::cluster::handle::Cluster;
-use crate::features::abuse::AbuseFilter;
-use crate::features::invitations::Invites;
 use crate::router::archive::MessageArchive;
 use crate::router::archive::routing::ArchiveRouting;
 use crate::session_manager::access_model::AccessModel;
@@ -111,10 +109,22 @@ pub struct Modules {
     pub offline: Arc<OfflineStore>,
     /// When accounts were last online.
     pub last_activity: Arc<LastSeen>,
-    /// Invitations and registration.
-    pub invites: Arc<Invites>,
-    /// Protection against spam and abuse.
-    pub abuse: Arc<AbuseFilter>,
+    /// Invitations that approve a subscription in advance.
+    pub preapprovals: Arc<dyn Preapprovals>,
+    /// State that features share with each other and with operators' actions, by its type. The
+    /// router does not use it.
+    pub shared: hyper::http::Extensions,
+}
+
+/// Invitations with which an account approves subscription requests in advance (XEP-0379).
+pub trait Preapprovals: fmt::Debug + Send + Sync {
+    /// Whether `token` is a valid invitation of `account`. If so, it counts as used by `contact`.
+    fn approves<'a>(
+        &'a self,
+        token: &'a str,
+        account: &'a BareJid,
+        contact: &'a BareJid,
+    ) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
 }
 
 /// The context in which an extension answers one request.
@@ -458,8 +468,17 @@ pub trait StanzaHooks: fmt::Debug + Send + Sync {
 
 /// Hooks that change or copy every message of accounts of this server.
 pub trait MessageHooks: fmt::Debug + Send + Sync {
+    /// Removes a request to the sender's own account from a message that a client of this server
+    /// sends, and returns the request. The router handles it before the message.
+    fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
+        let _ = message;
+        None
+    }
+
     /// Removes from a message what the recipient's sessions must not get.
-    fn clean_for_delivery(&self, message: &mut Stanza);
+    fn clean_for_delivery(&self, message: &mut Stanza) {
+        let _ = message;
+    }
 
     /// Returns effects that send copies of a message to other sessions. `side` says whether these
     /// are sessions of the sender or of the recipient.
@@ -468,7 +487,17 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
         modules: &Modules,
         message: &Stanza,
         side: CopySide<'_>,
-    ) -> Vec<Effect>;
+    ) -> Vec<Effect> {
+        let _ = (modules, message, side);
+        Vec::new()
+    }
+
+    /// Whether [`Self::copies_for_sessions`] copies such a message for other sessions of its
+    /// recipient.
+    fn is_copied(&self, message: &Stanza) -> bool {
+        let _ = message;
+        false
+    }
 }
 
 /// Hooks for messages to clients that are not connected. They must return quickly: slow work

@@ -3,13 +3,13 @@
 
 use tracing::debug;
 
-use crate::features::time::utc;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::im::presence;
 use crate::session_manager::last_activity::LastActivity;
 use crate::util::supervision::spawn;
 use crate::xml::element::Element;
+use crate::xmpp::date::utc;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;
 use crate::xmpp::namespaces::{CLIENT, DELAY};

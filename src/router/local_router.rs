@@ -196,6 +196,17 @@ impl LocalRouter {
             && self.filter_arriving(stanza) == HookVerdict::Pass
     }
 
+    /// Removes a request to the sender's own account from a message, such as a read marker
+    /// (XEP-0490), and returns the request.
+    pub fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
+        self.message_hooks.iter().find_map(|hooks| hooks.take_account_request(message))
+    }
+
+    /// Whether other sessions of the recipient get a copy of this message (XEP-0280).
+    pub fn is_copied(&self, message: &Stanza) -> bool {
+        self.message_hooks.iter().any(|hooks| hooks.is_copied(message))
+    }
+
     /// Removes from a message what only servers need, such as `<private/>` (XEP-0280 §9).
     pub fn clean_for_delivery(&self, message: &mut Stanza) {
         self.message_hooks.iter().for_each(|hooks| hooks.clean_for_delivery(message));

@@ -11,7 +11,6 @@ use std::time::SystemTime;
 use bytes::{BufMut, Bytes, BytesMut};
 use tracing::warn;
 
-use crate::features::time::utc;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::extension::WaitingPlace;
@@ -20,6 +19,7 @@ use crate::session_manager::offline_rules::{OfflineDecision, decide_offline};
 use crate::util::metrics;
 use crate::util::supervision::fault;
 use crate::xml::element::Element;
+use crate::xmpp::date::utc;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;

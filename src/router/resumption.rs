@@ -14,7 +14,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
-use crate::features::carbons::is_copied;
 use crate::net::ack_window::AckWindow;
 use crate::net::outbox::OutboxItem;
 use crate::router::Router;
@@ -406,7 +405,10 @@ impl Router {
             }
             let stanza = Stanza::parse_bytes(item.bytes.clone()).ok().filter(is_message);
             let is_for_session = |stanza: &Stanza| stanza.to.as_ref() == Some(session.jid.as_jid());
-            has_copies && stanza.is_some_and(|stanza| is_for_session(&stanza) && is_copied(&stanza))
+            has_copies
+                && stanza.is_some_and(|stanza| {
+                    is_for_session(&stanza) && self.local_router.is_copied(&stanza)
+                })
         };
         // the account's other clients got a carbon copy when the message came (XEP-0280)
         let (copied, items): (Vec<_>, Vec<_>) = items.into_iter().partition(was_copied);

@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use crate::cluster::keyring::Keyring;
 use crate::component::registry::Components;
 use crate::config::Config;
+use crate::features::abuse::AbuseFilter;
 use crate::net::peer_certificate::Roots;
 use crate::net::tls::Certificates;
 use crate::router::Router;
@@ -57,7 +58,7 @@ impl Federation {
         });
         // cannot fail: invalid domains were refused when the configuration was read
         let rules = config.s2s_manager.clone().normalised().unwrap_or_default();
-        let blocked = Arc::clone(&modules.abuse.blocks.servers);
+        let blocked = Arc::clone(&AbuseFilter::of(modules).blocks.servers);
         let resolver = Arc::new(S2sResolver::new(&rules).map_err(ServerStartError::Resolver)?);
         let limits = config.s2s.limits();
         let bytes_max = limits.stanza_bytes_max;

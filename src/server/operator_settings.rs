@@ -9,10 +9,10 @@ use tokio::net::TcpListener;
 
 use crate::admin::ad_hoc_commands::Commands;
 use crate::admin::{Admin, api, http};
-use crate::c2s::negotiation::registration::RegistrationRules;
 use crate::config::Config;
 use crate::features::invitations::RegistrationPolicy;
 use crate::features::register::Register;
+use crate::features::register::request::RegistrationRules;
 use crate::features::server_info::ServerInfo;
 use crate::features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
 use crate::features::upload::disk_space::DiskSpace;

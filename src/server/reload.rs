@@ -10,6 +10,7 @@ use crate::cluster::cookie::COOKIE_VARIABLE;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::config::Config;
 use crate::config::difference::differing_keys;
+use crate::features::abuse::AbuseFilter;
 use crate::server::RunningServer;
 use crate::server::startup_checks::check;
 use crate::session_manager::groups;
@@ -111,7 +112,7 @@ impl RunningServer {
         }
         let groups = groups::config::definitions(&new.group);
         self.admin.modules.contacts.groups().configure(groups);
-        self.admin.modules.abuse.set_config(new.abuse.clone());
+        AbuseFilter::of(&self.admin.modules).set_config(new.abuse.clone());
         // copy only the keys that took effect, so that the next reload reports the others again
         self.configured.group = new.group;
         self.configured.log.level = new.log.level;

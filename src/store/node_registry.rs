@@ -14,6 +14,7 @@ use tracing::{info, warn};
 use crate::cluster::core_events::CoreEvent;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::handle::Cluster;
+use crate::cluster::known_nodes::{KnownNodes, NodeChange};
 use crate::cluster::node::{NodeName, NodeState};
 use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::store::engine::{Store, StoreError};
@@ -66,12 +67,32 @@ pub struct NodeRegistry {
 }
 
 impl NodeRow {
-    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
         postcard::from_bytes(value).ok()
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("postcard can encode all fields")
+    }
+}
+
+impl KnownNodes for NodeRegistry {
+    fn is_removed(&self, name: &NodeName) -> bool {
+        Self::is_removed(self, name)
+    }
+
+    fn addresses(&self) -> Vec<(NodeName, SocketAddr)> {
+        let me = self.cluster().me().name.as_str();
+        let rows = self.cached_rows();
+        let others = rows.iter().filter(|(name, row)| *name != me && row.removed.is_none());
+        let address = |(name, row): (&String, &NodeRow)| {
+            Some((name.parse().ok()?, row.address.parse().ok()?))
+        };
+        others.filter_map(address).collect()
+    }
+
+    fn readmit<'a>(&'a self, name: &'a NodeName) -> NodeChange<'a> {
+        Box::pin(async { self.revoke_removal(name).await.map_err(|error| error.to_string()) })
     }
 }
 
@@ -81,7 +102,7 @@ impl NodeRegistry {
     pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
         let registry = Arc::new(Self { durable, cache: ValueCache::default() });
         // this fails if the cluster has a registry already, which it keeps using
-        let _ = registry.cluster().registry.set(Arc::downgrade(&registry));
+        let _ = registry.cluster().registry.set(Arc::<Self>::downgrade(&registry));
         registry
     }
 
@@ -114,17 +135,6 @@ impl NodeRegistry {
     /// All nodes by name. If the table cannot be read, the last known rows are returned.
     pub fn rows(&self) -> BTreeMap<String, NodeRow> {
         BTreeMap::clone(&self.cached_rows())
-    }
-
-    /// Last addresses of all other nodes that were not removed.
-    pub(crate) fn addresses(&self) -> Vec<(NodeName, SocketAddr)> {
-        let me = self.cluster().me().name.as_str();
-        let rows = self.cached_rows();
-        let others = rows.iter().filter(|(name, row)| *name != me && row.removed.is_none());
-        let address = |(name, row): (&String, &NodeRow)| {
-            Some((name.parse().ok()?, row.address.parse().ok()?))
-        };
-        others.filter_map(address).collect()
     }
 
     /// Whether the node of this name was removed.
@@ -170,7 +180,7 @@ impl NodeRegistry {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub(crate) async fn revoke_removal(&self, name: &NodeName) -> Result<(), ChangeError> {
+    async fn revoke_removal(&self, name: &NodeName) -> Result<(), ChangeError> {
         let Some(row) = self.rows().remove(name.as_str()) else { return Ok(()) };
         self.write(name, &NodeRow { removed: None, ..row }).await.map(drop)
     }

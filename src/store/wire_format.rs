@@ -10,6 +10,7 @@ use crate::store::Table;
 use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::store::checksums::{ChecksumDelta, row_hash};
 use crate::store::layout;
+use crate::store::node_registry::{NodeRow, Removal};
 use crate::store::requests::{
     BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
     ChangeAnswer, ChangeRequest, FutureRowsReport, GroupChecksumsAnswer, GroupChecksumsRequest,
@@ -173,5 +174,17 @@ fn messages_about_rows_keep_their_format() {
     check_message(&mut format_test, "ranges", &ranges);
     check_message(&mut format_test, "last rows", &BucketRowsAnswer { rows, next: None });
     check_message(&mut format_test, "ahead", &FutureRowsReport { wall: 300, rows: future_rows });
+    format_test.finish();
+}
+
+#[test]
+fn node_rows_keep_their_format() {
+    let mut format_test = WireFormatTest::load("cluster", "table nodes");
+    let member =
+        NodeRow { address: "192.0.2.1:4369".into(), version: "0.1.0".into(), removed: None };
+    let removal = Removal { by: "n0".into(), at: 1_790_000_000_000 };
+    let removed = NodeRow { removed: Some(removal), ..member.clone() };
+    format_test.check_codec("a member", &member, NodeRow::encode, NodeRow::decode);
+    format_test.check_codec("one that was removed", &removed, NodeRow::encode, NodeRow::decode);
     format_test.finish();
 }

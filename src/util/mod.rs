@@ -5,6 +5,7 @@ pub mod drain;
 pub mod error_chain;
 pub mod log_rate_limiter;
 pub mod metrics;
+pub mod random_id;
 pub mod supervision;
 pub mod unix_time;
 #[cfg(test)]

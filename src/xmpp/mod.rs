@@ -4,6 +4,7 @@ pub mod application;
 pub mod circular;
 pub mod content;
 pub mod date;
+pub mod domain_pair;
 pub mod error;
 pub mod forwarded;
 pub mod jid;

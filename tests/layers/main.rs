@@ -59,34 +59,6 @@ const CYCLES: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// Files that still import a module that is not below their own.
-const UPWARD_IMPORTS: &[&str] = &[
-    "cluster/config.rs",
-    "cluster/handle.rs",
-    "cluster/wire_format.rs",
-    "component/negotiation.rs",
-    "features/invitations/mod.rs",
-    "features/invitations/registration.rs",
-    "features/muc/affiliation.rs",
-    "features/muc/service/admin.rs",
-    "features/muc/service/mod.rs",
-    "features/register/config.rs",
-    "features/register/mod.rs",
-    "features/server_info/consents.rs",
-    "features/server_info/mod.rs",
-    "net/connections/address_limiter.rs",
-    "net/connections/config.rs",
-    "net/peer_certificate.rs",
-    "router/client_stanzas.rs",
-    "router/envelope.rs",
-    "router/extension.rs",
-    "router/last_activity.rs",
-    "router/mod.rs",
-    "router/node_requests.rs",
-    "router/offline_storage.rs",
-    "router/resumption.rs",
-];
-
 /// Modules that may import all others.
 const TOP: [&str; 3] = ["cli", "main", "lib"];
 
@@ -124,8 +96,7 @@ fn modules_import_only_lower_layers() {
     let mut wrong = Vec::new();
     for (path, text) in sources() {
         let own = module(&path);
-        if TOP.contains(&own.as_str()) || UPWARD_IMPORTS.iter().any(|file| path == Path::new(file))
-        {
+        if TOP.contains(&own.as_str()) {
             continue;
         }
         let Some(layer) = layers.get(own.as_str()) else {

@@ -13,7 +13,7 @@ fn protocols_page_lists_the_announced_features() {
     let im = jabiru::router::im::all(&jabiru::router::im::config::Config::default());
     let xep = jabiru::features::all(
         &jabiru::features::config::Config::default(),
-        &jabiru::features::archive::config::Config::default(),
+        &jabiru::router::archive::config::Config::default(),
     );
     let room = jabiru::features::upload::disk_space::DiskSpace::new("uploads".into(), 0);
     let own = jabiru::server::operator_settings::operator_extensions(

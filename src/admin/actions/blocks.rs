@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::admin::actions::ActionError;
+use crate::features::abuse::AbuseFilter;
 use crate::features::abuse::block_table::BlockRow;
 use crate::features::abuse::blocks::{BlockError, BlockTarget};
 use crate::router::extension::Modules;
@@ -51,7 +52,7 @@ pub async fn block(
     if let Some(why) = reason_not_blockable(modules, target).await {
         return Err(ActionError::argument("target", why));
     }
-    let blocked = modules.abuse.blocks.block(target, reason, duration).await;
+    let blocked = AbuseFilter::of(modules).blocks.block(target, reason, duration).await;
     blocked.map(drop).map_err(|error| match error {
         BlockError::Full => ActionError::Refused(error.to_string()),
         BlockError::Change(_) => ActionError::Unable(error.to_string()),
@@ -64,7 +65,7 @@ pub async fn block(
 ///
 /// [`ActionError`].
 pub async fn unblock(modules: &Modules, target: &BlockTarget) -> Result<bool, ActionError> {
-    match modules.abuse.blocks.unblock(target).await {
+    match AbuseFilter::of(modules).blocks.unblock(target).await {
         Ok(_) => Ok(true),
         Err(ChangeError::Missing) => Ok(false),
         Err(error) => Err(ActionError::Unable(error.to_string())),
@@ -74,21 +75,25 @@ pub async fn unblock(modules: &Modules, target: &BlockTarget) -> Result<bool, Ac
 /// All blocks that operators have set and that have not expired, each with its target and its
 /// stored row.
 pub fn all(modules: &Modules) -> Vec<(BlockTarget, BlockRow)> {
-    modules.abuse.blocks.all()
+    AbuseFilter::of(modules).blocks.all()
 }
 
 /// Why a target cannot be blocked, or `None` if it can be. This service and its administrators must
 /// stay reachable.
 async fn reason_not_blockable(modules: &Modules, target: &BlockTarget) -> Option<String> {
-    let own = &modules.abuse.local;
+    let own = &AbuseFilter::of(modules).local;
     match target {
-        BlockTarget::Server(domain) if modules.abuse.is_local_domain(domain.as_str()) => {
+        BlockTarget::Server(domain)
+            if AbuseFilter::of(modules).is_local_domain(domain.as_str()) =>
+        {
             Some(format!("{domain} is served by this cluster itself"))
         }
         BlockTarget::Account(account) if own.domains.contains(account.domain()) => {
             Some(format!("{account} is an account of this service: `jabiru ban` bans it"))
         }
-        BlockTarget::Account(account) if modules.abuse.is_local_domain(account.domain()) => {
+        BlockTarget::Account(account)
+            if AbuseFilter::of(modules).is_local_domain(account.domain()) =>
+        {
             Some(format!("{account} belongs to this service"))
         }
         BlockTarget::Server(_) | BlockTarget::Account(_) => None,

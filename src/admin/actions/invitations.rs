@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::admin::actions::{ActionError, accounts};
+use crate::features::invitations::Invites;
 use crate::features::invitations::registration::RegisterError;
 use crate::features::invitations::{CreatedInvitation, InviteError, InviteOptions};
 use crate::router::extension::Modules;
@@ -89,7 +90,7 @@ pub async fn create(
         lifetime,
         ..InviteOptions::default()
     };
-    Ok(modules.invites.create(options).await?)
+    Ok(Invites::of(modules).create(options).await?)
 }
 
 /// Whether an administrator has this username, on any domain. Applications may not create
@@ -99,7 +100,7 @@ fn is_administrator(modules: &Modules, name: &str) -> bool {
         let domain = Domain::parse(admin.domain()).ok();
         domain.and_then(|domain| BareJid::of_account(name, &domain).ok()).as_ref() == Some(admin)
     };
-    modules.invites.policy().administrators.iter().any(is_its)
+    Invites::of(modules).policy().administrators.iter().any(is_its)
 }
 
 /// Accepts a registration that waits for approval: the account can be used from now on.
@@ -109,7 +110,7 @@ fn is_administrator(modules: &Modules, name: &str) -> bool {
 /// [`ActionError`].
 pub async fn accept(modules: &Modules, account: &str) -> Result<(), ActionError> {
     let jid = accounts::parse_account(account)?;
-    decision_result(account, modules.invites.accept(&jid).await)
+    decision_result(account, Invites::of(modules).accept(&jid).await)
 }
 
 /// Refuses a registration that waits for approval: the account is not created.
@@ -119,7 +120,7 @@ pub async fn accept(modules: &Modules, account: &str) -> Result<(), ActionError>
 /// [`ActionError`].
 pub async fn refuse(modules: &Modules, account: &str) -> Result<(), ActionError> {
     let jid = accounts::parse_account(account)?;
-    decision_result(account, modules.invites.refuse(&jid).await)
+    decision_result(account, Invites::of(modules).refuse(&jid).await)
 }
 
 fn decision_result(

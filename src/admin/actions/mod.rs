@@ -7,7 +7,6 @@ pub mod groups;
 pub mod invitations;
 pub mod messages;
 pub mod purge;
-pub mod rooms;
 pub mod sessions;
 
 use crate::session_manager::account_commands::AccountCommandError;

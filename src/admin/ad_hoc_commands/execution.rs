@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::admin::actions::accounts::{self, AccountFilter};
 use crate::admin::actions::groups::{self, GroupSettings};
 use crate::admin::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
-use crate::admin::actions::rooms::{self, RoomAffiliation};
 use crate::admin::actions::{
     ActionError, blocks, invitations as registrations, messages, sessions,
 };
@@ -14,12 +13,14 @@ use crate::admin::ad_hoc_commands::administration::{ADMIN, AccountTask, AdHocCom
 use crate::admin::ad_hoc_commands::form::{self, FormFieldType, FormValues, value_of, values_of};
 use crate::admin::ad_hoc_commands::outcome::{AdHocOutcome, NoteType};
 use crate::admin::ad_hoc_commands::{AdHocUser, invitations};
-use crate::features::time::utc;
+use crate::features::invitations::Invites;
+use crate::features::muc::actions::{self as rooms, RoomAffiliation};
 use crate::router::archive::MessageArchive;
 use crate::router::extension::Modules;
 use crate::session_manager::all_nodes::AllNodesResult;
 use crate::store::change::ChangeConfirmation;
 use crate::units::Span;
+use crate::xmpp::date::utc;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::COMMANDS;
@@ -93,7 +94,7 @@ impl AdHocCommand {
             }
             AdHocTask::Announce => announce(modules, domain, values).await,
             AdHocTask::ListRegistrations => {
-                let waiting = modules.invites.pending_registrations()?;
+                let waiting = Invites::of(modules).pending_registrations()?;
                 let names: Vec<String> =
                     waiting.into_iter().map(|registration| registration.account).collect();
                 let count = names.len();

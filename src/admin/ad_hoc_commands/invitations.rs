@@ -3,9 +3,10 @@
 use crate::admin::ad_hoc_commands::AdHocUser;
 use crate::admin::ad_hoc_commands::form::{self, FormFieldType, FormValues, value_of, values_of};
 use crate::admin::ad_hoc_commands::outcome::AdHocOutcome;
+use crate::features::invitations::Invites;
 use crate::features::invitations::{InviteError, InviteOptions};
-use crate::features::time::utc;
 use crate::router::extension::Modules;
+use crate::xmpp::date::utc;
 
 /// `FORM_TYPE` of the form in which a command returns the new invitation.
 const INVITATION: &str = "urn:xmpp:invite#invitation";
@@ -29,8 +30,8 @@ pub enum AdHocInvitation {
 /// Whether this user may invite people to create an account.
 pub(super) fn may_invite_to_register(modules: &Modules, user: &AdHocUser) -> bool {
     match user.is_admin {
-        true => modules.invites.may_admins_invite(),
-        false => modules.invites.may_users_invite(),
+        true => Invites::of(modules).may_admins_invite(),
+        false => Invites::of(modules).may_users_invite(),
     }
 }
 
@@ -56,7 +57,7 @@ pub(super) async fn invite(
         adds_contact: is_for_contact || wants_contact,
         ..InviteOptions::default()
     };
-    match modules.invites.create(options).await {
+    match Invites::of(modules).create(options).await {
         Ok(invitation) => {
             let page = invitation.page.map(|page| ("landing-url", FormFieldType::Text, vec![page]));
             let mut fields = vec![("uri", FormFieldType::Text, vec![invitation.uri])];

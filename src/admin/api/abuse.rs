@@ -15,6 +15,7 @@ use crate::admin::api::parse_limit;
 use crate::admin::api::problem::Problem;
 use crate::admin::control_protocol::{AbuseReportInfo, BlockInfo};
 use crate::admin::{Admin, abuse};
+use crate::features::abuse::AbuseFilter;
 use crate::units::Span;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
@@ -151,7 +152,7 @@ async fn remove(
     State(admin): State<Arc<Admin>>,
     Segment(id): Segment,
 ) -> Result<StatusCode, Problem> {
-    match admin.modules.abuse.reports.remove(&[id]).await {
+    match AbuseFilter::of(&admin.modules).reports.remove(&[id]).await {
         Ok(None) => Ok(StatusCode::NO_CONTENT),
         Ok(Some(_)) => Err(Problem::new(StatusCode::NOT_FOUND, "there is no such report")),
         Err(error) => Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, error)),

@@ -15,8 +15,8 @@ use crate::admin::api::extractors::{JsonBody, QueryParams, Segment};
 use crate::admin::api::problem::Problem;
 use crate::admin::api::{days_to_duration, parse_limit};
 use crate::admin::logins::{self, LoginReport};
-use crate::features::time::utc;
 use crate::units::SecretText;
+use crate::xmpp::date::utc;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

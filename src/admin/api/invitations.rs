@@ -17,6 +17,7 @@ use crate::admin::api::extractors::{JsonBody, Segment};
 use crate::admin::api::problem::Problem;
 use crate::admin::control_protocol::{InvitationInfo, NewInvitation, PendingRegistration};
 use crate::admin::{Admin, invitations as admin_invitations};
+use crate::features::invitations::Invites;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()
@@ -106,7 +107,7 @@ async fn revoke(
     State(admin): State<Arc<Admin>>,
     Segment(id): Segment,
 ) -> Result<StatusCode, Problem> {
-    admin.modules.invites.revoke(&id).await.map_err(ActionError::from)?;
+    Invites::of(&admin.modules).revoke(&id).await.map_err(ActionError::from)?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -7,8 +7,8 @@ use serde::Serialize;
 use tracing::warn;
 
 use crate::admin::actions::ActionError;
-use crate::admin::actions::rooms::RoomError;
 use crate::admin::servers::ServersError;
+use crate::features::muc::actions::RoomError;
 use crate::session_manager::account_commands::AccountCommandError;
 use crate::store::change::ChangeError;
 use crate::store::engine::StoreError;

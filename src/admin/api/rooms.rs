@@ -12,10 +12,10 @@ use utoipa_axum::routes;
 use crate::admin::Admin;
 use crate::admin::actions::accounts;
 use crate::admin::actions::messages::check_text;
-use crate::admin::actions::rooms::{self, REASON_BYTES_MAX, RoomAffiliation, RoomError};
 use crate::admin::api::extractors::{JsonBody, QueryParams, Segment, Segments};
 use crate::admin::api::parse_limit;
 use crate::admin::api::problem::Problem;
+use crate::features::muc::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation, RoomError};
 use crate::features::muc::service::admin::RoomSummary;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {

@@ -1,7 +1,7 @@
 //! The archive preferences of an account (XEP-0441): as a row of the durable tables, and as the
 //! element `<prefs/>` in imported and exported files. XEP-0227 itself has no element for them.
 
-use crate::features::archive::config::ArchivePolicy;
+use crate::router::archive::config::ArchivePolicy;
 use crate::store::Table;
 use crate::store::change::DurableChange;
 use crate::xml::element::Element;

@@ -1,7 +1,6 @@
 //! TLS and SASL: from the first stream features to the authenticated account.
 
 use crate::c2s::negotiation::messages;
-use crate::c2s::negotiation::registration::PresentedInvitation;
 use crate::c2s::negotiation::sasl_exchange::{
     Authenticating, ClaimedIdentity, SaslExchange, SaslProfile,
 };
@@ -11,6 +10,7 @@ use crate::c2s::negotiation::states::{
 };
 use crate::c2s::negotiation::upgrade::{self, ScramUpgrade};
 use crate::c2s::negotiation::{ClientChannel, ClientStreamAction, FailedLogin, SaslAccountLookup};
+use crate::features::register::request::PresentedInvitation;
 use crate::sasl;
 use crate::sasl::failure::{SaslFailure, SaslRefusal};
 use crate::sasl::mechanism::Mechanism;

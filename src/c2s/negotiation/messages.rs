@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use rand::RngCore;
 
-use crate::c2s::negotiation::registration::InvitationRequirement;
 use crate::c2s::negotiation::{ClientChannel, ClientStreamSettings, sasl2, upgrade};
+use crate::features::register::request::InvitationRequirement;
 use crate::sasl;
 use crate::sasl::failure::SaslFailure;
 use crate::sasl::mechanism::Mechanism;
 use crate::sasl::scram::ChannelBindings;
+use crate::util::random_id::random_id;
 use crate::xml::escape::escape_text;
 use crate::xml::header::write_header;
 use crate::xmpp::jid::{Domain, FullJid};
@@ -29,13 +30,6 @@ pub fn header(from: &str, to: Option<&str>, random: &mut dyn RngCore) -> Bytes {
         ("version", Some("1.0")),
         ("xml:lang", Some("en")),
     ])
-}
-
-/// 128 random bits in hexadecimal, for a stream id or a nonce.
-pub fn random_id(random: &mut dyn RngCore) -> String {
-    let mut bytes = [0; 16];
-    random.fill_bytes(&mut bytes);
-    format!("{:032x}", u128::from_be_bytes(bytes))
 }
 
 /// The `<stream:features/>` element before authentication. It offers TLS, SASL mechanisms and

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use rand::RngCore;
 use zeroize::Zeroizing;
 
-use crate::c2s::negotiation::registration::{
+use crate::features::register::request::{
     InvitationRequirement, NewAccountRequest, RegistrationRules,
 };
 use crate::sasl::credentials::{Credentials, Iterations};

@@ -1,249 +1,27 @@
-//! In-band registration (XEP-0077 §3.1), also with an invitation (XEP-0445): the requests, and the
-//! rules for names and passwords. The caller checks the invitation and creates the account.
-
-use std::fmt;
+//! In-band registration before the login (XEP-0077 §3.1), also with an invitation (XEP-0445). The
+//! caller checks the invitation and creates the account.
 
 use bytes::Bytes;
-use zeroize::Zeroizing;
 
 use crate::c2s::negotiation::ClientStreamAction;
 use crate::c2s::negotiation::authentication::ExpectAuth;
 use crate::c2s::negotiation::states::{
     ClientStreamContext, ClientStreamEnd, ClientStreamStep, State, end_stream,
 };
-use crate::sasl::credentials::PASSWORD_BYTES_MAX;
+use crate::features::register::request::{
+    InvitationRequirement, NewAccountRequest, PresentedInvitation, RegisterQuery,
+    RegistrationRules, USERNAME_RESERVED, invitation_needed, new_account_fields, not_acceptable,
+};
 use crate::xml::element::Element;
 use crate::xml::head::Raw;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DATA, PREAUTH, REGISTER};
+use crate::xmpp::namespaces::{CLIENT, PREAUTH, REGISTER};
 use crate::xmpp::stanza::Stanza;
 
 /// Maximum number of requests on one stream that create an account or present an invitation. One
 /// more ends the stream. Unmeasured default: enough to try names until one is free.
 const REGISTRATIONS_MAX: u32 = 10;
-
-/// Text of the error for a username that only operators may assign.
-pub const USERNAME_RESERVED: &str = "this username is reserved";
-
-/// Text of the error if a required invitation is missing.
-pub const INVITATION_NEEDED: &str = "an invitation is needed to register here";
-
-/// Whether registration needs or accepts invitations.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum InvitationRequirement {
-    /// Invitations are not supported.
-    #[default]
-    Off,
-    /// Clients may register without an invitation. An invitation may reserve a username, or make
-    /// the approval of an administrator unnecessary.
-    Optional,
-    /// Clients cannot register without an invitation.
-    Required,
-}
-
-/// An invitation that a client has presented.
-#[derive(Clone, PartialEq, Eq)]
-pub struct PresentedInvitation {
-    /// The invitation's token.
-    pub token: Zeroizing<String>,
-    /// The username that the invitation is for. Empty if it is for any username, or was not checked
-    /// yet.
-    pub username: String,
-    /// Whether the server has already checked the invitation and found it valid. The client can
-    /// then register even if the invitation expires while the person fills in the form.
-    pub is_checked: bool,
-}
-
-/// Rules for names and passwords of new accounts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RegistrationRules {
-    /// Usernames that only operators may assign, in normalised form.
-    pub reserved: Vec<String>,
-    /// Minimum length of a password in characters.
-    pub password_characters_min: usize,
-}
-
-/// A request in the namespace of registration (XEP-0077).
-#[derive(PartialEq, Eq)]
-pub enum RegisterQuery {
-    /// Request for the registration form.
-    Fields,
-    /// Request to delete the account.
-    Remove,
-    /// Request for an account, or for a new password.
-    Set {
-        /// The name as the client sent it.
-        username: String,
-        /// The password.
-        password: Zeroizing<String>,
-        /// The token of an invitation that the person has typed into the form.
-        invitation: Option<Zeroizing<String>>,
-    },
-}
-
-/// An account to be created.
-pub struct NewAccountRequest {
-    /// The account's address.
-    pub account: BareJid,
-    /// The password. It obeys the [`RegistrationRules`]. Its characters are checked later, when the
-    /// SCRAM keys are derived from it.
-    pub password: Zeroizing<String>,
-    /// The invitation that the client presented. `None`: the client presented none, and needs none
-    /// for this username.
-    pub invitation: Option<PresentedInvitation>,
-}
-
-impl PresentedInvitation {
-    /// An invitation that was not checked yet.
-    pub fn new(token: impl Into<String>) -> Self {
-        let token = Zeroizing::new(token.into());
-        Self { token, username: String::new(), is_checked: false }
-    }
-}
-
-impl RegisterQuery {
-    /// Parses a request in the registration namespace.
-    ///
-    /// # Errors
-    /// The error for the client.
-    pub fn read(request: &Stanza) -> Result<Self, StanzaError> {
-        let query = Element::parse(&request.payload, CLIENT).ok();
-        let query = query.filter(|query| query.is("query", REGISTER));
-        let query = query.ok_or(StanzaCondition::BadRequest)?;
-        if request.kind == Kind::Iq(IqType::Get) {
-            return Ok(Self::Fields);
-        }
-        if query.find("remove", REGISTER).is_some() {
-            // `<remove/>` must be the only child (§3.2)
-            return match query.elements().count() {
-                1 => Ok(Self::Remove),
-                _ => Err(StanzaCondition::BadRequest.into()),
-            };
-        }
-        let form = query.find("x", DATA);
-        let field = |name| {
-            let plain = query.find(name, REGISTER).map(Element::own_text);
-            plain.or_else(|| submitted_value(form?, name))
-        };
-        match (field("username"), field("password").map(Zeroizing::new)) {
-            (Some(username), Some(password)) => {
-                let token = form.and_then(|form| submitted_value(form, INVITATION_FIELD));
-                let invitation = token.map(Zeroizing::new).filter(|token| !token.trim().is_empty());
-                Ok(Self::Set { username, password, invitation })
-            }
-            _ => Err(StanzaError::from(StanzaCondition::NotAcceptable)
-                .with_text("a username and a password are wanted")),
-        }
-    }
-}
-
-impl RegistrationRules {
-    /// The address of the account with this username.
-    ///
-    /// # Errors
-    /// `not-acceptable` if the name is invalid.
-    pub fn account(&self, username: &str, domain: &Domain) -> Result<BareJid, StanzaError> {
-        BareJid::of_account(username, domain)
-            .map_err(|_| not_acceptable("this cannot be a username"))
-    }
-
-    /// Whether only operators may assign this username.
-    pub fn is_reserved(&self, account: &BareJid) -> bool {
-        let name = account.local().unwrap_or_default();
-        self.reserved.iter().any(|reserved| reserved.as_str() == name)
-    }
-
-    /// Checks a password against the rules.
-    ///
-    /// # Errors
-    /// `not-acceptable` if the password is too short, too long, or the same as the username.
-    pub fn check_password(&self, account: &BareJid, password: &str) -> Result<(), StanzaError> {
-        let refuse = |text| Err(not_acceptable(text));
-        if password.len() > PASSWORD_BYTES_MAX {
-            return refuse("the password is too long");
-        }
-        // an empty password is refused whatever the minimum is
-        if password.chars().count() < self.password_characters_min.max(1) {
-            return refuse("the password is too short");
-        }
-        if account.local().is_some_and(|name| name == password.to_lowercase()) {
-            return refuse("the password is the username");
-        }
-        Ok(())
-    }
-}
-
-/// Instructions in the registration form.
-const INSTRUCTIONS: &str = "Choose a username and a password.";
-
-/// Name of the form field for the invitation's token. Clients without support for XEP-0445 show
-/// this field to the person.
-const INVITATION_FIELD: &str = "invitation";
-
-/// Payload of the answer to a client that requests the registration form after it has logged in
-/// (XEP-0077 §3.1.1). `username` is the name of its account.
-pub fn registered_fields(username: Option<&str>) -> Bytes {
-    query_element(Element::new("registered", REGISTER), username, false)
-}
-
-/// Payload of the result that lists the required fields for a new account. If the invitation is for
-/// a certain username, the payload contains that name.
-fn new_account_fields(
-    invitation: Option<&PresentedInvitation>,
-    invitations: InvitationRequirement,
-) -> Bytes {
-    let wants_invitation = invitation.is_none() && invitations == InvitationRequirement::Required;
-    let username =
-        invitation.map(|invitation| invitation.username.as_str()).filter(|name| !name.is_empty());
-    let first = Element::new("instructions", REGISTER).text(INSTRUCTIONS);
-    query_element(first, username, wants_invitation)
-}
-
-/// The `<query/>` element for a client that requests the registration form: `first` (the
-/// instructions, or `<registered/>`), then the required fields. The fields are written both as
-/// plain elements and as a data form (XEP-0077 §4), because some clients support only one of the
-/// two.
-fn query_element(first: Element, username: Option<&str>, wants_invitation: bool) -> Bytes {
-    let field = |name| Element::new(name, REGISTER);
-    Element::new("query", REGISTER)
-        .child(first)
-        .child(username.into_iter().fold(field("username"), Element::text))
-        .child(field("password"))
-        .child(registration_form(username, wants_invitation))
-        .to_bytes(CLIENT)
-}
-
-/// The required fields as a data form. `username`: the name that is filled in already;
-/// `wants_invitation`: whether the form has a field for an invitation.
-fn registration_form(username: Option<&str>, wants_invitation: bool) -> Element {
-    let value = |text: &str| Element::new("value", DATA).text(text);
-    let field = |var: &str, kind: &str, label: &str| {
-        let field = Element::new("field", DATA).attr("var", var).attr("type", kind);
-        field.attr("label", label).child(Element::new("required", DATA))
-    };
-    let kind = Element::new("field", DATA).attr("var", "FORM_TYPE").attr("type", "hidden");
-    let name = field("username", "text-single", "Username");
-    let form = Element::new("x", DATA)
-        .attr("type", "form")
-        .child(Element::new("instructions", DATA).text(INSTRUCTIONS))
-        .child(kind.child(value(REGISTER)))
-        .child(username.map(value).into_iter().fold(name, Element::child))
-        .child(field("password", "text-private", "Password"));
-    match wants_invitation {
-        true => form.child(field(INVITATION_FIELD, "text-single", "Invitation code")),
-        false => form,
-    }
-}
-
-/// The value of the field `name` in a data form; `None`: the client has not submitted one.
-fn submitted_value(form: &Element, name: &str) -> Option<String> {
-    let is_submitted = form.attribute("type").is_none_or(|kind| kind == "submit");
-    let mut fields = form.elements().filter(|field| is_submitted && field.is("field", DATA));
-    let field = fields.find(|field| field.attribute("var") == Some(name))?;
-    field.find("value", DATA).map(Element::own_text)
-}
 
 impl ExpectAuth {
     /// Handles a registration request before authentication.
@@ -386,45 +164,5 @@ impl ExpectAuth {
     ) -> State {
         cx.send_answer(request.error(error));
         State::ExpectAuth(self)
-    }
-}
-
-/// The error if too many accounts were created from the client's IP address.
-pub fn too_many_accounts() -> StanzaError {
-    StanzaError::from(StanzaCondition::ResourceConstraint)
-        .with_type(ErrorType::Wait)
-        .with_text("too many accounts were made from your address: try later")
-}
-
-/// The error if registration needs an invitation and the client has presented none.
-pub fn invitation_needed() -> StanzaError {
-    StanzaError::from(StanzaCondition::NotAllowed).with_text(INVITATION_NEEDED)
-}
-
-fn not_acceptable(text: &'static str) -> StanzaError {
-    StanzaError::from(StanzaCondition::NotAcceptable).with_text(text)
-}
-
-impl fmt::Debug for PresentedInvitation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PresentedInvitation")
-            .field("username", &self.username)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for RegisterQuery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Fields => "Fields",
-            Self::Remove => "Remove",
-            Self::Set { .. } => "Set",
-        })
-    }
-}
-
-impl fmt::Debug for NewAccountRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NewAccountRequest").field("account", &self.account).finish_non_exhaustive()
     }
 }

@@ -11,6 +11,7 @@ use crate::sasl::hash::HashFunction;
 use crate::sasl::mechanism::Mechanism;
 use crate::sasl::plain::PlainMessage;
 use crate::sasl::scram::{ClientFirst, ExpectClientFinal};
+use crate::util::random_id::random_id;
 use crate::xml::head::Raw;
 use crate::xmpp::error::StreamCondition;
 use crate::xmpp::jid::BareJid;
@@ -213,7 +214,7 @@ impl Authenticating {
                             .with_decoy_sha512(claim.decoy_name(), &cx.settings.decoy_secret),
                         HashFunction::Sha1 | HashFunction::Sha256 => credentials,
                     };
-                    first.challenge(&credentials, &messages::random_id(cx.random))
+                    first.challenge(&credentials, &random_id(cx.random))
                 });
                 match result {
                     Err(failure) => stream.fail_attempt(ns, failure, cx),

@@ -6,7 +6,6 @@ use rand::RngCore;
 use crate::c2s::negotiation::authentication::{AttemptedAccount, ExpectAuth};
 use crate::c2s::negotiation::header::{self, ClientHeader};
 use crate::c2s::negotiation::messages;
-use crate::c2s::negotiation::registration::PresentedInvitation;
 use crate::c2s::negotiation::sasl_exchange::Authenticating;
 use crate::c2s::negotiation::sasl2::Sasl2Completion;
 use crate::c2s::negotiation::upgrade::ScramUpgrade;
@@ -14,6 +13,7 @@ use crate::c2s::negotiation::{
     ClientChannel, ClientResumeRequest, ClientStreamAction, ClientStreamEvent,
     ClientStreamSettings, EstablishedClientStream, ResumedClientStream,
 };
+use crate::features::register::request::PresentedInvitation;
 use crate::net::ack;
 use crate::xml::element::Element;
 use crate::xml::head::{Header, Raw};

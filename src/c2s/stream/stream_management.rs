@@ -11,7 +11,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::messages::random_id;
 use crate::c2s::negotiation::states::not_a_stanza;
 use crate::c2s::stream::C2sStream;
 use crate::c2s::suspended_stream::SuspendedC2sStream;
@@ -24,6 +23,7 @@ use crate::net::outbox::Outbox;
 use crate::session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
 use crate::session_manager::session::BoundSession;
+use crate::util::random_id::random_id;
 use crate::xml::head::Raw;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::BareJid;

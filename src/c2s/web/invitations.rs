@@ -14,12 +14,12 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::registration::{NewAccountRequest, PresentedInvitation};
 use crate::features::invitations::InvitationLookup;
 use crate::features::invitations::apps::System;
 use crate::features::invitations::invitation::{Invitation, InvitationToken};
 use crate::features::invitations::page::{self, Visitor};
 use crate::features::invitations::registration::RegisterError;
+use crate::features::register::request::{NewAccountRequest, PresentedInvitation};
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::Domain;
 

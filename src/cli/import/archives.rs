@@ -13,7 +13,7 @@ use crate::cli::import::compressed_message::parse_message;
 use crate::cli::import::mongooseim;
 use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord, ImportSink};
 use crate::cli::import::sql::{SqlRow, read_rows};
-use crate::features::time::utc_millis;
+use crate::xmpp::date::utc_millis;
 
 /// An [`AccountDataBlock`] is passed on when its data has more than this number of bytes.
 /// Unmeasured default.

@@ -14,7 +14,7 @@ use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, scram_credentials,
 };
 use crate::cli::import::sql::{SqlRow, read_rows};
-use crate::features::archive::config::ArchivePolicy;
+use crate::router::archive::config::ArchivePolicy;
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{
     BLOCKING, CLIENT, DATA, MUC_ADMIN, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER, VCARD,

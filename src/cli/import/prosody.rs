@@ -18,9 +18,9 @@ use crate::cli::import::pie;
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, decode_hex, decode_percent, read_text,
 };
-use crate::features::archive::config::ArchivePolicy;
-use crate::features::time::utc;
+use crate::router::archive::config::ArchivePolicy;
 use crate::xml::element::Element;
+use crate::xmpp::date::utc;
 use crate::xmpp::namespaces::{
     BLOCKING, CLIENT, DATA, DELAY, MUC_ADMIN, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER,
 };

@@ -15,8 +15,8 @@ use crate::admin::alarms::Alarm;
 use crate::admin::membership::MergedEvent;
 use crate::admin::report::{ClusterStatus, NodeStatus};
 use crate::cli::table::format_duration;
-use crate::features::time::utc;
 use crate::util::unix_time::{now_millis, system_time};
+use crate::xmpp::date::utc;
 
 /// An alarm that may pass by itself is shown only after it has lasted for this many milliseconds.
 const TRANSIENT_ALARM_MILLIS_MIN: u64 = 5_000;

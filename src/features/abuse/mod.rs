@@ -15,6 +15,7 @@ pub mod spammers;
 mod strangers;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -27,7 +28,9 @@ use crate::features::abuse::contacted::ContactedAddresses;
 use crate::features::abuse::reports::AbuseReports;
 use crate::features::abuse::spammers::{ProtectedAddresses, Spammers};
 use crate::features::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
+use crate::net::connections::address_limiter::BlockedAddresses;
 use crate::net::network::Network;
+use crate::router::extension::Modules;
 use crate::session_manager::contact::Contact;
 use crate::session_manager::contacts::ContactStore;
 use crate::session_manager::sessions::SessionRegistry;
@@ -200,7 +203,21 @@ impl AbuseRules {
     }
 }
 
+impl BlockedAddresses for AbuseFilter {
+    fn is_blocked(&self, address: IpAddr) -> bool {
+        self.blocks.has_address(address)
+    }
+}
+
 impl AbuseFilter {
+    /// The filter of this server.
+    ///
+    /// # Panics
+    /// If it is not in [`Modules::shared`].
+    pub fn of(modules: &Modules) -> &Arc<Self> {
+        modules.shared.get().expect("the server adds the filter when it starts")
+    }
+
     /// Creates the filter, and starts its tasks. Must be called within a Tokio runtime.
     pub fn new(config: Config, local: LocalEntities, tables: AbuseTables) -> Arc<Self> {
         let (contacted, mut queue) = ContactedAddresses::new(Arc::clone(&tables.durable));

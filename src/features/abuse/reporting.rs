@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use tracing::{info, warn};
 
+use crate::features::abuse::AbuseFilter;
 use crate::features::abuse::AbuseVerdict;
 use crate::features::abuse::reports::AbuseReport;
 use crate::features::abuse::spammer_lists;
@@ -54,11 +55,11 @@ impl Extension for Reporting {
 
 impl StanzaHooks for Reporting {
     fn filter_external(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
-        modules.abuse.check_incoming(stanza).into()
+        AbuseFilter::of(modules).check_incoming(stanza).into()
     }
 
     fn filter_sent(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
-        modules.abuse.check_outgoing(stanza).into()
+        AbuseFilter::of(modules).check_outgoing(stanza).into()
     }
 }
 
@@ -83,13 +84,13 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
     });
     let mut notifications = Vec::new();
     for report in reports.take(REPORTS_MAX) {
-        match modules.abuse.reports.store(account, &report).await {
+        match AbuseFilter::of(modules).reports.store(account, &report).await {
             Ok(true) => {
                 metrics::count(metrics::ABUSE_REPORTS, report.reason_word());
                 let (reported, reason) = (&report.reported, report.reason_word());
                 info!(reporter = %account, %reported, reason, "abuse reported");
-                if modules.abuse.reports.should_notify(&report, Instant::now()) {
-                    let admins = modules.abuse.local.admins.iter();
+                if AbuseFilter::of(modules).reports.should_notify(&report, Instant::now()) {
+                    let admins = AbuseFilter::of(modules).local.admins.iter();
                     notifications
                         .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
                 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tracing::{debug, info, warn};
 
+use crate::features::abuse::AbuseFilter;
 use crate::features::abuse::config::SpammerList;
 use crate::features::abuse::spammers::{
     change_items, clear_items, replace_items, rows_owner, stored_items,
@@ -70,7 +71,7 @@ pub(super) async fn keep_up_to_date(router: Arc<dyn RouterHandle>) {
     let mut next: HashMap<SpammerList, NextListFetch> = HashMap::new();
     loop {
         aligned_sleep(CHECK_INTERVAL).await;
-        let lists = modules.abuse.spammer_lists();
+        let lists = AbuseFilter::of(modules).spammer_lists();
         next.retain(|list, _| lists.contains(list));
         for list in lists {
             let home = modules.cluster.members().home_node(rows_owner(&list).as_bytes());
@@ -193,7 +194,7 @@ pub(super) fn handle_event(router: &Arc<dyn RouterHandle>, message: &Stanza) -> 
     let (Some(from), true) = (&message.from, is_event) else { return false };
     let is_of_service =
         |list: &SpammerList| Jid::parse(&list.service).is_ok_and(|service| service == *from);
-    let lists = router.modules().abuse.spammer_lists().into_iter().filter(is_of_service);
+    let lists = AbuseFilter::of(router.modules()).spammer_lists().into_iter().filter(is_of_service);
     let events = lists.filter_map(|list| Some((read_event(message, &list.node)?, list)));
     let events: Vec<(SpammerListEvent, SpammerList)> = events.collect();
     let is_handled = !events.is_empty();

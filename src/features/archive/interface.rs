@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
-use crate::features::archive::config::ArchivePolicy;
 use crate::features::archive::room_requests;
 use crate::features::archive::store::preferences::ArchivePreferences;
 use crate::features::archive::store::{ArchiveStore, ArchivedConversation, Tail};
+use crate::router::archive::config::ArchivePolicy;
 use crate::router::archive::id::ArchiveId;
 use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
 use crate::router::archive::{

@@ -1,8 +1,8 @@
 //! Parses archive queries and preferences. No I/O.
 
-use crate::features::archive::config::ArchivePolicy;
 use crate::features::archive::store::paging::{ArchiveQuery, RsmPosition};
 use crate::features::archive::store::preferences::ArchivePreferences;
+use crate::router::archive::config::ArchivePolicy;
 use crate::router::archive::id::ArchiveId;
 use crate::xml::element::Element;
 use crate::xmpp::date;

@@ -4,7 +4,6 @@
 //! `store` has the messages. The router, chat rooms and operators' commands use it through
 //! `interface`.
 
-pub mod config;
 mod interface;
 pub mod log;
 pub mod mam_request;
@@ -18,11 +17,11 @@ pub mod store;
 use std::sync::{Arc, OnceLock};
 
 use crate::features::announcements::FeatureAnnouncement;
-use crate::features::archive::config::Config;
 use crate::features::archive::mam_request::MamQuery;
 use crate::features::archive::routing::ArchiveRouter;
 use crate::features::archive::store::ArchiveStore;
 use crate::router::archive::MessageArchive;
+use crate::router::archive::config::Config;
 use crate::router::archive::routing::ArchiveRouting;
 use crate::router::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, RouterHandle,

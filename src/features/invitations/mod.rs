@@ -22,14 +22,16 @@ pub mod registration;
 mod uses;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tracing::info;
 
-use crate::c2s::negotiation::registration::{InvitationRequirement, RegistrationRules};
 use crate::features::invitations::config::{Config, Inviters};
 use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::features::register::request::{InvitationRequirement, RegistrationRules};
+use crate::router::extension::{Modules, Preapprovals};
 use crate::session_manager::accounts::AccountStore;
 use crate::store::change::{ChangeError, DurableChange, Precondition};
 use crate::store::engine::StoreError;
@@ -217,7 +219,26 @@ impl From<ChangeError> for InviteError {
     }
 }
 
+impl Preapprovals for Invites {
+    fn approves<'a>(
+        &'a self,
+        token: &'a str,
+        account: &'a BareJid,
+        contact: &'a BareJid,
+    ) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>> {
+        Box::pin(self.approves_subscription(token, account, contact))
+    }
+}
+
 impl Invites {
+    /// The invitations of this server.
+    ///
+    /// # Panics
+    /// If they are not in [`Modules::shared`].
+    pub fn of(modules: &Modules) -> &Arc<Self> {
+        modules.shared.get().expect("the server adds the invitations when it starts")
+    }
+
     /// Creates the interface to the invitations that are stored in `durable`. `policy`: the rules
     /// for registration.
     pub fn new(

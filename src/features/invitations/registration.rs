@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use tracing::{debug, info, warn};
 
-use crate::c2s::negotiation::registration::{
-    INVITATION_NEEDED, PresentedInvitation, USERNAME_RESERVED, invitation_needed, too_many_accounts,
-};
 use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 use crate::features::invitations::uses::{
     self, InvitationClaim, InvitationUse, Progress, StoredUse,
 };
 use crate::features::invitations::{
     EXPIRED_RETENTION_SECONDS, InvitationLookup, Invites, LIFETIME_MAX, key,
+};
+use crate::features::register::request::{
+    INVITATION_NEEDED, PresentedInvitation, USERNAME_RESERVED, invitation_needed, too_many_accounts,
 };
 use crate::sasl::credentials::{Credentials, InvalidPassword};
 use crate::session_manager::account_commands::{self, AccountCommand, AccountCommandError};

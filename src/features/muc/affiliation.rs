@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::admin::actions::rooms::RoomAffiliation as Affiliation;
+pub use crate::features::muc::actions::RoomAffiliation as Affiliation;
 
 /// Declares an enum whose variants are written in XML as words, ordered from the fewest rights to
 /// the most.

@@ -4,6 +4,7 @@
 //! its state and the stanzas to send. Nodes that apply the same steps have the same state. The
 //! router (`features/muc/service`) decides which nodes have a copy of a room, and forwards stanzas to them.
 
+pub mod actions;
 pub mod config;
 pub mod service;
 

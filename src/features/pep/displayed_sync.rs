@@ -3,13 +3,13 @@
 //! a message that it sends to the chat. The server removes the marker from the message, and
 //! publishes it in the PEP node.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
 
 use crate::features::pep::options::{PUBLISH_OPTIONS, PepNodeOptions, SendLastItem};
-use crate::router::extension::{Extension, ExtensionInfo};
+use crate::router::extension::{Extension, ExtensionInfo, MessageHooks};
 use crate::session_manager::access_model::AccessModel;
 use crate::xml::element::Element;
 use crate::xml::escape::may_hold;
@@ -23,8 +23,8 @@ use crate::xmpp::stanza::{ChildName, Stanza};
 /// searched.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DISPLAYED));
 
-/// Announces server assistance for read markers. The router calls [`take_marker`], and the
-/// extension `pep` stores the markers.
+/// Announces server assistance for read markers, and takes them out of messages. The extension
+/// `pep` stores the markers.
 #[derive(Debug)]
 pub struct DisplayedSync;
 
@@ -35,6 +35,16 @@ impl Extension for DisplayedSync {
             account_features: &["urn:xmpp:mds:server-assist:0"],
             ..ExtensionInfo::default()
         }
+    }
+
+    fn message_hooks(&self) -> Option<Arc<dyn MessageHooks>> {
+        Some(Arc::new(Self))
+    }
+}
+
+impl MessageHooks for DisplayedSync {
+    fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
+        take_marker(message)
     }
 }
 
@@ -53,7 +63,7 @@ pub fn default_options(node: &str) -> Option<PepNodeOptions> {
 /// Removes the read marker from a message of a local client. Returns the request that publishes the
 /// marker in the PEP node of the sender's account; `None`: the message has no marker or no
 /// recipient.
-pub fn take_marker(message: &mut Stanza) -> Option<Stanza> {
+fn take_marker(message: &mut Stanza) -> Option<Stanza> {
     if ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE)) {
         return None;
     }

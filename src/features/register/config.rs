@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::c2s::negotiation::registration::RegistrationRules;
+use crate::features::register::request::RegistrationRules;
 use crate::units::Span;
 
 /// The section `[register]`.

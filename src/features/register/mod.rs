@@ -2,11 +2,12 @@
 //! account. New accounts are created before login, in `c2s/negotiation`.
 
 pub mod config;
+pub mod request;
 
 use tracing::info;
 
-use crate::c2s::negotiation::registration::{RegisterQuery, RegistrationRules, registered_fields};
 use crate::features::register::config::Config;
+use crate::features::register::request::{RegisterQuery, RegistrationRules, registered_fields};
 use crate::router::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply,
 };

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::router::extension::RouterHandle;
-use crate::s2s::negotiation::DomainPair;
 use crate::xml::element::Element;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, FEDERATION_INFO};
 use crate::xmpp::stanza::Stanza;

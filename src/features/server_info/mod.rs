@@ -13,9 +13,9 @@ use crate::features::server_info::consents::ServerInfoConsents;
 use crate::router::extension::{
     Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, RouterHandle,
 };
-use crate::s2s::negotiation::DomainPair;
 use crate::util::supervision::spawn_critical;
 use crate::xml::element::Element;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::Domain;
 use crate::xmpp::namespaces::{
     CLIENT, DATA, DISCO_INFO, DISCO_ITEMS, FEDERATION_INFO, PUBSUB, SERVER_INFO,

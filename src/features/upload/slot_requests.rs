@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::features::time::utc;
 use crate::features::upload::config::DomainBaseUrl;
 use crate::features::upload::disk_space::{DiskSpace, FileOrigin};
 use crate::features::upload::node_requests::{UploadSlotRequest, request_slot};
@@ -12,6 +11,7 @@ use crate::features::upload::slot::{self, FilePurpose, UNKNOWN_MEDIA_TYPE, URL_P
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::xml::element::Element;
 use crate::xmpp::application::Application;
+use crate::xmpp::date::utc;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DATA, UPLOAD, UPLOAD_PURPOSE};

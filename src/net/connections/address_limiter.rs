@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::features::abuse::AbuseFilter;
 use crate::net::connections::address_rate_limiter::{AddressRateError, AddressRateLimiter};
 use crate::net::connections::config::PerAddressLimits;
 use crate::net::network::{self, Network};
@@ -39,7 +38,7 @@ pub struct AddressLimiter {
     registrations: AddressRateLimiter,
     /// Addresses that operators have blocked; `None`: the limiter is for components or other
     /// servers, whose addresses cannot be blocked.
-    blocks: Option<Arc<AbuseFilter>>,
+    blocks: Option<Arc<dyn BlockedAddresses>>,
 }
 
 /// Why a connection is refused.
@@ -88,6 +87,12 @@ impl AddressQuota {
     }
 }
 
+/// The client addresses that operators have blocked.
+pub trait BlockedAddresses: std::fmt::Debug + Send + Sync {
+    /// Whether connections from this address are refused.
+    fn is_blocked(&self, address: IpAddr) -> bool;
+}
+
 impl AddressLimiter {
     /// Creates a limiter. `registrations`: how many accounts an address may create, and in which
     /// interval.
@@ -107,8 +112,8 @@ impl AddressLimiter {
 
     /// Adds the addresses that operators have blocked: the limiter refuses their connections.
     #[must_use]
-    pub fn with_blocks(self, abuse: Arc<AbuseFilter>) -> Self {
-        Self { blocks: Some(abuse), ..self }
+    pub fn with_blocks(self, blocks: Arc<dyn BlockedAddresses>) -> Self {
+        Self { blocks: Some(blocks), ..self }
     }
 
     /// Counts a new connection until the returned permit is dropped.
@@ -121,7 +126,7 @@ impl AddressLimiter {
         address: IpAddr,
         now: Instant,
     ) -> Result<AddressPermit, AddressRefusal> {
-        if self.blocks.as_ref().is_some_and(|abuse| abuse.blocks.has_address(address)) {
+        if self.blocks.as_ref().is_some_and(|blocks| blocks.is_blocked(address)) {
             return Err(AddressRefusal::Blocked);
         }
         if self.is_exempt(address) {

@@ -4,15 +4,12 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::frame::ENVELOPE_BYTES_MAX;
 use crate::net::network::Network;
 
 /// Maximum size of a stanza on all listeners (clients, servers and components), whatever is
 /// configured. Larger stanzas might not fit into one message between nodes, or into one row of a
 /// durable table.
 pub const STANZA_BYTES_MAX: usize = 512 << 10;
-
-const _: () = assert!(STANZA_BYTES_MAX * 3 < ENVELOPE_BYTES_MAX);
 
 /// The section `proxy_protocol` of `[c2s]`, `[s2s]` and `[component]`: separate listeners for load
 /// balancers.

@@ -7,6 +7,7 @@
 //! `features::archive` implements it. Without the extension, messages are delivered as on a server
 //! whose archives are turned off.
 
+pub mod config;
 pub mod content;
 pub mod id;
 pub mod rooms;

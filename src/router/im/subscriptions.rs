@@ -203,7 +203,7 @@ async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
     let elements = stanza.elements().unwrap_or_default();
     let preauth = elements.iter().find(|element| element.is("preauth", PREAUTH));
     match preauth.and_then(|preauth| preauth.attribute("token")) {
-        Some(token) => modules.invites.approves_subscription(token, &account, &contact).await,
+        Some(token) => modules.preapprovals.approves(token, &account, &contact).await,
         None => false,
     }
 }

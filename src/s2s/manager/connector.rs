@@ -19,6 +19,7 @@ use tracing::debug;
 use crate::net::ack::{AckSupport, S2sResumeParams};
 use crate::net::ack_tracker::OutboxToken;
 use crate::net::connection::{ConnectionEvent, StreamConnection};
+use crate::net::dns_name::server_name;
 use crate::net::outbox::Outbox;
 use crate::net::peer_tls::PeerTlsInfo;
 use crate::net::socket::Socket;
@@ -26,7 +27,7 @@ use crate::s2s::manager::dane::{DaneResult, Tlsa};
 use crate::s2s::manager::endpoint::{S2sEndpoint, S2sTlsMode};
 use crate::s2s::manager::happy_eyeballs::connect;
 use crate::s2s::manager::link_error::S2sLinkError;
-use crate::s2s::manager::resolver::{ResolveError, S2sResolver, server_name};
+use crate::s2s::manager::resolver::{ResolveError, S2sResolver};
 use crate::s2s::manager::trust::{S2sPeerTrust, Trust};
 use crate::s2s::negotiation::outgoing::{
     OutgoingS2sAction, OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose, S2sStreamError,

@@ -13,8 +13,8 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::dnssec::TrustAnchors;
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
 use rand::Rng;
-use rustls::pki_types::ServerName;
 
+use crate::net::dns_name::to_ascii;
 use crate::s2s::manager::config::Config;
 use crate::s2s::manager::endpoint::{S2sEndpoint, S2sTlsMode};
 use crate::s2s::manager::public_address::is_public;
@@ -279,21 +279,6 @@ fn dns_resolver(config: &Config) -> Result<TokioResolver, NetError> {
         builder = builder.with_trust_anchor(Arc::new(anchors));
     }
     builder.build()
-}
-
-/// The domain in its ASCII form, as in DNS; `None` if it is not a valid DNS name.
-pub fn to_ascii(domain: &Domain) -> Option<String> {
-    idna::domain_to_ascii(domain.as_str()).ok().filter(|name| !name.is_empty())
-}
-
-/// The domain as a server name for TLS and for checking certificates; `None` if it is neither an IP
-/// address nor a valid DNS name.
-pub fn server_name(domain: &Domain) -> Option<ServerName<'static>> {
-    let host = domain.as_str().trim_matches(['[', ']']);
-    match host.parse::<IpAddr>() {
-        Ok(address) => Some(ServerName::from(address)),
-        Err(_) => ServerName::try_from(to_ascii(domain)?).ok(),
-    }
 }
 
 fn ip_addresses(records: Vec<RData>) -> Vec<IpAddr> {

@@ -12,18 +12,10 @@ mod stanza_check;
 use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::xml::element::Element;
 use crate::xml::head::{Header, Raw};
+pub use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
-
-/// A domain of ours and a domain of another server.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DomainPair {
-    /// Our domain.
-    pub ours: Domain,
-    /// The other server's domain.
-    pub theirs: Domain,
-}
 
 /// What another server must do to be accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use jabiru::c2s::negotiation::registration::NewAccountRequest;
 use jabiru::c2s::negotiation::{
     ClientChannel, ClientResumeRequest, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
     ClientStreamSettings, EstablishedClientStream, InlineFeatures, ResumedClientStream,
     SaslAccountLookup, VerifiedFastToken,
 };
+use jabiru::features::register::request::NewAccountRequest;
 use jabiru::net::ack;
 use jabiru::sasl::credentials::{Credentials, Iterations};
 use jabiru::sasl::failure::{SaslFailure, SaslRefusal};

@@ -1,7 +1,7 @@
 //! In-band registration before authentication (XEP-0077 §3.1).
 
-use jabiru::c2s::negotiation::registration::{InvitationRequirement, RegistrationRules};
 use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings};
+use jabiru::features::register::request::{InvitationRequirement, RegistrationRules};
 
 use super::play::{HEADER, Play, bindings, settings};
 use super::{plain, rows};

@@ -37,7 +37,6 @@ use tracing::{debug, error, warn};
 
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
-use crate::features::archive::config::{ArchivePolicy, Config};
 use crate::features::archive::replicated_log::{
     ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
 };
@@ -47,6 +46,7 @@ use crate::features::archive::store::preferences::ArchivePreferences;
 use crate::features::archive::store::record::ArchiveRecord;
 use crate::features::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 use crate::router::archive::ArchivePosition;
+use crate::router::archive::config::{ArchivePolicy, Config};
 use crate::router::archive::content::is_archivable;
 use crate::router::archive::id::ArchiveId;
 use crate::router::extension::Modules;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::features::archive::config::ArchivePolicy;
+use crate::router::archive::config::ArchivePolicy;
 use crate::store::Table;
 use crate::store::change::DurableChange;
 use crate::xmpp::jid::{BareJid, Jid};

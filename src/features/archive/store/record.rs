@@ -154,9 +154,9 @@ impl ArchiveRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::features::archive::config::ArchivePolicy;
     use crate::features::archive::store::deletions::{mark_key, mark_value};
     use crate::features::archive::store::preferences::ArchivePreferences;
+    use crate::router::archive::config::ArchivePolicy;
     use crate::store::key_of;
     use crate::util::wire_format::WireFormatTest;
 

@@ -8,7 +8,6 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use tracing::warn;
 
-use crate::features::archive::config::ArchivePolicy;
 use crate::features::archive::log::record::RecordId;
 use crate::features::archive::store::deletions::parse_mark;
 use crate::features::archive::store::paging::ArchiveEntries;
@@ -16,6 +15,7 @@ use crate::features::archive::store::record::ArchiveRecord;
 use crate::features::archive::store::write_queue::ArchiveWrite;
 use crate::features::archive::store::{ArchiveStore, OwnerSettings, Tail};
 use crate::router::archive::ArchivePosition;
+use crate::router::archive::config::ArchivePolicy;
 use crate::router::archive::id::ArchiveId;
 use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use crate::session_manager::dedup::DedupId;

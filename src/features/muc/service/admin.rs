@@ -1,5 +1,5 @@
 //! Chat room commands of operators: lists all rooms, and carries out the actions of
-//! `admin::actions::rooms`. They are carried out at the room's home node, which makes all changes of the
+//! `features::muc::actions`. They are carried out at the room's home node, which makes all changes of the
 //! room, in the room's queue.
 
 use std::collections::BTreeMap;
@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::admin::actions::rooms::{
+use crate::cluster::node_request::NodeRequest;
+use crate::features::muc::actions::{
     RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomError,
 };
-use crate::cluster::node_request::NodeRequest;
 use crate::features::muc::affiliation::Affiliation;
 use crate::features::muc::closed_room::{self, ClosedRoom};
 use crate::features::muc::merge::close_room;

@@ -71,7 +71,7 @@ mod topic {
     /// Request for a page of the receiving node's rooms, public or not.
     pub(super) const LIST_ALL: u8 = 43;
     /// Request to create, change or close a room whose home node is the receiving node.
-    pub(super) const ADMIN_COMMAND: u8 = crate::admin::actions::rooms::TOPIC;
+    pub(super) const ADMIN_COMMAND: u8 = crate::features::muc::actions::TOPIC;
 }
 
 /// Maximum number of times that a stanza is sent from node to node in search of the room's home
