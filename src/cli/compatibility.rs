@@ -8,6 +8,7 @@ use clap::{Command, CommandFactory};
 
 use super::Cli;
 use crate::config::Config;
+use crate::features;
 use crate::util::metrics;
 
 const INTERFACE: &str = include_str!("../../tests/released/interface.txt");
@@ -52,7 +53,11 @@ fn every_released_configuration_key_is_read() {
 
 #[test]
 fn every_released_metric_is_there() {
-    let current: BTreeSet<_> = metrics::names().collect();
+    let config = Config::default();
+    let extensions = features::all(&config.xep, &config.archive);
+    let of_extensions = extensions.iter().flat_map(|extension| extension.about().metrics);
+    let current: BTreeSet<_> =
+        metrics::names().chain(of_extensions.map(|metric| metric.name)).collect();
     let missing: Vec<_> = METRICS.lines().filter(|name| !current.contains(name)).collect();
     assert!(missing.is_empty(), "gone: {missing:?}");
 }

@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 
 use crate::config::Config;
+use crate::features::config::Setting as _;
 use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::units::Span;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 use crate::config::Config;
+use crate::features::config::Setting as _;
 use crate::units::SecretText;
 
 /// Returns the keys whose values differ between two configurations, each with its section, in
@@ -26,8 +27,7 @@ fn secrets(config: &Config) -> Vec<(&str, Option<&SecretText>)> {
     let components = config.component.domains.iter();
     let components =
         components.map(|(domain, component)| (domain.as_str(), component.secret.as_ref()));
-    let services = config.xep.external_services.iter();
-    components.chain(services.map(|service| (&*service.host, service.secret.as_ref()))).collect()
+    components.chain(config.xep.secrets()).collect()
 }
 
 fn compare(section: &str, one: &Table, other: &Table, keys: &mut Vec<String>) {

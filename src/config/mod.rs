@@ -77,7 +77,7 @@ pub struct Config {
     /// Chat rooms.
     pub muc: crate::features::muc::config::Config,
     /// Protocol extensions: vCards, private XML, PEP, push and others.
-    pub xep: crate::features::config::Config,
+    pub xep: crate::features::Config,
     /// File upload.
     pub upload: crate::features::upload::config::Config,
     /// Registration, password changes and account removal by users.

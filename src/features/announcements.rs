@@ -118,6 +118,7 @@ const EMPTY: ExtensionInfo = ExtensionInfo {
     requests: &[],
     sender_account_requests: &[],
     request_id_prefix: "",
+    metrics: &[],
 };
 
 /// Announces an extension that another module implements.

@@ -1,9 +1,33 @@
 //! Contact addresses of this server (XEP-0157), in its service discovery information.
 
-use crate::features::config::ContactUris;
+use serde::{Deserialize, Serialize};
+
+use crate::features::config::Setting;
 use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{DATA, SERVER_INFO};
+
+/// The section `[xep.contacts]`: contact URIs by purpose (XEP-0157).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ContactUris {
+    /// URIs for reports of abuse by users of this server.
+    pub abuse: Vec<String>,
+    /// URIs of the administrators.
+    pub admin: Vec<String>,
+    /// URIs for feedback.
+    pub feedback: Vec<String>,
+    /// URIs for questions about sales.
+    pub sales: Vec<String>,
+    /// URIs for reports of security problems.
+    pub security: Vec<String>,
+    /// URIs where the operators publish whether the service works.
+    pub status: Vec<String>,
+    /// URIs where users get help.
+    pub support: Vec<String>,
+}
+
+impl Setting for ContactUris {}
 
 /// Announces the contact addresses of this server.
 #[derive(Debug)]

@@ -7,10 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
 
-use crate::features::config::{Config, ExternalService};
+use crate::features::config::Setting;
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::sasl::hash::HashFunction;
+use crate::units::SecretText;
 use crate::util::unix_time::since_1970;
 use crate::xml::element::Element;
 use crate::xmpp::date::utc;
@@ -19,6 +21,34 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, EXTERNAL_SERVICES};
 use crate::xmpp::stanza::{ChildName, Stanza};
+
+/// An entry of `[[xep.external_services]]` (XEP-0215).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExternalService {
+    /// Type: `stun`, `turn`, `stuns`, `turns`, or another one that clients know.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Host name or IP address of the service.
+    pub host: String,
+    /// Port of the service; by default the standard port of the type.
+    #[serde(default)]
+    pub port: Option<u16>,
+    /// `udp` or `tcp`; by default the standard transport of the type.
+    #[serde(default)]
+    pub transport: Option<String>,
+    /// Secret shared with the service, if clients need credentials for the service. The server
+    /// derives credentials from the secret for each client, valid for a day. coturn calls the
+    /// secret `static-auth-secret`.
+    #[serde(default)]
+    pub secret: Option<SecretText>,
+}
+
+impl Setting for Vec<ExternalService> {
+    fn secrets(&self) -> Vec<(&str, Option<&SecretText>)> {
+        self.iter().map(|service| (&*service.host, service.secret.as_ref())).collect()
+    }
+}
 
 /// Lifetime of credentials for a TURN server. Some clients keep them for later calls, and a running
 /// call uses them again from time to time. Unmeasured default.
@@ -82,9 +112,9 @@ impl Extension for ExternalServices {
 }
 
 impl ExternalServices {
-    /// Creates the extension with the services of `config`.
-    pub fn new(config: &Config) -> Self {
-        Self { services: config.external_services.clone() }
+    /// Creates the extension that announces these services.
+    pub fn new(services: &[ExternalService]) -> Self {
+        Self { services: services.to_vec() }
     }
 
     /// Returns an element with the name `name` and the services whose type, host and port match the

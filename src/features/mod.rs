@@ -1,4 +1,5 @@
-//! Protocol extensions: one file for each, and an entry in [`all`].
+//! Protocol features. Each has a file or folder, an entry in [`all`], and a line for each of its keys
+//! in the section `[xep]`.
 
 pub mod abuse;
 pub mod announcements;
@@ -36,9 +37,23 @@ use crate::xml::pieces::pieces;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::stanza::Stanza;
 
+// Nodes compare a hash of this section, which depends on the order of its keys.
+config::section! {
+    vcard_bytes_max: vcard::VcardBytesMax,
+    private_bytes_max: private::PrivateBytesMax,
+    private_elements_max: private::PrivateElementsMax,
+    blocked_max: blocking::BlockedMax,
+    push_max: push::PushMax,
+    pep: pep::limits::PepLimits,
+    server_info: server_info::IsPublished,
+    outage_status_urls: outage_status::OutageStatusUrls,
+    contacts: contact_addresses::ContactUris,
+    external_services: Vec<external_services::ExternalService>,
+}
+
 /// The extensions that need no other settings than the sections `[xep]` and `[archive]`, in the
 /// order in which they are called. `server/operator_settings` creates the others.
-pub fn all(config: &config::Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Extension>> {
+pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Extension>> {
     let pep = pep::Pep::new(config.pep.clone());
     let mut extensions: Vec<Box<dyn Extension>> = vec![
         Box::new(ping::Ping),
@@ -52,21 +67,21 @@ pub fn all(config: &config::Config, archive_config: &ArchiveConfig) -> Vec<Box<d
         Box::new(stream_management::StreamManagement),
         Box::new(contact_addresses::ContactAddresses { contacts: config.contacts.clone() }),
         Box::new(outage_status::OutageStatus { urls: config.outage_status_urls.clone() }),
-        Box::new(external_services::ExternalServices::new(config)),
-        Box::new(blocking::Blocking::new(config)),
+        Box::new(external_services::ExternalServices::new(&config.external_services)),
+        Box::new(blocking::Blocking::new(config.blocked_max)),
         Box::new(abuse::reporting::Reporting),
         Box::new(carbons::Carbons),
-        Box::new(vcard::Vcard { bytes_max: config.vcard_bytes_max.bytes() }),
+        Box::new(vcard::Vcard { bytes_max: config.vcard_bytes_max.0.bytes() }),
         Box::new(private::PrivateXmlStorage {
-            bytes_max: config.private_bytes_max.bytes(),
-            elements_max: config.private_elements_max,
+            bytes_max: config.private_bytes_max.0.bytes(),
+            elements_max: config.private_elements_max.0,
         }),
         Box::new(pep.clone()),
         Box::new(vcard4::Vcard4 { pep }),
         Box::new(pep::displayed_sync::DisplayedSync),
         Box::new(pep::bookmarks::Bookmarks),
         Box::new(pep::avatar::AvatarConversion),
-        Box::new(push::Push::new(config)),
+        Box::new(push::Push::new(config.push_max)),
     ];
     extensions.extend(archive::all(archive_config));
     extensions.extend(announcements::all());

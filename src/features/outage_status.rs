@@ -5,6 +5,9 @@ use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::DATA;
 
+/// `[xep] outage_status_urls`: URLs of a file that tells clients about outages.
+pub type OutageStatusUrls = Vec<String>;
+
 /// `FORM_TYPE` of the form that contains the addresses of the status file.
 const FORM_TYPE: &str = "urn:xmpp:sos:0";
 

@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::features::config::limit;
 use crate::features::pep::bookmarks;
 use crate::features::pep::store::PepStore;
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
 use crate::store::change::DurableChange;
 use crate::store::{Table, key_of};
+use crate::units::Size;
 use crate::xml::element::Element;
 use crate::xml::head::{Ns, Raw};
 use crate::xml::pieces::children;
@@ -18,6 +20,23 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, OLD_BOOKMARKS, PRIVATE};
 use crate::xmpp::stanza::{ChildName, Stanza};
+
+limit!(
+    /// Maximum total size of an account's private XML. Unmeasured default: enough for the bookmarks
+    /// and settings of several clients.
+    PrivateBytesMax(Size),
+    "xep.private_bytes_max",
+    Size::kibibytes(256),
+    1_024..=64 << 20
+);
+
+limit!(
+    /// Maximum number of elements in an account's private XML. Unmeasured default.
+    PrivateElementsMax(usize),
+    "xep.private_elements_max",
+    100,
+    1..=10_000
+);
 
 /// Maximum size in bytes of an element's name with its namespace. Unmeasured default: above what
 /// clients use, and far below the limit for keys of the storage.

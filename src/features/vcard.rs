@@ -2,17 +2,28 @@
 //! requests it. The module `avatar` keeps the picture in the vCard equal to the account's published
 //! avatar.
 
+use crate::features::config::limit;
 use crate::features::pep::avatar;
 use crate::router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
 use crate::store::Table;
 use crate::store::change::DurableChange;
+use crate::units::Size;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::VCARD;
 use crate::xmpp::stanza::{ChildName, Stanza};
+
+limit!(
+    /// Maximum size of a vCard, which must fit into one stanza. Unmeasured default: enough for a
+    /// photo.
+    VcardBytesMax(Size),
+    "xep.vcard_bytes_max",
+    Size::kibibytes(128),
+    1_024..=512 << 10
+);
 
 /// Answers vCard requests.
 #[derive(Debug)]

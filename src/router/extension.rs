@@ -33,6 +33,7 @@ use crate::session_manager::sessions::SessionRegistry;
 use crate::store::DurableTables;
 use crate::store::change::ChangeError;
 use crate::store::engine::StoreError;
+use crate::util::metrics::Metric;
 use crate::xml::element::Element;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
@@ -69,6 +70,8 @@ pub struct ExtensionInfo {
     /// domains. The router recognises the answers by this prefix (see [`encode_request_id`]). Empty
     /// if the extension sends no requests.
     pub request_id_prefix: &'static str,
+    /// The metrics of the extension. They are exported from the start of the server.
+    pub metrics: &'static [Metric],
 }
 
 /// Whom a request is addressed to.

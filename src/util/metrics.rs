@@ -1,4 +1,5 @@
-//! The names of all metrics, with their descriptions.
+//! The names of the metrics of all modules but features, with their descriptions. A feature defines
+//! each of its metrics as a [`Metric`].
 //!
 //! `admin::http` exports them. Labels have few values, never addresses of clients or servers,
 //! because each value makes a time series of its own.
@@ -74,11 +75,6 @@ pub const S2S_RETURNED: &str = "jabiru_s2s_manager_returned_total";
 /// How often a rate limit has paused the traffic with another server, by direction.
 pub const S2S_THROTTLED: &str = "jabiru_s2s_manager_held_total";
 
-/// Stanzas that were refused to protect accounts from spam, by reason.
-pub const ABUSE_REFUSED: &str = "jabiru_abuse_refused_total";
-/// Abuse reports that users have sent (XEP-0377), by reason.
-pub const ABUSE_REPORTS: &str = "jabiru_abuse_reports_total";
-
 /// Subscription requests that were ignored because their recipient has too many unanswered ones.
 pub const SUBSCRIPTION_REQUESTS_REFUSED: &str = "jabiru_im_requests_refused_total";
 /// Messages that were stored for offline accounts.
@@ -86,18 +82,6 @@ pub const OFFLINE_STORED: &str = "jabiru_session_manager_offline_stored_total";
 /// Messages for offline accounts that were returned to their senders, because the offline store was
 /// full or had failed.
 pub const OFFLINE_REFUSED: &str = "jabiru_session_manager_offline_refused_total";
-/// Messages that were accepted for the archives of accounts and rooms. A message between two local
-/// accounts counts twice, because each account has an archive.
-pub const ARCHIVE_STORED: &str = "jabiru_archive_stored_total";
-/// Messages that were delivered but not archived, because a queue was full or the message was too
-/// large.
-pub const ARCHIVE_REFUSED: &str = "jabiru_archive_refused_total";
-/// Size of this node's message archives: all files in the folder `archives` of `data_dir`.
-pub const ARCHIVE_BYTES: &str = "jabiru_archive_bytes";
-/// Number of files of this node's message archives, in the folder `archives` of `data_dir`.
-pub const ARCHIVE_FILES: &str = "jabiru_archive_files";
-/// Push notifications, by result.
-pub const PUSH_NOTIFICATIONS: &str = "jabiru_router_pushed_total";
 
 /// Messages and requests whose handling was abandoned, for example because of a panic. The label
 /// `reason` says where they came from. The node then tries to handle a message again, a few times
@@ -129,9 +113,6 @@ pub const DELIVERY_TIME: &str = "jabiru_delivery_seconds";
 /// Unfinished work of this node, by kind. Examples are the number of accounts with queued jobs, and
 /// of messages that other nodes have not acknowledged (`queue_lengths` in `admin::activity`).
 pub const WORK_IN_PROGRESS: &str = "jabiru_waiting";
-/// Chat rooms that this node manages. Each room is managed by one node of the cluster, its home
-/// node.
-pub const MUC_ROOMS: &str = "jabiru_muc_rooms";
 /// Resident memory of the process. This name, [`DESCRIPTORS`] and [`DESCRIPTORS_MAX`] are the
 /// standard names of Prometheus clients.
 pub const MEMORY: &str = "process_resident_memory_bytes";
@@ -199,11 +180,6 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
         S2S_THROTTLED,
         "How often a rate limit has paused the traffic with another server, by direction.",
     ),
-    (ABUSE_REFUSED, "Stanzas that were refused to protect accounts from spam, by reason."),
-    (
-        ABUSE_REPORTS,
-        "Abuse reports that users have sent, by reason. `too many`: the report was not stored.",
-    ),
     (
         SUBSCRIPTION_REQUESTS_REFUSED,
         "Subscription requests that were ignored because their recipient has too many unanswered ones.",
@@ -212,22 +188,6 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     (
         OFFLINE_REFUSED,
         "Messages for offline accounts that were returned to their senders, because the offline store was full or had failed.",
-    ),
-    (
-        ARCHIVE_STORED,
-        "Messages that were accepted for the archives of accounts and rooms. A message between two local accounts counts twice.",
-    ),
-    (
-        ARCHIVE_REFUSED,
-        "Messages that were delivered but not archived, because a queue was full or the message was too large.",
-    ),
-    (
-        ARCHIVE_BYTES,
-        "Size of this node's message archives: all files in the folder `archives` of `data_dir`.",
-    ),
-    (
-        ARCHIVE_FILES,
-        "Number of files of this node's message archives, in the folder `archives` of `data_dir`.",
     ),
     (
         DELIVERIES_ABANDONED,
@@ -266,17 +226,12 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
         WORK_IN_PROGRESS,
         "Unfinished work of this node, by kind, for example messages that other nodes have not acknowledged.",
     ),
-    (
-        MUC_ROOMS,
-        "Chat rooms that this node manages. Each room is managed by one node of the cluster.",
-    ),
     (MEMORY, "Resident memory of the process, in bytes."),
     (MEMORY_AVAILABLE, "Memory that processes on the machine, or in the container, can still get."),
     (MEMORY_SIZE, "Memory of the machine, or of the container if that is limited to less."),
     (DESCRIPTORS, "Open file descriptors of the process. Most are connections."),
     (DESCRIPTORS_MAX, "Maximum number of file descriptors that the process may have open."),
     (PANICS, "Number of panics. Each has ended a connection or a task."),
-    (PUSH_NOTIFICATIONS, "Push notifications, by result. `taken`: accepted by the push service."),
 ];
 
 /// The metrics that are histograms. `admin::http` recognises them by the suffix `_seconds`, and
@@ -362,12 +317,6 @@ const REASONS: &[(&str, &[&str])] = &[
     (LINKS_FAILED, LINK_FAULTS),
     (S2S_RETURNED, LINK_FAULTS),
     (S2S_THROTTLED, &["incoming", "outgoing"]),
-    (
-        ABUSE_REFUSED,
-        &["blocked", "listed", "unanswered", "links", "files", "accounts", "strangers"],
-    ),
-    (ABUSE_REPORTS, &["spam", "abuse", "other", "too many"]),
-    (PUSH_NOTIFICATIONS, &["sent", "taken", "failed", "refused", "too many"]),
     (ACME_ORDERS, &["issued", "failed"]),
     (DELIVERIES_ABANDONED, &["delivery", "said", "stored", "waiting", "request"]),
 ];
@@ -418,16 +367,38 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     DESCRIPTIONS.iter().map(|(name, _)| *name)
 }
 
-/// Describes all metrics to the exporter, and starts them at 0.
+/// Describes the metrics of this file to the exporter, and starts them at 0.
 pub fn describe() {
     for &(name, description) in DESCRIPTIONS {
+        let reasons = REASONS.iter().find(|(counter, _)| *counter == name);
+        Metric { name, description, reasons: reasons.map_or(&[], |(_, reasons)| reasons) }
+            .describe();
+    }
+}
+
+/// A counter, if its name ends in `_total`, or else a gauge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Metric {
+    /// The name that Prometheus gets.
+    pub name: &'static str,
+    /// The help text that Prometheus gets.
+    pub description: &'static str,
+    /// All values of a counter's label `reason`; empty: the metric has no label.
+    pub reasons: &'static [&'static str],
+}
+
+impl Metric {
+    /// Describes the metric to the exporter, and starts it at 0. Must be called before a gauge is
+    /// first set.
+    pub fn describe(&self) {
+        let Self { name, description, reasons } = *self;
         if name.ends_with("_total") {
             metrics::describe_counter!(name, description);
-            match REASONS.iter().find(|(counter, _)| *counter == name) {
-                None => add(name, 0),
-                Some((_, reasons)) => reasons.iter().for_each(|reason| {
-                    metrics::counter!(name, "reason" => *reason).increment(0);
-                }),
+            if reasons.is_empty() {
+                add(name, 0);
+            }
+            for reason in reasons {
+                metrics::counter!(name, "reason" => *reason).increment(0);
             }
         } else if HISTOGRAMS.contains(&name) {
             metrics::describe_histogram!(name, description);
@@ -438,5 +409,26 @@ pub fn describe() {
                 set(name, 0);
             }
         }
+    }
+
+    /// Adds 1 to a counter, for one of its [`Self::reasons`].
+    pub fn count(&self, reason: &'static str) {
+        debug_assert!(self.reasons.contains(&reason), "{} has no reason {reason:?}", self.name);
+        metrics::counter!(self.name, "reason" => reason).increment(1);
+    }
+
+    /// Adds `value` to a counter without labels.
+    pub fn add(&self, value: usize) {
+        add(self.name, value);
+    }
+
+    /// Sets a gauge. Numbers above `u32::MAX` are set as `u32::MAX`.
+    pub fn set(&self, value: usize) {
+        set(self.name, value);
+    }
+
+    /// Sets a gauge to a number of bytes, which may be above `u32::MAX`.
+    pub fn set_bytes(&self, bytes: u64) {
+        set_bytes(self.name, bytes);
     }
 }

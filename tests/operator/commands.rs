@@ -339,13 +339,9 @@ fn reference_configuration_has_every_key_with_its_default() {
     let program = auth::AuthProgramConfig { command, ..Default::default() };
     let (ldap, http, jwt, program) = (Some(ldap), Some(http), Some(jwt), Some(program));
     expected.auth = vec![auth::Config { ldap, http, jwt, program, ..Default::default() }];
-    expected.xep.external_services = vec![jabiru::features::config::ExternalService {
-        kind: "turn".into(),
-        host: "turn.example.org".into(),
-        port: Some(3478),
-        transport: Some("udp".into()),
-        secret: Some(jabiru::units::SecretText("what only the two know".into())),
-    }];
+    let turn = "type = 'turn', host = 'turn.example.org', port = 3478, transport = 'udp'";
+    let services = format!("external_services = [{{ {turn}, secret = 'what only the two know' }}]");
+    expected.xep = toml::from_str(&services).expect("a section");
     let expected = toml::Table::try_from(&expected).expect("TOML");
     assert_eq!(written, expected);
     let example = fs::read_to_string(root.join("config/node.toml")).expect("readable");

@@ -12,7 +12,7 @@ const UNSAID: [&str; 7] = ["|", "RFC 6120", "RFC 7395", "BOSH", "SASL", "Bind 2"
 fn protocols_page_lists_the_announced_features() {
     let im = jabiru::router::im::all(&jabiru::router::im::config::Config::default());
     let xep = jabiru::features::all(
-        &jabiru::features::config::Config::default(),
+        &jabiru::features::Config::default(),
         &jabiru::router::archive::config::Config::default(),
     );
     let room = jabiru::features::upload::disk_space::DiskSpace::new("uploads".into(), 0);

@@ -8,6 +8,7 @@ pub mod block_table;
 pub mod blocks;
 pub mod config;
 mod contacted;
+mod metrics;
 pub mod reporting;
 pub mod reports;
 mod spammer_lists;
@@ -37,7 +38,6 @@ use crate::session_manager::sessions::SessionRegistry;
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table};
 use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::metrics;
 use crate::util::supervision::spawn_critical;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
 use crate::xmpp::jid::{BareJid, Jid};
@@ -358,7 +358,7 @@ impl AbuseFilter {
     }
 
     fn refuse(&self, stanza: &Stanza, to: &Jid, refusal: AbuseRefusal) -> AbuseVerdict {
-        metrics::count(metrics::ABUSE_REFUSED, refusal.metric_label());
+        metrics::ABUSE_REFUSED.count(refusal.metric_label());
         debug!(from = ?stanza.from, %to, reason = refusal.metric_label(), "stanza refused");
         let is_for_room = self.local.conferences.contains(to.domain());
         let is_answered = match stanza.kind {

@@ -8,12 +8,12 @@ use tracing::{info, warn};
 
 use crate::features::abuse::AbuseFilter;
 use crate::features::abuse::AbuseVerdict;
+use crate::features::abuse::metrics;
 use crate::features::abuse::reports::AbuseReport;
 use crate::features::abuse::spammer_lists;
 use crate::router::extension::{
     Effect, Extension, ExtensionInfo, HookVerdict, Modules, RouterHandle, StanzaHooks,
 };
-use crate::util::metrics;
 use crate::util::supervision::spawn_critical;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{BareJid, Domain, Jid};
@@ -35,6 +35,7 @@ impl Extension for Reporting {
             specification: "XEP-0377: Blocking Command Reports",
             host_features: &[REPORTING],
             account_features: &[REPORTING],
+            metrics: metrics::ALL,
             ..ExtensionInfo::default()
         }
     }
@@ -86,7 +87,7 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
     for report in reports.take(REPORTS_MAX) {
         match AbuseFilter::of(modules).reports.store(account, &report).await {
             Ok(true) => {
-                metrics::count(metrics::ABUSE_REPORTS, report.reason_word());
+                metrics::ABUSE_REPORTS.count(report.reason_word());
                 let (reported, reason) = (&report.reported, report.reason_word());
                 info!(reporter = %account, %reported, reason, "abuse reported");
                 if AbuseFilter::of(modules).reports.should_notify(&report, Instant::now()) {
@@ -95,7 +96,7 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
                         .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
                 }
             }
-            Ok(false) => metrics::count(metrics::ABUSE_REPORTS, "too many"),
+            Ok(false) => metrics::ABUSE_REPORTS.count("too many"),
             Err(error) => warn!(%account, %error, "cannot store a report of abuse"),
         }
     }

@@ -8,6 +8,7 @@ mod interface;
 pub mod log;
 pub mod mam_request;
 pub mod mam_xml;
+mod metrics;
 pub mod reader;
 pub mod replicated_log;
 mod room_requests;
@@ -69,14 +70,13 @@ impl MessageArchiveManagement {
 impl Extension for MessageArchiveManagement {
     fn about(&self) -> ExtensionInfo {
         let specification = "XEP-0313: Message Archive Management";
+        let info =
+            ExtensionInfo { specification, metrics: metrics::ALL, ..ExtensionInfo::default() };
         match self.config.enabled {
-            true => ExtensionInfo {
-                specification,
-                account_features: &[MAM, MAM_EXTENDED],
-                requests: &[MAM],
-                ..ExtensionInfo::default()
-            },
-            false => ExtensionInfo { specification, ..ExtensionInfo::default() },
+            true => {
+                ExtensionInfo { account_features: &[MAM, MAM_EXTENDED], requests: &[MAM], ..info }
+            }
+            false => info,
         }
     }
 

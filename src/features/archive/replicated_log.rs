@@ -34,11 +34,11 @@ use crate::features::archive::log::requests::{
     find_missing,
 };
 use crate::features::archive::log::store::{ArchiveLog, Retention};
+use crate::features::archive::metrics;
 use crate::store::clock::AHEAD_MAX;
 use crate::store::engine::StoreError;
 use crate::store::store_health::StoreHealth;
 use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::metrics;
 use crate::util::supervision::{lock, spawn_critical_thread};
 
 /// The topic number of requests between nodes about archives, by which the receiving node passes
@@ -920,8 +920,8 @@ fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
         }
         replicated_log.report_loss();
         let size = replicated_log.log.size();
-        metrics::set_bytes(metrics::ARCHIVE_BYTES, size.bytes);
-        metrics::set(metrics::ARCHIVE_FILES, size.files);
+        metrics::ARCHIVE_BYTES.set_bytes(size.bytes);
+        metrics::ARCHIVE_FILES.set(size.files);
         // not kept during the pause, so that the log can be dropped
         drop(replicated_log);
         match result {

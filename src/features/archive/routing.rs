@@ -16,6 +16,7 @@ use dashmap::DashMap;
 use tracing::debug;
 
 use crate::cluster::node::NodeId;
+use crate::features::archive::metrics;
 use crate::router::Router;
 use crate::router::account_queues::AccountQueueFull;
 use crate::router::archive::content::is_conversation;
@@ -27,7 +28,6 @@ use crate::router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::HookVerdict;
 use crate::session_manager::archive_transfers::{ArchiveTransfer, ArchiveTransfers};
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::util::metrics;
 use crate::util::supervision::spawn;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
@@ -241,7 +241,7 @@ impl ArchiveRouter {
             }
             // the message is delivered, but missing from this archive
             ArchiveParty::Sender | ArchiveParty::RoomReader => {
-                metrics::add(metrics::ARCHIVE_REFUSED, 1);
+                metrics::ARCHIVE_REFUSED.add(1);
                 context.token.returned();
             }
         }

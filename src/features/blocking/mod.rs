@@ -14,7 +14,7 @@ use crate::features::abuse::reporting;
 use crate::features::blocking::lists::{
     AccountBlockList, AccountBlockLists, BlockListChange, is_self_or_server,
 };
-use crate::features::config::Config;
+use crate::features::config::limit;
 use crate::router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, Modules,
     SessionFlagChange, StanzaHooks,
@@ -28,6 +28,15 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use crate::xmpp::namespaces::{BLOCKING, BLOCKING_ERRORS, CLIENT, MUC_USER};
 use crate::xmpp::stanza::{ChildName, Stanza};
+
+limit!(
+    /// Maximum number of addresses in an account's block list. Unmeasured default: more than users
+    /// block.
+    BlockedMax(usize),
+    "xep.blocked_max",
+    1_000,
+    1..=100_000
+);
 
 /// Manages the block lists and filters stanzas by them.
 #[derive(Debug, Clone)]
@@ -147,9 +156,9 @@ fn blocked_sender_verdict(stanza: &Stanza) -> HookVerdict {
 }
 
 impl Blocking {
-    /// Creates the extension with the limits of `config`.
-    pub fn new(config: &Config) -> Self {
-        Self { block_lists: Arc::default(), blocked_max: config.blocked_max }
+    /// Creates the extension with this limit.
+    pub fn new(blocked_max: BlockedMax) -> Self {
+        Self { block_lists: Arc::default(), blocked_max: blocked_max.0 }
     }
 
     async fn block(&self, modules: &Modules, account: &BareJid, element: &Element) -> IqResult {

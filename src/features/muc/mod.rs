@@ -6,6 +6,7 @@
 
 pub mod actions;
 pub mod config;
+mod metrics;
 pub mod service;
 
 pub mod affiliation;

@@ -11,6 +11,7 @@ pub mod bookmarks;
 mod capabilities;
 mod changes;
 pub mod displayed_sync;
+pub mod limits;
 mod notifier;
 pub mod options;
 pub mod pubsub_xml;
@@ -23,7 +24,7 @@ mod visible_nodes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::features::config;
+use crate::features::pep::limits::PepLimits;
 use crate::features::pep::notifier::PepNotifier;
 use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::request::PubsubRequest;
@@ -76,7 +77,7 @@ const FEATURES: &[&str] = &[
 #[derive(Debug, Clone)]
 pub struct Pep {
     /// Limits for the PEP data of each account.
-    limits: config::PepLimits,
+    limits: PepLimits,
     notifier: Arc<PepNotifier>,
 }
 
@@ -282,7 +283,7 @@ impl PresenceHooks for Pep {
 
 impl Pep {
     /// Creates the extension with these limits for each account.
-    pub fn new(limits: config::PepLimits) -> Self {
+    pub fn new(limits: PepLimits) -> Self {
         Self { limits, notifier: Arc::default() }
     }
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
+use crate::features::push::metrics;
 use crate::features::push::notification::{PushResponse, parse_response};
 use crate::features::push::notifier::{PushNotifier, SentPushNotification};
 use crate::features::push::registrations::{PushRegistration, read_registrations, store_changes};
 use crate::router::extension::{Modules, RouterHandle, encode_request_id};
-use crate::util::metrics;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
@@ -68,11 +68,11 @@ impl PushNotifier {
         let key = &registration.key;
         match parse_response(answer) {
             PushResponse::Accepted => {
-                metrics::count(metrics::PUSH_NOTIFICATIONS, "taken");
+                metrics::PUSH_NOTIFICATIONS.count("taken");
                 self.with_rate_limiter(&account, key, |limiter| limiter.note_accepted());
             }
             PushResponse::TemporaryError => {
-                metrics::count(metrics::PUSH_NOTIFICATIONS, "failed");
+                metrics::PUSH_NOTIFICATIONS.count("failed");
                 let now = Instant::now();
                 let failed = self.with_rate_limiter(&account, key, |limiter| {
                     (limiter.note_failed(now), limiter.schedule_retry(now))
@@ -87,7 +87,7 @@ impl PushNotifier {
                 }
             }
             PushResponse::PermanentError => {
-                metrics::count(metrics::PUSH_NOTIFICATIONS, "refused");
+                metrics::PUSH_NOTIFICATIONS.count("refused");
                 remove_registration(router, account, registration);
             }
         }

@@ -3,6 +3,7 @@
 
 mod answers;
 mod filter;
+mod metrics;
 mod notification;
 mod notifier;
 mod rate_limiter;
@@ -12,7 +13,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::features::config::Config;
+use crate::features::config::limit;
 use crate::features::push::answers::ID_PREFIX;
 use crate::features::push::notifier::PushNotifier;
 use crate::features::push::registrations::{
@@ -29,6 +30,15 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{DATA, PUSH};
 use crate::xmpp::stanza::{ChildName, Stanza};
+
+limit!(
+    /// Maximum number of push registrations of an account; each message causes a notification for
+    /// every one. Unmeasured default: more devices than users have.
+    PushMax(usize),
+    "xep.push_max",
+    10,
+    1..=100
+);
 
 /// Maximum size in bytes of the name of a push service's PubSub node. Unmeasured default: far above
 /// what push services use, and far below the limit for keys of the storage.
@@ -59,6 +69,7 @@ impl Extension for Push {
             account_features: &[PUSH],
             requests: &[PUSH],
             request_id_prefix: ID_PREFIX,
+            metrics: metrics::ALL,
             ..ExtensionInfo::default()
         }
     }
@@ -136,9 +147,9 @@ impl OfflineClientHooks for Push {
 }
 
 impl Push {
-    /// Creates the extension with the limits of `config`.
-    pub fn new(config: &Config) -> Self {
-        Self { registrations_max: config.push_max, notifier: Arc::default() }
+    /// Creates the extension with this limit.
+    pub fn new(registrations_max: PushMax) -> Self {
+        Self { registrations_max: registrations_max.0, notifier: Arc::default() }
     }
 
     async fn enable(

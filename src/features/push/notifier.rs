@@ -14,13 +14,13 @@ use tracing::debug;
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::features::push::filter::is_worth_push;
+use crate::features::push::metrics;
 use crate::features::push::notification::notification_payload;
 use crate::features::push::rate_limiter::PushRateLimiter;
 use crate::features::push::registrations::{PushKey, PushRegistration, PushRegistrations};
 use crate::router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
 use crate::session_manager::session::DISCONNECTED;
 use crate::session_manager::sessions::SessionEntries;
-use crate::util::metrics;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, Domain};
 use crate::xmpp::kind::{IqType, Kind};
@@ -60,7 +60,7 @@ impl PushNotifier {
             self.rate_limiters
                 .retain(|_, limiters| limiters.values().any(PushRateLimiter::is_pending));
             if self.rate_limiters.len() >= ACCOUNTS_MAX {
-                metrics::count(metrics::PUSH_NOTIFICATIONS, "too many");
+                metrics::PUSH_NOTIFICATIONS.count("too many");
                 return None;
             }
         }
@@ -169,7 +169,7 @@ impl PushNotifier {
         };
         let Ok(host) = Domain::parse(account.domain()) else { return };
         debug!(%account, service = %key.service, messages, "sending a push notification");
-        metrics::count(metrics::PUSH_NOTIFICATIONS, "sent");
+        metrics::PUSH_NOTIFICATIONS.count("sent");
         let payload = notification_payload(registration, messages);
         // sent by the domain, because the service need not know the account
         let (from, to) = (Some(host.into()), Some(key.service.clone()));

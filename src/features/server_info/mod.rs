@@ -22,6 +22,10 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
+/// `[xep] server_info`: whether this server publishes the domains that it serves, and the servers
+/// with which it exchanges messages.
+pub type IsPublished = bool;
+
 /// Name of the PubSub node in which the server information is published.
 const NODE: &str = "serverinfo";
 

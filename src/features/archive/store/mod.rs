@@ -37,6 +37,7 @@ use tracing::{debug, error, warn};
 
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
+use crate::features::archive::metrics;
 use crate::features::archive::replicated_log::{
     ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
 };
@@ -59,7 +60,6 @@ use crate::store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
 use crate::store::engine::StoreError;
 use crate::store::row_owners::AccountIncarnation;
 use crate::store::{DurableTables, Table};
-use crate::util::metrics;
 use crate::util::supervision::{lock, spawn_critical};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
@@ -361,7 +361,7 @@ impl ArchiveStore {
                 true
             }
             Err(write) => {
-                metrics::add(metrics::ARCHIVE_REFUSED, 1);
+                metrics::ARCHIVE_REFUSED.add(1);
                 write.token.returned();
                 false
             }

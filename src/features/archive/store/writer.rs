@@ -13,13 +13,13 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::features::archive::log::requests::APPEND_BYTES_MAX;
+use crate::features::archive::metrics;
 use crate::features::archive::replicated_log::ReplicatedLog;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::write_queue::ArchiveWrite;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::store::DurableTables;
 use crate::store::change::DurableChange;
-use crate::util::metrics;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
@@ -78,7 +78,7 @@ impl ArchiveStore {
         while let Ok(place) = begun.reserve().await {
             let writes = self.write_queue.take(APPEND_BYTES_MAX).await;
             let (count, bytes) = (writes.len(), writes.iter().map(ArchiveWrite::bytes).sum());
-            metrics::add(metrics::ARCHIVE_STORED, count);
+            metrics::ARCHIVE_STORED.add(count);
             let mut owners = by_owner(writes);
             self.number_messages(&mut owners).await;
             let log = self.log.as_ref().filter(|log| log.is_in_use());

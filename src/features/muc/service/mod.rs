@@ -36,6 +36,7 @@ use crate::cluster::node::NodeId;
 use crate::features::muc::affiliation::Affiliation;
 use crate::features::muc::config::Config;
 use crate::features::muc::handler::{RoomContext, RoomInput};
+use crate::features::muc::metrics;
 use crate::features::muc::service::archive::ArchiveReadLimits;
 use crate::features::muc::service::handover::SnapshotOffer;
 use crate::features::muc::service::replica::RoomReplica;
@@ -54,6 +55,7 @@ use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{BoundSession, SessionRef};
 use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::util::metrics::Metric;
 use crate::util::supervision::spawn;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Domain, Jid};
@@ -137,12 +139,11 @@ impl EnvelopeObserver for RoomEnvelopeToken {
 }
 
 impl MucService {
-    /// Number of rooms whose home node is this one.
-    pub fn home_room_count(&self) -> usize {
-        self.replicas
-            .iter()
-            .filter(|replica| matches!(replica.value(), RoomReplica::Home(_)))
-            .count()
+    /// Sets the metric of the rooms whose home node is this one.
+    pub fn update_metrics(&self) {
+        let replicas = self.replicas.iter();
+        let rooms = replicas.filter(|replica| matches!(replica.value(), RoomReplica::Home(_)));
+        metrics::MUC_ROOMS.set(rooms.count());
     }
 
     /// Creates the chat room service for `domains`. `admins` are the administrators of the whole
@@ -154,6 +155,7 @@ impl MucService {
         admins: BTreeSet<BareJid>,
         secret: Arc<ClusterSecret>,
     ) -> Arc<Self> {
+        metrics::ALL.iter().for_each(Metric::describe);
         let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
         let (replicas, routes) = (DashMap::new(), DashMap::new());
         let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());

@@ -1,0 +1,29 @@
+//! Metrics of the archives.
+
+use crate::util::metrics::Metric;
+
+pub(super) const ARCHIVE_STORED: Metric = Metric {
+    name: "jabiru_archive_stored_total",
+    description: "Messages that were accepted for the archives of accounts and rooms. A message between two local accounts counts twice.",
+    reasons: &[],
+};
+
+pub(super) const ARCHIVE_REFUSED: Metric = Metric {
+    name: "jabiru_archive_refused_total",
+    description: "Messages that were delivered but not archived, because a queue was full or the message was too large.",
+    reasons: &[],
+};
+
+pub(super) const ARCHIVE_BYTES: Metric = Metric {
+    name: "jabiru_archive_bytes",
+    description: "Size of this node's message archives: all files in the folder `archives` of `data_dir`.",
+    reasons: &[],
+};
+
+pub(super) const ARCHIVE_FILES: Metric = Metric {
+    name: "jabiru_archive_files",
+    description: "Number of files of this node's message archives, in the folder `archives` of `data_dir`.",
+    reasons: &[],
+};
+
+pub(super) const ALL: &[Metric] = &[ARCHIVE_STORED, ARCHIVE_REFUSED, ARCHIVE_BYTES, ARCHIVE_FILES];
