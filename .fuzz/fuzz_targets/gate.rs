@@ -5,7 +5,7 @@
 
 #![no_main]
 
-#[path = "../../tests/streams/compare.rs"]
+#[path = "../../tests/c2s/stream_protocol/compare.rs"]
 mod compare;
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Client connections to real nodes: streams, TLS, sessions, accounts, stream management, WebSocket and
-//! BOSH.
+//! Client connections: the stream protocol without sockets, and with real nodes streams, TLS, sessions,
+//! accounts, stream management, WebSocket and BOSH.
 
 #![allow(unreachable_pub)]
 
@@ -17,6 +17,7 @@ mod memory;
 mod registration;
 mod sessions;
 mod stream_management;
+mod stream_protocol;
 mod streams;
 mod tls;
 mod tls_session_tickets;

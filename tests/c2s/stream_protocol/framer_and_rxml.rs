@@ -3,7 +3,7 @@
 
 use proptest::prelude::{Strategy, any, prop, proptest};
 
-use crate::compare::{HEADER, compare};
+use super::compare::{HEADER, compare};
 
 /// Parts of valid and invalid XML.
 const PIECES: [&str; 64] = [
