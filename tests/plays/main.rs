@@ -4,6 +4,8 @@
 //!
 //! `JABIRU_PLAY=words` runs only scenarios whose file or title contains the words, and
 //! `JABIRU_PLAYS=folder` those of another folder.
+//!
+//! The module `clients` has the scenarios of real clients, which have a format of their own.
 
 #![allow(unreachable_pub)]
 
@@ -11,6 +13,7 @@
 mod support;
 
 mod client;
+mod clients;
 mod likeness;
 mod script;
 mod service;

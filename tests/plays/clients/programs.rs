@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use super::connection::StepError;
 use super::servers::{ServerAddresses, TestServer};
-use super::support::deadline::{ended, ended_within, lines, output};
-use super::support::{self, wait_for};
+use crate::support::deadline::{ended, ended_within, lines, output};
+use crate::support::{self, wait_for};
 
 /// Longest wait for a client to show or send something. Some start slowly.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
@@ -124,7 +124,7 @@ impl ClientProgram {
         password: &str,
     ) -> Result<ClientProgram, StepError> {
         let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/programs");
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/plays/clients/programs");
         let script = folder.path().join("start.sh");
         fs::copy(scripts.join(format!("{name}.sh")), &script)
             .map_err(|error| format!("{name}.sh: {error}"))?;

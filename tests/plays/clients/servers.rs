@@ -11,8 +11,8 @@ use tempfile::TempDir;
 
 use super::connection::{ScenarioConnection, StepError, TIMEOUT};
 use super::scenario::{Participant, Transport};
-use super::support::{Nodes, free_port, tls, wait_within};
-use super::tree::HEADER;
+use crate::support::{Nodes, free_port, tls, wait_within};
+use crate::tree::HEADER;
 
 /// Longest time in which ejabberd or Prosody starts. With other work on two slow cores, ejabberd needs
 /// more than the usual deadline.

@@ -6,7 +6,7 @@ use hmac::{Hmac, Mac};
 use sha1::Sha1;
 use sha2::{Digest, Sha256, Sha512};
 
-use super::tree::Tree;
+use crate::tree::Tree;
 
 /// The credentials of a client.
 #[derive(Debug, Clone)]

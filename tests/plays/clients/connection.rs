@@ -16,8 +16,8 @@ use tungstenite::Message;
 use super::sasl::ClientBinding;
 use super::scenario::{Participant, Transport};
 use super::servers::ServerAddresses;
-use super::support::raw::Raw;
-use super::tree::{Item, Reader, Tree};
+use crate::support::raw::Raw;
+use crate::tree::{Item, Reader, Tree};
 
 /// Longest wait for an answer of the server: above what a busy machine needs.
 pub const TIMEOUT: Duration = Duration::from_secs(30);

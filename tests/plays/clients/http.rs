@@ -1,8 +1,8 @@
 //! One request by HTTPS to a server on this machine.
 
 use super::connection::{StepError, TIMEOUT};
-use super::support::deadline::Deadline;
-use super::support::raw::Raw;
+use crate::support::deadline::Deadline;
+use crate::support::raw::Raw;
 
 /// Sends a request, and returns status and body of the response.
 pub fn request(

@@ -8,14 +8,14 @@ use sha1::{Digest, Sha1};
 
 use super::connection::{ScenarioConnection, StepError, TIMEOUT, escape};
 use super::http;
-use super::likeness::{Known, includes};
 use super::programs::{self, ClientProgram};
 use super::sasl::{self, LoginSecrets};
 use super::scenario::{
     LoginStep, ParticipantIndex, Scenario, ScenarioLine, ScenarioSection, ScenarioStep, Transport,
 };
 use super::servers::TestServer;
-use super::tree::Tree;
+use crate::likeness::{Known, includes};
+use crate::tree::Tree;
 
 /// The password of all accounts.
 pub const PASSWORD: &str = "wherefore";
@@ -518,11 +518,11 @@ impl ScenarioRun<'_> {
         let resource = jid.split_once('/').map_or("", |(_, resource)| resource).to_owned();
         let plain = STANDARD.encode(format!("\0{}\0{PASSWORD}", self.user(participant)));
         let connection = self.connection(participant)?;
-        connection.queue(super::tree::HEADER);
+        connection.queue(crate::tree::HEADER);
         connection.wait_for_features()?;
         connection.queue(&format!("<auth xmlns='{SASL}' mechanism='PLAIN'>{plain}</auth>"));
         connection.wait_for("<success/>", |tree| tree.is("success"))?;
-        connection.queue(super::tree::HEADER);
+        connection.queue(crate::tree::HEADER);
         connection.wait_for_features()?;
         let bind = "urn:ietf:params:xml:ns:xmpp-bind";
         connection.queue(&format!(

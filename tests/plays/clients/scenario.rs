@@ -2,7 +2,7 @@
 //! folder describes the format.
 
 use super::programs::DisplayKind;
-use super::tree::Tree;
+use crate::tree::Tree;
 
 /// The titles of sections, in the order in which they run.
 pub const TITLES: [&str; 12] = [
@@ -396,7 +396,7 @@ fn elements(text: &str) -> Result<Vec<String>, String> {
     let mut found = Vec::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
-        let end = super::support::wire::whole(rest.as_bytes()).ok_or("an element is not closed")?;
+        let end = crate::support::wire::whole(rest.as_bytes()).ok_or("an element is not closed")?;
         let (one, more) = rest.split_at(end);
         found.push(one.trim().to_owned());
         rest = more.trim();

@@ -12,12 +12,12 @@ pub fn page(scenarios: &[Scenario], servers: &[TestServer], results: &ScenarioRe
         "# Clients\n\n\
          What each client can do on {}. The test that writes this page does not run\n\
          the clients. It sends what each of them sends, and checks that it gets the answers that the client\n\
-         needs. The first line of each scenario in `tests/clients` has the version of the client, and says\n\
+         needs. The first line of each scenario in `tests/plays/clients` has the version of the client, and says\n\
          whether its behaviour was recorded or taken from its source.\n\n\
          Jabiru runs as three nodes, and each connection goes to another node than the one before. ejabberd\n\
-         23.01 and Prosody 0.12 are those of Debian 12, configured as in `tests/clients/servers.rs`. The\n\
+         23.01 and Prosody 0.12 are those of Debian 12, configured as in `tests/plays/clients/servers.rs`. The\n\
          scenarios run one after the other. To repeat the test:\n\n\
-         \x20   cargo test --test clients clients_on_jabiru_ejabberd_and_prosody -- --ignored\n\n\
+         \x20   cargo test --test plays clients_on_jabiru_ejabberd_and_prosody -- --ignored\n\n\
          A letter means that the client gets all these answers; `-` means that its scenario does not\n\
          contain this part.\n\n",
         names.join(", ")

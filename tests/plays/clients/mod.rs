@@ -5,25 +5,14 @@
 //!
 //! `JABIRU_CLIENT=dino` runs only the scenarios whose file name contains this.
 
-#![allow(unreachable_pub)]
-
-#[path = "../support/mod.rs"]
-mod support;
-
 mod connection;
 mod http;
-#[allow(dead_code)]
-#[path = "../plays/likeness.rs"]
-mod likeness;
 mod programs;
 mod runner;
 mod sasl;
 mod scenario;
 mod servers;
 mod table;
-#[allow(dead_code)]
-#[path = "../plays/tree.rs"]
-mod tree;
 
 use std::fs;
 use std::path::Path;
@@ -39,9 +28,9 @@ use servers::TestServer;
 const PARALLEL_SCENARIOS: usize = 8;
 
 /// Scenarios of what clients send.
-const SCENARIOS: &str = "tests/clients";
+const SCENARIOS: &str = "tests/plays/clients";
 /// Scenarios that operate real clients.
-const PROGRAM_SCENARIOS: &str = "tests/clients/programs";
+const PROGRAM_SCENARIOS: &str = "tests/plays/clients/programs";
 
 /// Size of the cluster on which every connection is at another node.
 const NODES: usize = 3;
@@ -128,7 +117,7 @@ fn assert_all_succeeded(scenarios: &[Scenario], servers: &[TestServer], results:
 #[test]
 #[ignore = "needs root and many packages: scripts/test --long installs them and runs it"]
 fn real_clients_work() {
-    if !programs::is_in_namespace("real_clients_work") {
+    if !programs::is_in_namespace("clients::real_clients_work") {
         return;
     }
     let (scenarios, servers) = (read_scenarios(PROGRAM_SCENARIOS), [TestServer::jabiru(NODES)]);
@@ -144,7 +133,7 @@ fn real_clients_work() {
 
 /// Writes the table in `docs/clients.md`: which client can do what on which server.
 #[test]
-#[ignore = "writes docs/clients.md, and is run by hand for that: see tests/clients/README.md"]
+#[ignore = "writes docs/clients.md, and is run by hand for that: see tests/plays/clients/README.md"]
 fn clients_on_jabiru_ejabberd_and_prosody() {
     let scenarios = read_scenarios(SCENARIOS);
     let servers = [TestServer::jabiru(NODES), TestServer::ejabberd(), TestServer::prosody()];
