@@ -19,7 +19,7 @@ mod cpu_time;
 mod ejabberd;
 #[path = "gone/idle.rs"]
 mod idle;
-#[path = "../tests/faults/net.rs"]
+#[path = "../tests/cluster/faults/net.rs"]
 mod net;
 #[path = "peers/ours.rs"]
 mod ours;

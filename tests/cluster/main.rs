@@ -1,4 +1,5 @@
-//! The cluster on real sockets: membership, durable tables, failover, drains and load balancers.
+//! The cluster on real sockets: membership, durable tables, failover, drains, load balancers, and
+//! faults of processes and networks.
 
 #![allow(unreachable_pub)]
 
@@ -10,6 +11,7 @@ mod drain;
 mod driver;
 mod durable_tables;
 mod failover;
+mod faults;
 mod load_balancers;
 mod membership;
 mod simulated_peer;

@@ -3,7 +3,7 @@
 #![allow(unreachable_pub)]
 
 #[allow(dead_code)]
-#[path = "../faults/net.rs"]
+#[path = "../cluster/faults/net.rs"]
 mod net;
 #[path = "../servers/mod.rs"]
 mod servers;

@@ -1,4 +1,4 @@
-//! A client changes its node quickly, like a phone between two networks. `tests/faults` has the
+//! A client changes its node quickly, like a phone between two networks. `tests/cluster/faults` has the
 //! same test with slow links between the nodes.
 
 use super::start;

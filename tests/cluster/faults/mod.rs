@@ -5,11 +5,6 @@
 //! Needs root, iproute2, iptables and faketime; `scripts/test` installs what is missing.
 //! `JABIRU_STANDSTILL=60` makes the long freezes last a minute.
 
-#![allow(unreachable_pub)]
-
-#[path = "../support/mod.rs"]
-mod support;
-
 mod accounts;
 mod address_changes;
 mod archives;

@@ -1,8 +1,8 @@
 //! Nodes are separated, go on working, and meet again, also at other addresses.
 
-use crate::both_sides::{Twins, all_know, befriend};
-use crate::story::Story;
-use crate::{accounts, address_changes, long_partition, rooms, seconds, tell};
+use super::both_sides::{Twins, all_know, befriend};
+use super::story::Story;
+use super::{accounts, address_changes, long_partition, rooms, seconds, tell};
 
 #[test]
 fn isolated_node_returns() {

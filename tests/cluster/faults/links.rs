@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::delay::Delay;
-use crate::story::Story;
-use crate::{notes, says, seconds, tell};
+use super::delay::Delay;
+use super::story::Story;
+use super::{notes, says, seconds, tell};
 
 #[test]
 fn blocked_deliveries_are_reported() {

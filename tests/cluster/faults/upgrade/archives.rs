@@ -1,7 +1,7 @@
 //! Archives of the older build, which are in durable tables, stay complete while its nodes are
 //! replaced, and while one is replaced by an older node again.
 
-use crate::alone;
+use crate::faults::alone;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 

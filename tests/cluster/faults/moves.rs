@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::delay::Delay;
-use crate::net::Stage;
+use super::delay::Delay;
+use super::net::Stage;
+use super::tell;
 use crate::support::resumption::check_quick_moves;
 use crate::support::{Node, Nodes};
-use crate::tell;
 
 /// Minimum and maximum delay between nodes.
 const DELAY: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(40)];

@@ -19,11 +19,11 @@ use jabiru::sasl::credentials::{Credentials, Iterations};
 use jabiru::sasl::hash::HashFunction;
 
 use self::belongings::Belongings;
-use crate::load::{Door, Load, Phase};
+use crate::faults::load::{Door, Load, Phase};
+use crate::faults::{alone, invariants};
 use crate::support::raw::Raw;
 use crate::support::wire::{Wire, trust};
 use crate::support::{self, DOMAIN, Node, Nodes, SOON};
-use crate::{alone, invariants};
 
 /// Number of users that chat. Each is a contact of one other.
 const USERS: usize = 12;

@@ -1,10 +1,10 @@
 //! Nodes that are killed or frozen, or run on machines with faults.
 
-use crate::flood::{Flood, Flooded};
-use crate::story::Story;
+use super::flood::{Flood, Flooded};
+use super::story::Story;
+use super::{FAST, says, seconds, tell};
 use crate::support::disk::SmallDisk;
 use crate::support::{DOMAIN, Nodes};
-use crate::{FAST, says, seconds, tell};
 
 #[test]
 fn killed_node_returns() {
