@@ -2,7 +2,7 @@
 //! two to nine nodes, or many. The network loses, delays, cuts and resets connections. Nodes are
 //! killed, frozen, restarted or leave, while they change rows and send envelopes. `durable`
 //! simulates durable tables with their disks, `rooms` chat rooms. Sockets and stanzas are tested by
-//! the programs `cluster` and `faults`.
+//! the program `cluster`.
 //!
 //! A `Story` is one run: its faults are drawn from the seed, and when they are over, it checks the
 //! invariants that `checks` lists. A `Life` is one incarnation of a node. A run that fails prints

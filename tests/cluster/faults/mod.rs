@@ -4,6 +4,7 @@
 //!
 //! Needs root, iproute2, iptables and faketime; `scripts/test` installs what is missing.
 //! `JABIRU_STANDSTILL=60` makes the long freezes last a minute.
+//! `cargo test --test cluster faults::` runs these tests without the others of the program.
 
 mod accounts;
 mod address_changes;
