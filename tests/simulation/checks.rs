@@ -34,7 +34,7 @@ use jabiru::cluster::ephemeral_rows::{EphemeralRow, RowChange};
 use jabiru::cluster::ephemeral_tables::EphemeralTables;
 use jabiru::cluster::node::{ClusterNode, NodeId, NodeState};
 
-use crate::events::{MILLISECOND, Seat, Time};
+use crate::events::{MILLISECOND, Slot, Time};
 use crate::world::World;
 
 /// Maximum time until a killed process is hidden. Mostly it takes a few milliseconds. If no other
@@ -54,8 +54,8 @@ struct Envelope {
 }
 
 #[derive(Debug)]
-struct Born {
-    seat: Seat,
+struct IncarnationRecord {
+    slot: Slot,
     /// When it ended, and whether it had left before.
     ended: Option<(Time, bool)>,
     /// The number of the last envelope that it has delivered, by sender.
@@ -65,7 +65,7 @@ struct Born {
     /// The nodes that were hidden from it, each with the time.
     unseen: Vec<(NodeId, Time)>,
     /// All rows, as reported by row changes.
-    told: BTreeMap<(NodeId, u64), EphemeralRow>,
+    reported_rows: BTreeMap<(NodeId, u64), EphemeralRow>,
     /// The nodes for which it reports a blocked queue.
     blocked: BTreeSet<NodeId>,
     /// All states that it has announced, in order.
@@ -81,67 +81,72 @@ pub const GOODBYE_SEEN: Time = 20 * MILLISECOND;
 #[derive(Debug, Default)]
 pub struct Record {
     envelopes: BTreeMap<u64, Envelope>,
-    lives: BTreeMap<NodeId, Born>,
+    incarnations: BTreeMap<NodeId, IncarnationRecord>,
     /// Log of what happened to envelopes and members.
-    pub told: Vec<String>,
+    pub trace: Vec<String>,
 }
 
 impl Record {
-    pub fn born(&mut self, now: Time, id: NodeId, seat: Seat) {
-        self.told.push(format!("{now} n{seat} is {id}"));
-        let born = Born {
-            seat,
+    pub fn born(&mut self, now: Time, id: NodeId, slot: Slot) {
+        self.trace.push(format!("{now} n{slot} is {id}"));
+        let born = IncarnationRecord {
+            slot,
             ended: None,
             last: BTreeMap::new(),
             seen: BTreeMap::new(),
             unseen: Vec::new(),
-            told: BTreeMap::new(),
+            reported_rows: BTreeMap::new(),
             blocked: BTreeSet::new(),
             states: vec![NodeState::Joining],
             seen_states: BTreeMap::new(),
         };
-        self.lives.insert(id, born);
+        self.incarnations.insert(id, born);
     }
 
     pub fn announces(&mut self, id: NodeId, state: NodeState) {
-        self.lives.entry(id).and_modify(|life| life.states.push(state));
+        self.incarnations.entry(id).and_modify(|incarnation| incarnation.states.push(state));
     }
 
     pub fn sees_states(&mut self, now: Time, id: NodeId, states: Vec<(NodeId, NodeState)>) {
-        let Some(life) = self.lives.get(&id) else { return };
+        let Some(incarnation) = self.incarnations.get(&id) else { return };
         let mut seen = BTreeMap::new();
         for (other, state) in states {
-            let last = life.seen_states.get(&other).copied().unwrap_or(0);
-            let announced = &self.lives[&other].states[last..];
+            let last = incarnation.seen_states.get(&other).copied().unwrap_or(0);
+            let announced = &self.incarnations[&other].states[last..];
             let position = announced.iter().position(|one| *one == state);
             let position = position.unwrap_or_else(|| {
                 panic!("{now}: {id} sees {other} {state} again, after {announced:?} (20)")
             });
             seen.insert(other, last + position);
         }
-        self.lives.entry(id).and_modify(|life| life.seen_states = seen);
+        self.incarnations.entry(id).and_modify(|incarnation| incarnation.seen_states = seen);
     }
 
     pub fn died(&mut self, now: Time, id: NodeId) {
-        self.told.push(format!("{now} {id} is killed"));
-        self.lives.entry(id).and_modify(|life| life.ended = Some((now, false)));
+        self.trace.push(format!("{now} {id} is killed"));
+        self.incarnations
+            .entry(id)
+            .and_modify(|incarnation| incarnation.ended = Some((now, false)));
     }
 
     pub fn left(&mut self, now: Time, id: NodeId) {
-        self.told.push(format!("{now} {id} leaves"));
-        self.lives.entry(id).and_modify(|life| life.ended = Some((now, true)));
+        self.trace.push(format!("{now} {id} leaves"));
+        self.incarnations.entry(id).and_modify(|incarnation| incarnation.ended = Some((now, true)));
     }
 
     pub fn ghost(&mut self, now: Time, id: NodeId) {
         panic!("{now}: {id} believes to be a ghost, and no name was ever used twice at a time");
     }
 
-    pub fn seat_of(&self, id: NodeId) -> Option<Seat> {
-        self.lives.get(&id).map(|life| life.seat)
+    pub fn slot_of(&self, id: NodeId) -> Option<Slot> {
+        self.incarnations.get(&id).map(|incarnation| incarnation.slot)
     }
 
     pub fn seen_by(&self, id: NodeId) -> Vec<NodeId> {
-        self.lives.get(&id).map(|life| life.seen.keys().copied().collect()).unwrap_or_default()
+        self.incarnations
+            .get(&id)
+            .map(|incarnation| incarnation.seen.keys().copied().collect())
+            .unwrap_or_default()
     }
 
     pub fn sent(&mut self, now: Time, envelope: u64, (from, to): (NodeId, NodeId), fits: bool) {
@@ -151,14 +156,20 @@ impl Record {
     }
 
     pub fn blocked(&mut self, now: Time, id: NodeId, to: NodeId) {
-        self.told.push(format!("{now} envelopes of {id} to {to} do not move"));
-        let is_new = self.lives.get_mut(&id).is_some_and(|life| life.blocked.insert(to));
+        self.trace.push(format!("{now} envelopes of {id} to {to} do not move"));
+        let is_new = self
+            .incarnations
+            .get_mut(&id)
+            .is_some_and(|incarnation| incarnation.blocked.insert(to));
         assert!(is_new, "{now}: {id} says twice that envelopes to {to} do not move (18)");
     }
 
     pub fn unblocked(&mut self, now: Time, id: NodeId, to: NodeId) {
-        self.told.push(format!("{now} envelopes of {id} to {to} move again"));
-        let was = self.lives.get_mut(&id).is_some_and(|life| life.blocked.remove(&to));
+        self.trace.push(format!("{now} envelopes of {id} to {to} move again"));
+        let was = self
+            .incarnations
+            .get_mut(&id)
+            .is_some_and(|incarnation| incarnation.blocked.remove(&to));
         assert!(was, "{now}: envelopes of {id} to {to} have always moved (18)");
     }
 
@@ -170,7 +181,7 @@ impl Record {
         let waits =
             |envelope: &&Envelope| envelope.returned.is_none() && envelope.delivered.is_none();
         for envelope in sent.map(|(_, envelope)| envelope).filter(waits) {
-            let is_said = self.lives[&envelope.from].blocked.contains(&envelope.to);
+            let is_said = self.incarnations[&envelope.from].blocked.contains(&envelope.to);
             assert!(
                 is_said,
                 "{} does not say that envelopes to {} wait (18)",
@@ -180,7 +191,7 @@ impl Record {
     }
 
     pub fn delivered(&mut self, now: Time, number: u64, at: NodeId) {
-        self.told.push(format!("{now} {number} handed up at {at}"));
+        self.trace.push(format!("{now} {number} handed up at {at}"));
         let envelope = self.envelopes.get_mut(&number).expect("only what was sent arrives");
         assert_eq!(envelope.to, at, "{now}: envelope {number} reached somebody else");
         assert_eq!(envelope.delivered, None, "{now}: envelope {number} was handed up twice (2)");
@@ -191,8 +202,8 @@ impl Record {
         assert!(envelope.fits, "{now}: envelope {number} cannot have been written (17)");
         envelope.delivered = Some(now);
         let from = envelope.from;
-        let life = self.lives.get_mut(&at).expect("it lives");
-        let last = life.last.insert(from, number).unwrap_or(0);
+        let incarnation = self.incarnations.get_mut(&at).expect("the node runs");
+        let last = incarnation.last.insert(from, number).unwrap_or(0);
         assert!(last < number, "{now}: envelope {number} came after {last} (4)");
     }
 
@@ -201,7 +212,7 @@ impl Record {
     }
 
     pub fn returned(&mut self, now: Time, number: u64, reason: ReturnReason) {
-        self.told.push(format!("{now} {number} came back: {reason:?}"));
+        self.trace.push(format!("{now} {number} came back: {reason:?}"));
         let envelope = self.envelopes.get_mut(&number).expect("only what was sent comes back");
         assert_eq!(envelope.returned, None, "{now}: envelope {number} came back twice (2)");
         let honest = envelope.delivered.is_none() || reason == ReturnReason::InDoubt;
@@ -212,61 +223,62 @@ impl Record {
     }
 
     pub fn sees(&mut self, now: Time, id: NodeId, nodes: Vec<ClusterNode>) {
-        let Some(life) = self.lives.get_mut(&id) else { return };
-        self.told.push(format!(
+        let Some(incarnation) = self.incarnations.get_mut(&id) else { return };
+        self.trace.push(format!(
             "{now} {id} sees {:?}",
             nodes.iter().map(|node| node.id).collect::<Vec<_>>()
         ));
         let mut names: Vec<_> = nodes.iter().map(|node| node.name.clone()).collect();
         names.sort();
         names.dedup();
-        assert_eq!(names.len(), nodes.len(), "{now}: {id} sees two lives of one name (6)");
-        let before = std::mem::take(&mut life.seen);
+        assert_eq!(names.len(), nodes.len(), "{now}: {id} sees two incarnations of one name (6)");
+        let before = std::mem::take(&mut incarnation.seen);
         for node in nodes {
             let since = before.get(&node.id).map_or(now, |(_, since)| *since);
-            life.seen.insert(node.id, (node, since));
+            incarnation.seen.insert(node.id, (node, since));
         }
-        for gone in before.keys().filter(|gone| !life.seen.contains_key(gone)) {
-            life.unseen.push((*gone, now));
+        for gone in before.keys().filter(|gone| !incarnation.seen.contains_key(gone)) {
+            incarnation.unseen.push((*gone, now));
         }
     }
 
     pub fn rows(&mut self, id: NodeId, changes: Vec<RowChange>) {
-        let Some(life) = self.lives.get_mut(&id) else { return };
+        let Some(incarnation) = self.incarnations.get_mut(&id) else { return };
         for RowChange { owner, number, old, new } in changes {
             let before = match new {
-                Some(row) => life.told.insert((owner, number), row),
-                None => life.told.remove(&(owner, number)),
+                Some(row) => incarnation.reported_rows.insert((owner, number), row),
+                None => incarnation.reported_rows.remove(&(owner, number)),
             };
             // no changes were reported while the owner was hidden
-            let sure = owner == id || life.unseen.iter().all(|(gone, _)| *gone != owner);
+            let sure = owner == id || incarnation.unseen.iter().all(|(gone, _)| *gone != owner);
             assert!(
                 !sure || before == old,
-                "{id}: row {number} of {owner} was {before:?}, told as {old:?} (9)"
+                "{id}: row {number} of {owner} was {before:?}, reported as {old:?} (9)"
             );
         }
     }
 
     /// Rows are found only if their owner is a member.
     pub fn check_hidden(&self, now: Time, id: NodeId, tables: &EphemeralTables) {
-        let Some(life) = self.lives.get(&id) else { return };
+        let Some(incarnation) = self.incarnations.get(&id) else { return };
         tables.sessions.for_each(|entry| {
             let owner = entry.owner;
-            let seen = owner == id || life.seen.contains_key(&owner);
+            let seen = owner == id || incarnation.seen.contains_key(&owner);
             assert!(seen, "{now}: {id} finds rows of {owner}, which it does not see (6)");
         });
     }
 
     fn living(&self) -> Vec<NodeId> {
-        let living = self.lives.iter().filter(|(_, life)| life.ended.is_none());
+        let living =
+            self.incarnations.iter().filter(|(_, incarnation)| incarnation.ended.is_none());
         living.map(|(id, _)| *id).collect()
     }
 
     /// No node was hidden while it was alive.
     pub fn check_no_alarm(&self) {
-        for (id, life) in &self.lives {
-            for (gone, at) in &life.unseen {
-                let ended = self.lives.get(gone).and_then(|gone| gone.ended);
+        for (id, incarnation) in &self.incarnations {
+            for (gone, at) in &incarnation.unseen {
+                let ended = self.incarnations.get(gone).and_then(|gone| gone.ended);
                 let fair = ended.is_some_and(|(ended, _)| ended <= *at);
                 assert!(fair, "{at}: {id} lost sight of {gone}, which lives (7)");
             }
@@ -275,15 +287,17 @@ impl Record {
 
     /// A node that has ended was hidden from all live nodes within `limit`.
     pub fn check_seen_within(&self, limit: Time) {
-        for (gone, dead) in self.lives.iter().filter(|(_, life)| life.ended.is_some()) {
+        for (gone, dead) in
+            self.incarnations.iter().filter(|(_, incarnation)| incarnation.ended.is_some())
+        {
             let (ended, _) = dead.ended.unwrap_or_default();
             for id in self.living() {
-                let life = &self.lives[&id];
+                let incarnation = &self.incarnations[&id];
                 assert!(
-                    !life.seen.contains_key(gone),
+                    !incarnation.seen.contains_key(gone),
                     "{id} sees {gone}, which ended at {ended} (8)"
                 );
-                for (_, at) in life.unseen.iter().filter(|(unseen, _)| unseen == gone) {
+                for (_, at) in incarnation.unseen.iter().filter(|(unseen, _)| unseen == gone) {
                     let took = at.saturating_sub(ended);
                     assert!(took <= limit, "{id} saw {gone} for {took} µs after its end (8)");
                 }
@@ -306,9 +320,9 @@ impl Record {
             .iter()
             .filter(|(_, envelope)| envelope.sent >= from && envelope.sent < to);
         for (number, envelope) in sent {
-            let lives = self.lives[&envelope.from].ended.is_none()
-                && self.lives[&envelope.to].ended.is_none();
-            let is_due = lives && envelope.fits;
+            let incarnations = self.incarnations[&envelope.from].ended.is_none()
+                && self.incarnations[&envelope.to].ended.is_none();
+            let is_due = incarnations && envelope.fits;
             assert!(
                 !is_due || envelope.delivered.is_some(),
                 "envelope {number} does not come (16)"
@@ -318,7 +332,7 @@ impl Record {
 
     fn check_envelopes(&self) {
         for (number, envelope) in &self.envelopes {
-            if self.lives[&envelope.from].ended.is_some() {
+            if self.incarnations[&envelope.from].ended.is_some() {
                 continue;
             }
             let done = envelope.taken || envelope.returned.is_some();
@@ -332,33 +346,49 @@ pub fn after_calm(world: &World) {
     let record = &world.record;
     record.check_envelopes();
     let living = record.living();
-    for life in world.lives.iter().flatten() {
-        let mut seen = record.seen_by(life.id);
-        seen.push(life.id);
+    for incarnation in world.incarnations.iter().flatten() {
+        let mut seen = record.seen_by(incarnation.id);
+        seen.push(incarnation.id);
         seen.sort();
-        assert_eq!(seen, living, "{} sees others than live (5, 6)", life.id);
-        assert_eq!(life.core.counts().mismatches, 0, "{}: sums differ (10)", life.id);
-        let blocked = &record.lives[&life.id].blocked;
-        assert!(blocked.is_empty(), "{} says that envelopes to {blocked:?} wait (18)", life.id);
-        for owner in world.lives.iter().flatten() {
-            let state = life.core.members().get(owner.id).map(|member| member.state);
-            let last = record.lives[&owner.id].states.last().copied();
-            assert_eq!(state, last, "{} sees another state of {} (20)", life.id, owner.id);
-            let rows = rows_of(world, life.id, owner.id);
-            assert_eq!(rows, owner.rows, "{} has other rows of {} (5)", life.id, owner.id);
-            let was_hidden =
-                record.lives[&life.id].unseen.iter().any(|(gone, _)| *gone == owner.id);
+        assert_eq!(seen, living, "{} sees other nodes than those that run (5, 6)", incarnation.id);
+        assert_eq!(incarnation.core.counts().mismatches, 0, "{}: sums differ (10)", incarnation.id);
+        let blocked = &record.incarnations[&incarnation.id].blocked;
+        assert!(
+            blocked.is_empty(),
+            "{} says that envelopes to {blocked:?} wait (18)",
+            incarnation.id
+        );
+        for owner in world.incarnations.iter().flatten() {
+            let state = incarnation.core.members().get(owner.id).map(|member| member.state);
+            let last = record.incarnations[&owner.id].states.last().copied();
+            assert_eq!(state, last, "{} sees another state of {} (20)", incarnation.id, owner.id);
+            let rows = rows_of(world, incarnation.id, owner.id);
+            assert_eq!(rows, owner.rows, "{} has other rows of {} (5)", incarnation.id, owner.id);
+            let was_hidden = record.incarnations[&incarnation.id]
+                .unseen
+                .iter()
+                .any(|(gone, _)| *gone == owner.id);
             if !was_hidden {
-                let told =
-                    record.lives[&life.id].told.iter().filter(|((of, _), _)| *of == owner.id);
-                let told: BTreeMap<_, _> =
-                    told.map(|((_, number), row)| (*number, row.clone())).collect();
-                assert_eq!(told, rows, "{} was told other rows of {} (9)", life.id, owner.id);
+                let reported = record.incarnations[&incarnation.id]
+                    .reported_rows
+                    .iter()
+                    .filter(|((of, _), _)| *of == owner.id);
+                let reported: BTreeMap<_, _> =
+                    reported.map(|((_, number), row)| (*number, row.clone())).collect();
+                assert_eq!(
+                    reported, rows,
+                    "{} was notified of other rows of {} (9)",
+                    incarnation.id, owner.id
+                );
             }
         }
         for user in 0..6 {
-            for entry in life.tables.sessions.find(&format!("u{user}@im")) {
-                assert!(living.contains(&entry.owner), "{} has rows of the dead (6)", life.id);
+            for entry in incarnation.tables.sessions.find(&format!("u{user}@im")) {
+                assert!(
+                    living.contains(&entry.owner),
+                    "{} has rows of the dead (6)",
+                    incarnation.id
+                );
             }
         }
     }
@@ -366,8 +396,13 @@ pub fn after_calm(world: &World) {
 
 fn rows_of(world: &World, at: NodeId, owner: NodeId) -> BTreeMap<u64, EphemeralRow> {
     let mut rows = BTreeMap::new();
-    let life = world.lives.iter().flatten().find(|life| life.id == at).expect("it lives");
-    life.tables.sessions.for_each_of(owner, |entry| {
+    let incarnation = world
+        .incarnations
+        .iter()
+        .flatten()
+        .find(|incarnation| incarnation.id == at)
+        .expect("the node runs");
+    incarnation.tables.sessions.for_each_of(owner, |entry| {
         rows.insert(entry.number, EphemeralRow::Session(entry.row));
     });
     rows
@@ -377,7 +412,7 @@ fn rows_of(world: &World, at: NodeId, owner: NodeId) -> BTreeMap<u64, EphemeralR
 impl Drop for Record {
     fn drop(&mut self) {
         if std::thread::panicking() && std::env::var_os("JABIRU_SEED").is_some() {
-            for line in &self.told {
+            for line in &self.trace {
                 eprintln!("{line}");
             }
         }

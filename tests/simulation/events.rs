@@ -6,8 +6,8 @@ use std::collections::BinaryHeap;
 use jabiru::cluster::core_events::CoreEvent;
 use jabiru::cluster::node::{LinkId, NodeId};
 
-/// Index of a node name. All incarnations of a node have the same seat.
-pub type Seat = usize;
+/// Index of a node name. All incarnations of a node have the same slot.
+pub type Slot = usize;
 
 /// Microseconds since the beginning of the run.
 pub type Time = u64;
@@ -18,25 +18,25 @@ pub const SECOND: Time = 1_000_000;
 #[derive(Debug, Clone)]
 pub enum Event {
     /// An event for the cluster core of one incarnation of a node.
-    News(NodeId, Seat, CoreEvent),
+    Core(NodeId, Slot, CoreEvent),
     /// The core writes what it has collected for its links.
-    Flush(NodeId, Seat),
+    Flush(NodeId, Slot),
     /// The timer of the core.
-    Tick(NodeId, Seat),
+    Tick(NodeId, Slot),
     /// The node gossips with others, and tells its core which nodes are alive.
-    Gossip(NodeId, Seat),
+    Gossip(NodeId, Slot),
     /// Bytes arrive at one end of a connection.
     Arrive(u64, usize),
     /// An attempt to connect has succeeded or failed.
-    Connected { from: (NodeId, Seat), to: (NodeId, Seat) },
+    Connected { from: (NodeId, Slot), to: (NodeId, Slot) },
     /// The node has processed an envelope that its core had delivered.
-    Written { at: (NodeId, Seat), from: NodeId, number: u64, envelope: u64 },
+    Written { at: (NodeId, Slot), from: NodeId, number: u64, envelope: u64 },
     /// The node changes a row or sends an envelope.
-    Work(NodeId, Seat),
+    Work(NodeId, Slot),
     /// The end of a network fault in one direction, for datagrams, connections or both.
-    Heal { from: Seat, to: Seat, gossip: bool, links: bool },
+    Heal { from: Slot, to: Slot, gossip: bool, links: bool },
     /// A killed node starts again.
-    Start(Seat),
+    Start(Slot),
 }
 
 /// The events by time. Those of the same time keep the order in which they were added.

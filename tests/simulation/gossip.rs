@@ -7,7 +7,7 @@ use std::time::Duration;
 use jabiru::cluster::gossip_liveness::GossipLiveness;
 use jabiru::cluster::node::{NodeId, NodeState};
 
-use crate::events::{MILLISECOND, Seat, Time};
+use crate::events::{MILLISECOND, Slot, Time};
 
 /// Interval of gossip while a node may be lost or new.
 pub const INTERVAL: Time = 100 * MILLISECOND;
@@ -32,7 +32,7 @@ pub struct Gossip {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Heard {
-    pub seat: Seat,
+    pub slot: Slot,
     pub count: u64,
     /// The state that the node announces, and the time of the announcement by the node's own clock.
     pub state: (NodeState, u64),
@@ -52,18 +52,18 @@ impl Default for Gossip {
 
 impl Gossip {
     /// Increments the own heartbeat.
-    pub fn beat(&mut self, me: NodeId, seat: Seat) {
-        self.own(me, seat).count += 1;
+    pub fn beat(&mut self, me: NodeId, slot: Slot) {
+        self.own(me, slot).count += 1;
     }
 
     /// Sets the state that this node announces.
-    pub fn publish(&mut self, me: NodeId, seat: Seat, state: (NodeState, u64)) {
-        self.own(me, seat).state = state;
+    pub fn publish(&mut self, me: NodeId, slot: Slot, state: (NodeState, u64)) {
+        self.own(me, slot).state = state;
     }
 
-    fn own(&mut self, me: NodeId, seat: Seat) -> &mut Heard {
+    fn own(&mut self, me: NodeId, slot: Slot) -> &mut Heard {
         let state = (NodeState::Joining, 0);
-        self.heard.entry(me).or_insert(Heard { seat, count: 0, state })
+        self.heard.entry(me).or_insert(Heard { slot, count: 0, state })
     }
 
     /// Adds the heartbeats that another node has sent.

@@ -4,10 +4,10 @@
 //! simulates durable tables with their disks, `rooms` chat rooms. Sockets and stanzas are tested by
 //! the program `cluster`.
 //!
-//! A `Story` is one run: its faults are drawn from the seed, and when they are over, it checks the
-//! invariants that `checks` lists. A `Life` is one incarnation of a node. A run that fails prints
-//! its seed. `JABIRU_SEED=n cargo test --test simulation` repeats it, and `JABIRU_SEEDS=n` sets the
-//! number of runs. `scripts/mutants` plants bugs and checks that each invariant notices them.
+//! The faults of a `Run` are drawn from its seed. When they are over, the run checks the
+//! invariants that `checks` lists. A run that fails prints its seed.
+//! `JABIRU_SEED=n cargo test --test simulation` repeats it, and `JABIRU_SEEDS=n` sets the number of
+//! runs. `scripts/mutants` plants bugs and checks that each invariant notices them.
 
 #![allow(unreachable_pub)]
 
@@ -17,12 +17,12 @@ mod events;
 mod gossip;
 mod network;
 mod rooms;
-mod story;
+mod run;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use story::Story;
+use run::Run;
 
 /// Number of runs if `JABIRU_SEEDS` is not set.
 const SEEDS: u64 = 1_000;
@@ -32,70 +32,72 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Simulates one run for each seed, on all cores, and names the first seed that fails.
-fn play(kind: &str, seeds: u64, story: impl Fn(u64) + Sync) {
-    play_some(kind, number("JABIRU_SEEDS").unwrap_or(seeds), story);
+fn simulate(kind: &str, seeds: u64, run: impl Fn(u64) + Sync) {
+    simulate_seeds(kind, number("JABIRU_SEEDS").unwrap_or(seeds), run);
 }
 
-fn play_some(kind: &str, seeds: u64, story: impl Fn(u64) + Sync) {
+fn simulate_seeds(kind: &str, seeds: u64, run: impl Fn(u64) + Sync) {
     if let Some(seed) = number("JABIRU_SEED") {
-        return story(seed);
+        return run(seed);
     }
     let workers = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
     let first_failed = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..workers)
             .map(|worker| {
-                let story = &story;
+                let run = &run;
                 scope.spawn(move || {
                     (worker..seeds)
                         .step_by(workers as usize)
-                        .find(|seed| catch_unwind(AssertUnwindSafe(|| story(*seed))).is_err())
+                        .find(|seed| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err())
                 })
             })
             .collect();
         let failed = workers.into_iter().filter_map(|worker| worker.join().expect("a worker"));
         failed.min()
     });
-    assert_eq!(first_failed, None, "{kind}: this seed fails; JABIRU_SEED plays it again");
+    assert_eq!(first_failed, None, "{kind}: this seed fails; JABIRU_SEED repeats it");
 }
 
 #[test]
-fn whatever_happens_nothing_is_lost_and_all_agree_in_the_end() {
-    play("any faults", SEEDS, |seed| Story::of_any_faults(seed).play());
+fn random_faults_lose_nothing_and_nodes_converge() {
+    simulate("any faults", SEEDS, |seed| Run::of_any_faults(seed).run_and_check());
 }
 
 #[test]
-fn a_lost_link_or_a_short_stall_evicts_nobody() {
-    play("false alarms", SEEDS / 4, |seed| Story::of_false_alarms(seed).play());
+fn lost_link_or_short_stall_evicts_no_node() {
+    simulate("false alarms", SEEDS / 4, |seed| Run::of_false_alarms(seed).run_and_check());
 }
 
 #[test]
-fn a_killed_process_is_gone_at_once() {
-    play("kills", SEEDS / 4, |seed| Story::of_one_kill(seed).play());
+fn killed_process_is_detected_at_once() {
+    simulate("kills", SEEDS / 4, |seed| Run::of_one_kill(seed).run_and_check());
 }
 
 #[test]
-fn whoever_says_goodbye_is_gone_at_once_and_loses_nothing() {
-    play("goodbyes", SEEDS / 4, |seed| Story::of_one_goodbye(seed).play());
+fn leaving_node_is_removed_at_once_and_loses_nothing() {
+    simulate("goodbyes", SEEDS / 4, |seed| Run::of_one_goodbye(seed).run_and_check());
 }
 
 #[test]
-fn envelopes_pass_where_ways_are_slow() {
-    play("slow ways", SEEDS / 4, |seed| Story::of_slow_ways(seed).play());
+fn envelopes_are_delivered_over_slow_paths() {
+    simulate("slow paths", SEEDS / 4, |seed| Run::of_slow_paths(seed).run_and_check());
 }
 
 #[test]
-fn whatever_happens_on_slow_ways_nothing_is_lost_or_given_twice() {
-    play("faults on slow ways", SEEDS / 2, |seed| Story::of_faults_on_slow_ways(seed).play());
+fn faults_on_slow_paths_lose_and_duplicate_nothing() {
+    simulate("faults on slow paths", SEEDS / 2, |seed| {
+        Run::of_faults_on_slow_paths(seed).run_and_check()
+    });
 }
 
 #[test]
-fn whoever_stood_still_for_a_minute_is_one_of_all_again() {
-    play("long freezes", SEEDS / 10, |seed| Story::of_a_long_freeze(seed).play());
+fn node_frozen_for_a_minute_rejoins() {
+    simulate("long freezes", SEEDS / 10, |seed| Run::of_a_long_freeze(seed).run_and_check());
 }
 
 #[test]
-fn whoever_cannot_deliver_says_so() {
-    play("lost envelopes", SEEDS / 20, |seed| Story::of_lost_envelopes(seed).play());
+fn blocked_deliveries_are_reported() {
+    simulate("lost envelopes", SEEDS / 20, |seed| Run::of_lost_envelopes(seed).run_and_check());
 }
 
 /// Number of nodes of a large cluster if `JABIRU_NODES` is not set. Twice as many nodes take four
@@ -103,31 +105,32 @@ fn whoever_cannot_deliver_says_so() {
 const NODES: u64 = 25;
 
 #[test]
-fn many_nodes_are_as_sure_as_a_few() {
+fn invariants_hold_with_many_nodes() {
     let nodes = number("JABIRU_NODES").unwrap_or(NODES).max(5) as usize;
-    let stories = number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS / 2);
-    play_some("many nodes", stories, |seed| Story::of_many(seed, nodes).play());
+    let runs = number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS / 2);
+    simulate_seeds("many nodes", runs, |seed| Run::of_many(seed, nodes).run_and_check());
 }
 
 #[test]
-fn durable_rows_stay_and_end_equal() {
-    play("durable rows", SEEDS, |seed| durable::Story::new(seed).play());
+fn durable_rows_survive_and_converge() {
+    simulate("durable rows", SEEDS, |seed| durable::Run::new(seed).run_and_check());
 }
 
 #[test]
-fn fields_of_durable_rows_change_alone() {
-    play("fields", SEEDS / 2, |seed| durable::Story::with_fields(seed).play());
+fn fields_of_durable_rows_merge_independently() {
+    simulate("fields", SEEDS / 2, |seed| durable::Run::with_fields(seed).run_and_check());
 }
 
 #[test]
-fn rooms_that_meet_after_a_split_keep_what_either_side_has_changed() {
-    play("rooms", SEEDS, |seed| rooms::Story::new(seed).play());
+fn rooms_keep_changes_of_both_sides_of_a_partition() {
+    simulate("rooms", SEEDS, |seed| rooms::Run::new(seed).run_and_check());
 }
 
 #[test]
-fn one_seed_is_one_story() {
-    let (once, again) = (Story::of_any_faults(7).told(), Story::of_any_faults(7).told());
+fn same_seed_gives_the_same_run() {
+    let (once, again) =
+        (Run::of_any_faults(7).trace_of_run(), Run::of_any_faults(7).trace_of_run());
     assert_eq!(once, again);
-    let (once, again) = (durable::Story::new(7).told(), durable::Story::new(7).told());
+    let (once, again) = (durable::Run::new(7).trace_of_run(), durable::Run::new(7).trace_of_run());
     assert_eq!(once, again);
 }

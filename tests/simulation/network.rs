@@ -6,7 +6,7 @@ use jabiru::cluster::frame::MeshFrame;
 use jabiru::cluster::node::NodeId;
 use jabiru::cluster::protocol::Protocol;
 
-use crate::events::{Seat, Time};
+use crate::events::{Slot, Time};
 
 /// One direction of a connection.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub struct Pipe {
 /// A connection. The node at end 0 has opened it.
 #[derive(Debug)]
 pub struct Connection {
-    pub ends: [(NodeId, Seat); 2],
+    pub ends: [(NodeId, Slot); 2],
     /// `pipes[0]` is read by end 0.
     pub pipes: [Pipe; 2],
     /// Whether each end still has the connection open.
@@ -33,15 +33,15 @@ pub struct Network {
     pub connections: BTreeMap<u64, Connection>,
     next: u64,
     /// Directions in which connections currently carry nothing.
-    pub cut_links: BTreeSet<(Seat, Seat)>,
+    pub cut_links: BTreeSet<(Slot, Slot)>,
     /// Directions in which datagrams are currently lost.
-    pub cut_gossip: BTreeSet<(Seat, Seat)>,
+    pub cut_gossip: BTreeSet<(Slot, Slot)>,
     /// Directions in which a firewall currently refuses new connections, as if the other host did.
-    pub rejects: BTreeSet<(Seat, Seat)>,
+    pub rejects: BTreeSet<(Slot, Slot)>,
 }
 
 impl Network {
-    pub fn connect(&mut self, from: (NodeId, Seat), to: (NodeId, Seat)) -> u64 {
+    pub fn connect(&mut self, from: (NodeId, Slot), to: (NodeId, Slot)) -> u64 {
         self.next += 1;
         let pipes = [Pipe::default(), Pipe::default()];
         let connection = Connection { ends: [from, to], pipes, open: [true, true], up: [0, 0] };
@@ -49,15 +49,15 @@ impl Network {
         self.next
     }
 
-    /// Whether connections carry data from one seat to another.
-    pub fn passes(&self, from: Seat, to: Seat) -> bool {
+    /// Whether connections carry data from one slot to another.
+    pub fn passes(&self, from: Slot, to: Slot) -> bool {
         !self.cut_links.contains(&(from, to))
     }
 
     /// All connections that this incarnation of a node has open, each with its end.
-    pub fn of(&self, life: NodeId) -> Vec<(u64, usize)> {
+    pub fn of(&self, incarnation: NodeId) -> Vec<(u64, usize)> {
         let ends = |(id, connection): (&u64, &Connection)| {
-            let end = connection.ends.iter().position(|(other, _)| *other == life)?;
+            let end = connection.ends.iter().position(|(other, _)| *other == incarnation)?;
             connection.open[end].then_some((*id, end))
         };
         self.connections.iter().filter_map(ends).collect()

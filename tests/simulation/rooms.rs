@@ -37,7 +37,7 @@ const SETTINGS: [(&str, &[&str]); 4] = [
 
 const AFFILIATIONS: [&str; 4] = ["outcast", "none", "member", "admin"];
 
-pub struct Story {
+pub struct Run {
     random: StdRng,
     config: Config,
     now: SystemTime,
@@ -74,25 +74,25 @@ fn fields(kept: &StoredRoom) -> BTreeMap<String, String> {
     fields
 }
 
-impl Story {
+impl Run {
     pub fn new(seed: u64) -> Self {
         let room = BareJid::parse("hall@conference.im").expect("an address");
         let empty = RoomState::new(room, StoredRoom::default());
         let now = UNIX_EPOCH + Duration::from_secs(1_790_000_000);
         let random = StdRng::seed_from_u64(seed);
         let (config, copy) = (Config::default(), empty.clone());
-        let mut story = Self { random, config, now, mark: 0, home: empty, copy };
-        let mut home = story.home.clone();
-        story.say(
+        let mut run = Self { random, config, now, mark: 0, home: empty, copy };
+        let mut home = run.home.clone();
+        run.say(
             &mut home,
             "owner",
             0,
             "<presence to='hall@conference.im/owner'>\
             <x xmlns='http://jabber.org/protocol/muc'/></presence>",
         );
-        story.configure(&mut home, ("persistentroom", "1"));
-        story.home = home;
-        story
+        run.configure(&mut home, ("persistentroom", "1"));
+        run.home = home;
+        run
     }
 
     /// Has the room handle a stanza of a person who is connected to this node.
@@ -102,8 +102,8 @@ impl Story {
         let stanza = Stanza { from, ..stanza.expect("a stanza") };
         self.mark += 1;
         self.now += Duration::from_secs(1);
-        let seat = Some(SessionRef { owner: node(at), number: 1 });
-        let heard = RoomInput { stanza, session_ref: seat, dedup_id: self.mark };
+        let slot = Some(SessionRef { owner: node(at), number: 1 });
+        let heard = RoomInput { stanza, session_ref: slot, dedup_id: self.mark };
         let (config, now) = (&self.config, self.now);
         let world = RoomContext {
             config,
@@ -124,7 +124,7 @@ impl Story {
         let iq = format!("<iq to='hall@conference.im' type='set' id='i'>{query}</iq>");
         let step = self.say(state, "owner", 0, &iq);
         assert!(
-            step.outputs.iter().all(|told| !format!("{told:?}").contains("type='error'")),
+            step.outputs.iter().all(|output| !format!("{output:?}").contains("type='error'")),
             "the owner may do this: {content}: {step:?}"
         );
     }
@@ -171,7 +171,7 @@ impl Story {
         }
     }
 
-    pub fn play(mut self) {
+    pub fn run_and_check(mut self) {
         for _ in 0..self.random.random_range(1..5) {
             self.live_together();
             self.part_and_meet();
@@ -196,7 +196,7 @@ impl Story {
         for (state, lost, name) in [(&mut here, 1, "there"), (&mut there, 0, "here")] {
             state.begin_fork(name);
             self.mark += 1;
-            remove_lost_sessions(state, |seat| seat.owner == node(lost), self.mark);
+            remove_lost_sessions(state, |slot| slot.owner == node(lost), self.mark);
         }
         self.happen_often(&mut here, &[0]);
         self.happen_often(&mut there, &[1]);
@@ -240,7 +240,7 @@ fn check_people(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
         };
         assert!(affiliation >= least, "{} may not be in the room", occupant.account);
     }
-    let is_told = |jid: &Jid| {
+    let is_notified = |jid: &Jid| {
         step.outputs.iter().any(|telling| match telling {
             RoomOutput::Stanza(RoomRecipients::Addresses(those), stanza) => {
                 those.contains(jid) && String::from_utf8_lossy(stanza).contains("unavailable")
@@ -249,6 +249,9 @@ fn check_people(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
         })
     };
     for jid in sides.iter().flat_map(|side| side.occupants()).flat_map(|one| one.jids()) {
-        assert!(room.occupant_by_jid(&jid).is_some() || is_told(&jid), "{jid} hears nothing of it");
+        assert!(
+            room.occupant_by_jid(&jid).is_some() || is_notified(&jid),
+            "{jid} hears nothing of it"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The simulated nodes, and what happens to them. `story` chooses the faults, `checks` has the
+//! The simulated nodes, and what happens to them. `run` chooses the faults, `checks` has the
 //! invariants.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::checks::Record;
-use crate::events::{Event, Events, MILLISECOND, Seat, Time, link_of};
+use crate::events::{Event, Events, MILLISECOND, Slot, Time, link_of};
 use crate::gossip::{Gossip, INTERVAL};
 use crate::network::Network;
 
@@ -31,7 +31,7 @@ const STATES: [NodeState; 4] =
     [NodeState::Joining, NodeState::Serving, NodeState::Draining, NodeState::Leaving];
 
 /// One incarnation of a node.
-pub struct Life {
+pub struct Incarnation {
     pub id: NodeId,
     pub core: ClusterCore,
     pub tables: Arc<EphemeralTables>,
@@ -47,10 +47,10 @@ pub struct Life {
     next_row: u64,
 }
 
-impl Life {
+impl Incarnation {
     /// The time by its clock.
     fn moment(&self, now: Time) -> Moment {
-        let elapsed = i64::try_from(now - self.started).expect("a short story");
+        let elapsed = i64::try_from(now - self.started).expect("a short run");
         let micros = elapsed + elapsed * self.pace / 1_000_000;
         Moment::from_micros(micros as u64)
     }
@@ -61,7 +61,7 @@ pub struct World {
     pub random: StdRng,
     pub events: Events,
     pub network: Network,
-    pub lives: Vec<Option<Life>>,
+    pub incarnations: Vec<Option<Incarnation>>,
     /// Hosts that are turned off: they do not even refuse connections.
     pub silent: Vec<bool>,
     pub record: Record,
@@ -102,12 +102,12 @@ fn is_unwritable(envelope: u64) -> bool {
 /// Minimum and maximum time that a frame takes within one data centre.
 pub const QUICK_WAY: (Time, Time) = (100, 2 * MILLISECOND);
 
-fn name(seat: Seat) -> NodeName {
-    format!("n{seat}").parse().expect("a name")
+fn name(slot: Slot) -> NodeName {
+    format!("n{slot}").parse().expect("a name")
 }
 
 impl World {
-    pub fn new(seed: u64, seats: usize) -> World {
+    pub fn new(seed: u64, slots: usize) -> World {
         let mut random = StdRng::seed_from_u64(seed);
         let mut settings = CoreSettings {
             tick_interval: std::time::Duration::from_micros(TICK),
@@ -126,8 +126,8 @@ impl World {
             random,
             events: Events::default(),
             network: Network::default(),
-            lives: (0..seats).map(|_| None).collect(),
-            silent: vec![false; seats],
+            incarnations: (0..slots).map(|_| None).collect(),
+            silent: vec![false; slots],
             record: Record::default(),
             settings,
             generation: 1_000,
@@ -147,19 +147,19 @@ impl World {
         self.now = end;
     }
 
-    pub fn start(&mut self, seat: Seat) {
-        if self.lives[seat].is_some() {
+    pub fn start(&mut self, slot: Slot) {
+        if self.incarnations[slot].is_some() {
             return;
         }
         self.generation += self.random.random_range(1..9);
         let id = NodeId::new(self.generation, self.random.random());
         let tables = Arc::new(EphemeralTables::new(self.random.random()));
-        let node = ClusterNode { id, name: name(seat) };
+        let node = ClusterNode { id, name: name(slot) };
         let core =
             ClusterCore::new(node, self.settings.clone(), tables.clone(), self.random.random());
         let mut gossip = Gossip::default();
-        gossip.beat(id, seat);
-        self.lives[seat] = Some(Life {
+        gossip.beat(id, slot);
+        self.incarnations[slot] = Some(Incarnation {
             id,
             core,
             tables,
@@ -171,29 +171,31 @@ impl World {
             rows: BTreeMap::new(),
             next_row: 1,
         });
-        self.record.born(self.now, id, seat);
-        self.change_state_later(id, seat, NodeState::Joining);
+        self.record.born(self.now, id, slot);
+        self.change_state_later(id, slot, NodeState::Joining);
         let first = self.random.random_range(0..TICK);
-        self.events.put(self.now + first, Event::Tick(id, seat));
-        self.events.put(self.now + first, Event::Gossip(id, seat));
-        self.events.put(self.now + first, Event::Work(id, seat));
+        self.events.put(self.now + first, Event::Tick(id, slot));
+        self.events.put(self.now + first, Event::Gossip(id, slot));
+        self.events.put(self.now + first, Event::Work(id, slot));
     }
 
     /// Kills the process. Its host closes its connections, unless the host is turned off.
-    pub fn kill(&mut self, seat: Seat) {
-        let Some(life) = self.lives[seat].take() else { return };
-        self.record.died(self.now, life.id);
-        for (connection, end) in self.network.of(life.id) {
+    pub fn kill(&mut self, slot: Slot) {
+        let Some(incarnation) = self.incarnations[slot].take() else { return };
+        self.record.died(self.now, incarnation.id);
+        for (connection, end) in self.network.of(incarnation.id) {
             self.close(connection, end, true);
         }
     }
 
     /// The node tells the others that it leaves, and ends soon after.
-    pub fn leave(&mut self, seat: Seat) {
-        let Some(id) = self.lives[seat].as_ref().map(|life| life.id) else { return };
-        self.news(id, seat, CoreEvent::Leave);
+    pub fn leave(&mut self, slot: Slot) {
+        let Some(id) = self.incarnations[slot].as_ref().map(|incarnation| incarnation.id) else {
+            return;
+        };
+        self.core_event(id, slot, CoreEvent::Leave);
         self.record.left(self.now, id);
-        self.lives[seat] = None;
+        self.incarnations[slot] = None;
         // what was written before is still sent
         for (connection, end) in self.network.of(id) {
             self.close(connection, end, false);
@@ -202,94 +204,102 @@ impl World {
 
     fn happen(&mut self, event: Event) {
         let owner = match &event {
-            Event::News(id, seat, _)
-            | Event::Flush(id, seat)
-            | Event::Tick(id, seat)
-            | Event::Gossip(id, seat)
-            | Event::Work(id, seat)
-            | Event::Written { at: (id, seat), .. } => Some((*id, *seat)),
+            Event::Core(id, slot, _)
+            | Event::Flush(id, slot)
+            | Event::Tick(id, slot)
+            | Event::Gossip(id, slot)
+            | Event::Work(id, slot)
+            | Event::Written { at: (id, slot), .. } => Some((*id, *slot)),
             _ => None,
         };
-        if let Some((id, seat)) = owner {
-            let Some(life) = self.lives[seat].as_ref().filter(|life| life.id == id) else { return };
-            if life.frozen > self.now {
-                let then = life.frozen;
+        if let Some((id, slot)) = owner {
+            let Some(incarnation) =
+                self.incarnations[slot].as_ref().filter(|incarnation| incarnation.id == id)
+            else {
+                return;
+            };
+            if incarnation.frozen > self.now {
+                let then = incarnation.frozen;
                 return self.events.put(then, event);
             }
         }
         match event {
             // the states no longer change when all faults are over
-            Event::News(_, _, CoreEvent::StateChanged(_)) if !self.busy => {}
-            Event::News(id, seat, CoreEvent::StateChanged(state)) => {
+            Event::Core(_, _, CoreEvent::StateChanged(_)) if !self.busy => {}
+            Event::Core(id, slot, CoreEvent::StateChanged(state)) => {
                 self.record.announces(id, state);
-                self.news(id, seat, CoreEvent::StateChanged(state));
-                self.change_state_later(id, seat, state);
+                self.core_event(id, slot, CoreEvent::StateChanged(state));
+                self.change_state_later(id, slot, state);
             }
-            Event::News(id, seat, input) => self.news(id, seat, input),
-            Event::Flush(id, seat) => {
-                if let Some(life) = &mut self.lives[seat] {
-                    life.flush_due = false;
+            Event::Core(id, slot, input) => self.core_event(id, slot, input),
+            Event::Flush(id, slot) => {
+                if let Some(incarnation) = &mut self.incarnations[slot] {
+                    incarnation.flush_due = false;
                 }
-                self.tell(id, seat, CoreEvent::Flush);
+                self.step_core(id, slot, CoreEvent::Flush);
             }
-            Event::Tick(id, seat) => {
-                self.tell(id, seat, CoreEvent::Tick);
-                self.events.put(self.now + TICK, Event::Tick(id, seat));
+            Event::Tick(id, slot) => {
+                self.step_core(id, slot, CoreEvent::Tick);
+                self.events.put(self.now + TICK, Event::Tick(id, slot));
             }
-            Event::Gossip(id, seat) => self.gossip(id, seat),
+            Event::Gossip(id, slot) => self.gossip(id, slot),
             Event::Arrive(connection, end) => self.arrive(connection, end),
             Event::Connected { from, to } => self.connected(from, to),
-            Event::Written { at: (id, seat), from, number, envelope } => {
+            Event::Written { at: (id, slot), from, number, envelope } => {
                 self.record.taken(self.now, envelope);
-                self.news(id, seat, CoreEvent::DeliveryProcessed { from, number });
+                self.core_event(id, slot, CoreEvent::DeliveryProcessed { from, number });
             }
-            Event::Work(id, seat) => self.work(id, seat),
+            Event::Work(id, slot) => self.work(id, slot),
             Event::Heal { from, to, gossip, links } => self.heal(from, to, gossip, links),
-            Event::Start(seat) => self.start(seat),
+            Event::Start(slot) => self.start(slot),
         }
     }
 
     /// Announces the next state some time later: soon, or when the faults are over.
-    fn change_state_later(&mut self, id: NodeId, seat: Seat, state: NodeState) {
+    fn change_state_later(&mut self, id: NodeId, slot: Slot, state: NodeState) {
         let next = STATES.iter().position(|one| *one == state).map_or(0, |at| at + 1);
         let next = STATES[next % STATES.len()];
         let longest = if self.random.random_bool(0.5) { 300 } else { 6_000 };
         let later = self.now + self.random.random_range(3..longest) * MILLISECOND;
-        self.events.put(later, Event::News(id, seat, CoreEvent::StateChanged(next)));
+        self.events.put(later, Event::Core(id, slot, CoreEvent::StateChanged(next)));
     }
 
     /// Passes an event to a core, and lets it flush soon after.
-    fn news(&mut self, id: NodeId, seat: Seat, input: CoreEvent) {
-        self.tell(id, seat, input);
-        let Some(life) = &mut self.lives[seat] else { return };
-        if !std::mem::replace(&mut life.flush_due, true) {
+    fn core_event(&mut self, id: NodeId, slot: Slot, input: CoreEvent) {
+        self.step_core(id, slot, input);
+        let Some(incarnation) = &mut self.incarnations[slot] else { return };
+        if !std::mem::replace(&mut incarnation.flush_due, true) {
             let soon = self.random.random_range(5..200);
-            self.events.put(self.now + soon, Event::Flush(id, seat));
+            self.events.put(self.now + soon, Event::Flush(id, slot));
         }
     }
 
-    fn tell(&mut self, id: NodeId, seat: Seat, input: CoreEvent) {
+    fn step_core(&mut self, id: NodeId, slot: Slot, input: CoreEvent) {
         let now = self.now;
-        let Some(life) = self.lives[seat].as_mut().filter(|life| life.id == id) else { return };
-        let (moment, mut out) = (life.moment(now), Vec::new());
-        life.core.handle(moment, input, &mut out);
+        let Some(incarnation) =
+            self.incarnations[slot].as_mut().filter(|incarnation| incarnation.id == id)
+        else {
+            return;
+        };
+        let (moment, mut out) = (incarnation.moment(now), Vec::new());
+        incarnation.core.handle(moment, input, &mut out);
         let moved = out.iter().any(|output| matches!(output, CoreAction::Members(_)));
         for output in out {
-            self.carry_out(id, seat, output);
+            self.carry_out(id, slot, output);
         }
-        if moved && let Some(life) = &self.lives[seat] {
-            self.record.check_hidden(now, id, &life.tables);
+        if moved && let Some(incarnation) = &self.incarnations[slot] {
+            self.record.check_hidden(now, id, &incarnation.tables);
         }
     }
 
-    fn carry_out(&mut self, id: NodeId, seat: Seat, output: CoreAction) {
+    fn carry_out(&mut self, id: NodeId, slot: Slot, output: CoreAction) {
         match output {
             CoreAction::SendFrame { link, frame } => self.send(link, &frame),
             CoreAction::Connect { peer } => {
-                let Some(to) = self.record.seat_of(peer) else { return };
+                let Some(to) = self.record.slot_of(peer) else { return };
                 let there_and_back = if self.way == QUICK_WAY { 0 } else { 2 * self.way.1 };
                 let later = there_and_back + self.random.random_range(500..3 * MILLISECOND);
-                let event = Event::Connected { from: (id, seat), to: (peer, to) };
+                let event = Event::Connected { from: (id, slot), to: (peer, to) };
                 self.events.put(self.now + later, event);
             }
             CoreAction::CloseLink { link } => {
@@ -303,7 +313,7 @@ impl World {
                     0 => self.random.random_range(0..200 * MILLISECOND),
                     _ => self.random.random_range(0..2 * MILLISECOND),
                 };
-                let event = Event::Written { at: (id, seat), from, number, envelope };
+                let event = Event::Written { at: (id, slot), from, number, envelope };
                 self.events.put(self.now + later, event);
             }
             CoreAction::Returned { body, reason, .. } => {
@@ -332,10 +342,10 @@ impl World {
             if is_unwritable(number_of(body)) {
                 let (connection, end) = (link.0 / 2, (link.0 % 2) as usize);
                 let Some(connection) = self.network.connections.get(&connection) else { return };
-                let (id, seat) = connection.ends[end];
-                let news = CoreEvent::FrameTooLarge { link, frame: frame.clone() };
+                let (id, slot) = connection.ends[end];
+                let core_event = CoreEvent::FrameTooLarge { link, frame: frame.clone() };
                 let soon = self.now + self.random.random_range(1..MILLISECOND);
-                return self.events.put(soon, Event::News(id, seat, news));
+                return self.events.put(soon, Event::Core(id, slot, core_event));
             }
             if self.loses_envelopes {
                 return;
@@ -404,13 +414,13 @@ impl World {
 
     fn arrive(&mut self, id: u64, end: usize) {
         let Some(connection) = self.network.connections.get(&id) else { return };
-        let (life, seat) = connection.ends[end];
+        let (incarnation, slot) = connection.ends[end];
         let from = connection.ends[1 - end].1;
-        let held = !self.network.passes(from, seat) || self.silent[from] || self.silent[seat];
+        let held = !self.network.passes(from, slot) || self.silent[from] || self.silent[slot];
         if held || !connection.open[end] {
             return;
         }
-        let frozen = self.lives[seat].as_ref().map_or(0, |life| life.frozen);
+        let frozen = self.incarnations[slot].as_ref().map_or(0, |incarnation| incarnation.frozen);
         if frozen > self.now {
             return self.events.put(frozen, Event::Arrive(id, end));
         }
@@ -421,39 +431,39 @@ impl World {
         if let Some((_, bytes)) = pipe.frames.pop_front_if(|(at, _)| *at <= now) {
             let frame =
                 MeshFrame::decode(Protocol::NEWEST, &bytes).expect("our own frames are read");
-            self.news(life, seat, CoreEvent::FrameReceived { link, frame });
+            self.core_event(incarnation, slot, CoreEvent::FrameReceived { link, frame });
         } else if pipe.frames.is_empty() && pipe.closed {
             connection.open[end] = false;
             if connection.open == [false, false] {
                 self.network.connections.remove(&id);
             }
-            self.news(life, seat, CoreEvent::LinkLost { link });
+            self.core_event(incarnation, slot, CoreEvent::LinkLost { link });
         }
     }
 
-    fn connected(&mut self, from: (NodeId, Seat), to: (NodeId, Seat)) {
-        let reaches = |one: Seat, other: Seat| {
+    fn connected(&mut self, from: (NodeId, Slot), to: (NodeId, Slot)) {
+        let reaches = |one: Slot, other: Slot| {
             self.network.passes(one, other) && !self.silent[one] && !self.silent[other]
         };
         let both = reaches(from.1, to.1) && reaches(to.1, from.1);
         let failed = |how| CoreEvent::ConnectFailed { peer: to.0, failure: how };
         if !both {
             let later = self.now + 1_000 * MILLISECOND;
-            let event = Event::News(from.0, from.1, failed(DialFailure::Unreachable));
+            let event = Event::Core(from.0, from.1, failed(DialFailure::Unreachable));
             return self.events.put(later, event);
         }
-        let listens = self.lives[to.1].as_ref();
+        let listens = self.incarnations[to.1].as_ref();
         let Some(listener) = listens else {
-            return self.news(from.0, from.1, failed(DialFailure::Refused));
+            return self.core_event(from.0, from.1, failed(DialFailure::Refused));
         };
         if listener.id != to.0 {
             // the address belongs to another incarnation, as the handshake shows
-            return self.news(from.0, from.1, failed(DialFailure::Refused));
+            return self.core_event(from.0, from.1, failed(DialFailure::Refused));
         }
         if self.network.rejects.contains(&(from.1, to.1)) {
-            return self.news(from.0, from.1, failed(DialFailure::Refused));
+            return self.core_event(from.0, from.1, failed(DialFailure::Refused));
         }
-        if self.lives[from.1].as_ref().is_none_or(|life| life.id != from.0) {
+        if self.incarnations[from.1].as_ref().is_none_or(|incarnation| incarnation.id != from.0) {
             return;
         }
         let connection = self.network.connect(from, to);
@@ -465,12 +475,12 @@ impl World {
             if let Some(connection) = self.network.connections.get_mut(&connection) {
                 connection.up[end] = later;
             }
-            let event = Event::News(own.0, own.1, CoreEvent::LinkUp { node, link, dialed });
+            let event = Event::Core(own.0, own.1, CoreEvent::LinkUp { node, link, dialed });
             self.events.put(later, event);
         }
     }
 
-    fn heal(&mut self, from: Seat, to: Seat, gossip: bool, links: bool) {
+    fn heal(&mut self, from: Slot, to: Slot, gossip: bool, links: bool) {
         if gossip {
             self.network.cut_gossip.remove(&(from, to));
         }
@@ -495,21 +505,22 @@ impl World {
     }
 
     /// Tells the core which nodes are alive, and asks other nodes if one may be lost or new.
-    fn gossip(&mut self, id: NodeId, seat: Seat) {
+    fn gossip(&mut self, id: NodeId, slot: Slot) {
         let now = self.now;
-        self.events.put(now + INTERVAL, Event::Gossip(id, seat));
-        let Some(life) = self.lives[seat].as_mut() else { return };
+        self.events.put(now + INTERVAL, Event::Gossip(id, slot));
+        let Some(incarnation) = self.incarnations[slot].as_mut() else { return };
         // a node that sees no other one asks its seeds
-        let is_due = life.gossip.is_round_due(now) || life.core.members().count() == 1;
-        let is_woken = std::mem::take(&mut life.gossip.is_contacted)
-            || life.core.needs_gossip(life.moment(now)).is_some();
+        let is_due =
+            incarnation.gossip.is_round_due(now) || incarnation.core.members().count() == 1;
+        let is_woken = std::mem::take(&mut incarnation.gossip.is_contacted)
+            || incarnation.core.needs_gossip(incarnation.moment(now)).is_some();
         if !is_due && !is_woken {
             return;
         }
-        life.gossip.publish(id, seat, life.core.announced_state());
-        let live = life.gossip.live(id);
+        incarnation.gossip.publish(id, slot, incarnation.core.announced_state());
+        let live = incarnation.gossip.live(id);
         let peers = live.iter().map(|(other, heard)| GossipPeer {
-            node: ClusterNode { id: *other, name: name(heard.seat) },
+            node: ClusterNode { id: *other, name: name(heard.slot) },
             address: ([127, 0, 0, 1], 4369).into(),
             state: heard.state.0,
             state_since: Some(heard.state.1),
@@ -517,88 +528,94 @@ impl World {
             is_of_first_release: false,
         });
         let peers = peers.collect();
-        self.news(id, seat, CoreEvent::Gossip(peers));
-        let Some(life) = self.lives[seat].as_mut().filter(|life| life.id == id) else { return };
-        let doubtful = life.core.needs_gossip(life.moment(now));
-        let undecided = life.gossip.undecided();
-        life.gossip.is_resting = doubtful.is_none() && undecided.is_empty();
-        if life.gossip.is_resting && !is_due {
+        self.core_event(id, slot, CoreEvent::Gossip(peers));
+        let Some(incarnation) =
+            self.incarnations[slot].as_mut().filter(|incarnation| incarnation.id == id)
+        else {
+            return;
+        };
+        let doubtful = incarnation.core.needs_gossip(incarnation.moment(now));
+        let undecided = incarnation.gossip.undecided();
+        incarnation.gossip.is_resting = doubtful.is_none() && undecided.is_empty();
+        if incarnation.gossip.is_resting && !is_due {
             return;
         }
         let asked = doubtful.into_iter().flatten().chain(undecided);
-        let mut asked: Vec<Seat> = asked.filter_map(|id| self.record.seat_of(id)).collect();
+        let mut asked: Vec<Slot> = asked.filter_map(|id| self.record.slot_of(id)).collect();
         for _ in 0..live.len().min(3) {
-            asked.push(live[self.random.random_range(0..live.len())].1.seat);
+            asked.push(live[self.random.random_range(0..live.len())].1.slot);
         }
         // seeds, and nodes that were there before
-        asked.push(self.random.random_range(0..self.lives.len()));
+        asked.push(self.random.random_range(0..self.incarnations.len()));
         asked.sort_unstable();
         asked.dedup();
-        for to in asked.into_iter().filter(|to| *to != seat) {
-            self.ask(seat, to);
+        for to in asked.into_iter().filter(|to| *to != slot) {
+            self.ask(slot, to);
         }
     }
 
     /// Two nodes exchange the heartbeats that they have heard.
-    fn ask(&mut self, seat: Seat, to: Seat) {
-        for (from, to) in [(seat, to), (to, seat)] {
+    fn ask(&mut self, slot: Slot, to: Slot) {
+        for (from, to) in [(slot, to), (to, slot)] {
             let is_lost = self.random.random_range(0..100) < self.loss
                 || self.network.cut_gossip.contains(&(from, to))
                 || self.silent[from]
                 || self.silent[to];
-            let Some(sender) = self.lives[from].as_mut() else { return };
+            let Some(sender) = self.incarnations[from].as_mut() else { return };
             sender.gossip.beat(sender.id, from);
             let (id, table) = (sender.id, sender.gossip.clone());
             let now = self.now;
-            let listener = self.lives[to].as_mut().filter(|life| !is_lost && life.frozen <= now);
+            let listener = self.incarnations[to]
+                .as_mut()
+                .filter(|incarnation| !is_lost && incarnation.frozen <= now);
             let Some(listener) = listener else { return };
             listener.gossip.merge(id, &table);
         }
     }
 
-    fn work(&mut self, id: NodeId, seat: Seat) {
+    fn work(&mut self, id: NodeId, slot: Slot) {
         // each node of a large cluster does less
-        let share = (self.lives.len() as u64).div_ceil(9);
+        let share = (self.incarnations.len() as u64).div_ceil(9);
         let pause = share * self.random.random_range(MILLISECOND..60 * MILLISECOND);
-        self.events.put(self.now + pause, Event::Work(id, seat));
+        self.events.put(self.now + pause, Event::Work(id, slot));
         if !self.busy {
             return;
         }
         match self.random.random_range(0..10) {
-            0..3 => self.change_row(id, seat),
-            _ => self.send_envelope(id, seat),
+            0..3 => self.change_row(id, slot),
+            _ => self.send_envelope(id, slot),
         }
     }
 
-    fn change_row(&mut self, id: NodeId, seat: Seat) {
-        let Some(life) = &mut self.lives[seat] else { return };
-        if life.rows.len() > 3 && self.random.random_bool(0.4) {
-            let at = self.random.random_range(0..life.rows.len());
-            let Some(number) = life.rows.keys().nth(at).copied() else { return };
-            life.rows.remove(&number);
-            return self.news(id, seat, CoreEvent::RemoveRow { number });
+    fn change_row(&mut self, id: NodeId, slot: Slot) {
+        let Some(incarnation) = &mut self.incarnations[slot] else { return };
+        if incarnation.rows.len() > 3 && self.random.random_bool(0.4) {
+            let at = self.random.random_range(0..incarnation.rows.len());
+            let Some(number) = incarnation.rows.keys().nth(at).copied() else { return };
+            incarnation.rows.remove(&number);
+            return self.core_event(id, slot, CoreEvent::RemoveRow { number });
         }
-        let is_new = life.rows.is_empty() || self.random.random_bool(0.6);
+        let is_new = incarnation.rows.is_empty() || self.random.random_bool(0.6);
         let number = if is_new {
-            life.next_row += 1;
-            life.next_row
+            incarnation.next_row += 1;
+            incarnation.next_row
         } else {
-            let at = self.random.random_range(0..life.rows.len());
-            life.rows.keys().nth(at).copied().unwrap_or(1)
+            let at = self.random.random_range(0..incarnation.rows.len());
+            incarnation.rows.keys().nth(at).copied().unwrap_or(1)
         };
         let user = if is_new { self.random.random_range(0..6) } else { number % 6 };
-        let user = match life.rows.get(&number) {
+        let user = match incarnation.rows.get(&number) {
             Some(EphemeralRow::Session(row)) => row.jid.clone(),
-            _ => format!("u{user}@im/{seat}-{number}").into(),
+            _ => format!("u{user}@im/{slot}-{number}").into(),
         };
         let priority = self.random.random_bool(0.8).then(|| self.random.random_range(-9..9));
         let row = SessionRow { jid: user, priority, flags: 0, bound: self.now };
         let row = EphemeralRow::Session(row);
-        life.rows.insert(number, row.clone());
-        self.news(id, seat, CoreEvent::PutRow { number, row });
+        incarnation.rows.insert(number, row.clone());
+        self.core_event(id, slot, CoreEvent::PutRow { number, row });
     }
 
-    fn send_envelope(&mut self, id: NodeId, seat: Seat) {
+    fn send_envelope(&mut self, id: NodeId, slot: Slot) {
         let others: Vec<NodeId> = self.record.seen_by(id);
         if others.is_empty() {
             return;
@@ -611,9 +628,9 @@ impl World {
         self.record.sent(self.now, envelope, (id, to), fits);
         let mut body = envelope.to_le_bytes().to_vec();
         body.resize(size, b'x');
-        self.news(
+        self.core_event(
             id,
-            seat,
+            slot,
             CoreEvent::Deliver { to, body: Bytes::from(body), token: EnvelopeToken::default() },
         );
     }

@@ -26,7 +26,7 @@ use jabiru::store::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key, row_
 use jabiru::store::row::{DurableRow, RowTimestamp, millis_from_hlc};
 
 use super::disk::Disk;
-use super::world::{Seat, Time, World};
+use super::world::{Slot, Time, World};
 
 type Key = Vec<u8>;
 
@@ -43,8 +43,8 @@ struct Wanted {
 struct Acknowledged {
     at: Time,
     made: ChangeConfirmation,
-    /// For each row: its timestamp, and the seats whose disks had it.
-    rows: Vec<(RowTimestamp, BTreeSet<Seat>)>,
+    /// For each row: its timestamp, and the slots whose disks had it.
+    rows: Vec<(RowTimestamp, BTreeSet<Slot>)>,
 }
 
 #[derive(Debug, Default)]
@@ -57,12 +57,12 @@ pub struct Record {
     numbers: BTreeMap<u64, u64>,
     pub clocks_are_right: bool,
     acknowledged: u64,
-    pub told: Vec<String>,
+    pub trace: Vec<String>,
 }
 
 impl Record {
-    pub fn tell(&mut self, now: Time, what: String) {
-        self.told.push(format!("{now} {what}"));
+    pub fn log(&mut self, now: Time, what: String) {
+        self.trace.push(format!("{now} {what}"));
     }
 
     pub fn next_change(&mut self) -> u64 {
@@ -74,10 +74,10 @@ impl Record {
         now: Time,
         number: u64,
         by: u64,
-        seat: Seat,
+        slot: Slot,
         changes: &[DurableChange],
     ) {
-        self.tell(now, format!("change {number} at n{seat}: {changes:?}"));
+        self.log(now, format!("change {number} at n{slot}: {changes:?}"));
         let rows = changes.iter().zip(0..).map(|(change, at)| {
             let (table, key, is_removal) = change.summary();
             assert_eq!(table, Table::Roster);
@@ -95,7 +95,7 @@ impl Record {
         answer: &Result<ChangeConfirmation, ChangeError>,
         disks: &[&Disk],
     ) {
-        self.tell(now, format!("change {number} ends: {answer:?}"));
+        self.log(now, format!("change {number} ends: {answer:?}"));
         let wanted = self.changes.get(&number).expect("it was wanted");
         match answer {
             Ok(made) => {
@@ -125,8 +125,8 @@ impl Record {
                     // it may have been overwritten on all disks, which is allowed
                     let stamp = stamp.unwrap_or(RowTimestamp { time: 0, node: Default::default() });
                     let has = |disk: &&Disk| on(disk).is_some_and(|row| row.stamp >= stamp);
-                    let seats = disks.iter().enumerate().filter(|(_, disk)| has(disk));
-                    (stamp, seats.map(|(seat, _)| seat).collect())
+                    let slots = disks.iter().enumerate().filter(|(_, disk)| has(disk));
+                    (stamp, slots.map(|(slot, _)| slot).collect())
                 });
                 let rows = rows.collect();
                 wanted.done = Some(Acknowledged { at: now, made: *made, rows });
@@ -160,7 +160,7 @@ impl Record {
         &mut self,
         now: Time,
         old: Time,
-        seat: Seat,
+        slot: Slot,
         disk: &Disk,
         writes: &[StoreWrite],
     ) {
@@ -169,8 +169,8 @@ impl Record {
                 StoreWrite::Put(key, stored) if is_row(key) => {
                     let row = DurableRow::decode(stored).expect("only whole rows are written");
                     let text = row.value.as_ref().map(|value| String::from_utf8_lossy(value));
-                    self.told.push(format!(
-                        "{now} n{seat} has {} = {text:?} of {:?}",
+                    self.trace.push(format!(
+                        "{now} n{slot} has {} = {text:?} of {:?}",
                         String::from_utf8_lossy(key),
                         row.stamp
                     ));
@@ -181,15 +181,15 @@ impl Record {
                 StoreWrite::Delete(key) if is_row(key) => {
                     let row = disk.rows.get(key).and_then(|row| DurableRow::decode(row));
                     let Some(row) = row else { continue };
-                    self.told.push(format!(
-                        "{now} n{seat} gives up {} of {:?}, {}",
+                    self.trace.push(format!(
+                        "{now} n{slot} gives up {} of {:?}, {}",
                         String::from_utf8_lossy(key),
                         row.stamp,
                         if row.value.is_some() { "a value" } else { "a tombstone" }
                     ));
                     // the node was away for too long; recent rows must stay
                     if row.value.is_some() && millis_from_hlc(row.stamp.time) <= old {
-                        self.forget(seat, |of, stamp| of == key && stamp <= row.stamp);
+                        self.forget(slot, |of, stamp| of == key && stamp <= row.stamp);
                     }
                 }
                 _ => {}
@@ -218,30 +218,30 @@ impl Record {
     }
 
     /// Records that a disk was replaced by a copy from the time `when`.
-    pub fn restored(&mut self, seat: Seat, when: Time) {
+    pub fn restored(&mut self, slot: Slot, when: Time) {
         for wanted in self.changes.values_mut() {
             if let Some(done) = wanted.done.as_mut().filter(|done| done.at >= when) {
-                done.rows.iter_mut().for_each(|(_, seats)| seats.retain(|other| *other != seat));
+                done.rows.iter_mut().for_each(|(_, slots)| slots.retain(|other| *other != slot));
             }
         }
     }
 
     /// Records that a node was away for too long: the rows that it had at the time `horizon` no
     /// longer count as stored there.
-    pub fn gave_up(&mut self, seat: Seat, horizon: Time) {
+    pub fn gave_up(&mut self, slot: Slot, horizon: Time) {
         for wanted in self.changes.values_mut() {
             if let Some(done) = wanted.done.as_mut().filter(|done| done.at <= horizon) {
-                done.rows.iter_mut().for_each(|(_, seats)| seats.retain(|other| *other != seat));
+                done.rows.iter_mut().for_each(|(_, slots)| slots.retain(|other| *other != slot));
             }
         }
     }
 
-    fn forget(&mut self, seat: Seat, is_gone: impl Fn(&Key, RowTimestamp) -> bool) {
+    fn forget(&mut self, slot: Slot, is_gone: impl Fn(&Key, RowTimestamp) -> bool) {
         for wanted in self.changes.values_mut() {
             let Some(done) = &mut wanted.done else { continue };
-            for ((key, ..), (stamp, seats)) in wanted.rows.iter().zip(&mut done.rows) {
+            for ((key, ..), (stamp, slots)) in wanted.rows.iter().zip(&mut done.rows) {
                 if is_gone(key, *stamp) {
-                    seats.remove(&seat);
+                    slots.remove(&slot);
                 }
             }
         }
@@ -273,16 +273,16 @@ impl Record {
     fn acknowledged_rows(&self) -> impl Iterator<Item = (u64, &Key, RowTimestamp, bool)> {
         self.changes.iter().flat_map(|(number, wanted)| {
             let done = wanted.done.iter().flat_map(|done| &done.rows);
-            let rows = wanted.rows.iter().zip(done).filter(|(_, (_, seats))| !seats.is_empty());
+            let rows = wanted.rows.iter().zip(done).filter(|(_, (_, slots))| !slots.is_empty());
             rows.map(|((key, _, is_removal), (stamp, _))| (*number, key, *stamp, *is_removal))
         })
     }
 
     /// Of two changes that were made one after the other, the first does not stay, if the node of
     /// the second can have known of it.
-    fn check_order(&self, last: &BTreeMap<Key, DurableRow>, seats: usize) {
+    fn check_order(&self, last: &BTreeMap<Key, DurableRow>, slots: usize) {
         let is_full =
-            |done: &Acknowledged| done.made == ChangeConfirmation { nodes: seats as u32, late: 0 };
+            |done: &Acknowledged| done.made == ChangeConfirmation { nodes: slots as u32, late: 0 };
         for (number, wanted) in &self.changes {
             let Some(done) = &wanted.done else { continue };
             for ((key, by, _), (stamp, _)) in wanted.rows.iter().zip(&done.rows) {
@@ -308,7 +308,7 @@ impl Record {
         &self,
         time: Time,
         key: &Key,
-    ) -> impl Iterator<Item = (&Acknowledged, &(RowTimestamp, BTreeSet<Seat>))> {
+    ) -> impl Iterator<Item = (&Acknowledged, &(RowTimestamp, BTreeSet<Slot>))> {
         let later = self.changes.values().filter(move |later| later.begun > time);
         later.filter_map(move |later| {
             let done = later.done.as_ref()?;
@@ -324,7 +324,7 @@ fn rows_of(disk: &Disk) -> BTreeMap<Key, DurableRow> {
 }
 
 /// The checksums and the index of tombstones match the rows of the disk.
-fn check_disk(seat: Seat, disk: &Disk, sums: &BucketChecksums) {
+fn check_disk(slot: Slot, disk: &Disk, sums: &BucketChecksums) {
     let mut delta = ChecksumDelta::default();
     for (key, stored) in disk.rows.iter().filter(|(key, _)| is_row(key)) {
         delta.replace(bucket_of(key), None, Some(row_hash(key, stored)));
@@ -334,32 +334,32 @@ fn check_disk(seat: Seat, disk: &Disk, sums: &BucketChecksums) {
     let (read, _) = BucketChecksums::read(disk).expect("readable");
     for (what, sums) in [("own", sums), ("written", &read)] {
         let same = (sums.digest(), sums.row_count()) == (real.digest(), real.row_count());
-        assert!(same, "n{seat}: the {what} sums are not those of its rows (12)");
+        assert!(same, "n{slot}: the {what} sums are not those of its rows (12)");
     }
     let dead = |(key, row): (Key, DurableRow)| row.value.is_none().then_some((row.stamp.time, key));
     let dead: BTreeSet<(u64, Key)> = rows_of(disk).into_iter().filter_map(dead).collect();
     let index = disk.rows.keys().filter(|key| key.starts_with(TOMBSTONES_PREFIX));
     let index = index.filter_map(|key| parse_tombstone_key(key));
     let index: BTreeSet<(u64, Key)> = index.map(|(time, key)| (time, key.to_vec())).collect();
-    assert_eq!(index, dead, "n{seat}: its index of tombstones is wrong (12)");
+    assert_eq!(index, dead, "n{slot}: its index of tombstones is wrong (12)");
 }
 
 /// Checks what must hold some time after the last fault.
 pub fn after_calm(world: &mut World) {
-    let first = rows_of(&world.seats[0].disk);
-    for (seat, place) in world.seats.iter().enumerate() {
-        let life = place.life.as_ref().expect("all were started");
-        check_disk(seat, &place.disk, &life.sums);
-        assert_eq!(rows_of(&place.disk), first, "n{seat} has other rows than n0 (12)");
+    let first = rows_of(&world.slots[0].disk);
+    for (slot, place) in world.slots.iter().enumerate() {
+        let incarnation = place.incarnation.as_ref().expect("all were started");
+        check_disk(slot, &place.disk, &incarnation.sums);
+        assert_eq!(rows_of(&place.disk), first, "n{slot} has other rows than n0 (12)");
     }
     if world.old_nodes.is_some() {
         if world.old_nodes == Some(0) && world.record.clocks_are_right {
-            world.edits.check(&world.seats[0].disk);
+            world.edits.check(&world.slots[0].disk);
         }
         return;
     }
     world.record.check_acknowledged(&first);
-    world.record.check_order(&first, world.seats.len());
+    world.record.check_order(&first, world.slots.len());
     assert!(world.record.acknowledged > 0, "nothing was ever acknowledged (11)");
 }
 
@@ -367,7 +367,7 @@ pub fn after_calm(world: &mut World) {
 impl Drop for Record {
     fn drop(&mut self) {
         if std::thread::panicking() && std::env::var_os("JABIRU_SEED").is_some() {
-            for line in &self.told {
+            for line in &self.trace {
                 eprintln!("{line}");
             }
         }

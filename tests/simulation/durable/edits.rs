@@ -16,7 +16,7 @@ use jabiru::store::layout::row_key;
 use jabiru::store::row::{DurableRow, hlc_from_millis};
 
 use super::disk::Disk;
-use super::world::{Seat, Time};
+use super::world::{Slot, Time};
 
 /// The value of a row is a map, and each of its entries is a field.
 pub const FIELDS: &[FieldCodec] = &[FieldCodec { table: Table::Rooms, split, join }];
@@ -66,8 +66,8 @@ struct Edit {
     begun: Time,
     row: u64,
     name: &'static str,
-    /// When the change was acknowledged, and the seats whose disks had it.
-    done: Option<(Time, BTreeSet<Seat>)>,
+    /// When the change was acknowledged, and the slots whose disks had it.
+    done: Option<(Time, BTreeSet<Slot>)>,
 }
 
 /// All changes of fields, by number. Each writes its number as the value of the field.
@@ -102,17 +102,17 @@ impl Edits {
             parts.get(edit.name.as_bytes()) == Some(&number.to_string().into_bytes())
         };
         if is_made {
-            let seats = disks.iter().enumerate().filter(|(_, disk)| has(disk));
-            edit.done = Some((now, seats.map(|(seat, _)| seat).collect()));
+            let slots = disks.iter().enumerate().filter(|(_, disk)| has(disk));
+            edit.done = Some((now, slots.map(|(slot, _)| slot).collect()));
         }
         true
     }
 
     /// Records that rows from some time no longer count as stored on this node.
-    pub fn forget(&mut self, seat: Seat, is_gone: impl Fn(Time) -> bool) {
-        for (at, seats) in self.0.values_mut().filter_map(|edit| edit.done.as_mut()) {
+    pub fn forget(&mut self, slot: Slot, is_gone: impl Fn(Time) -> bool) {
+        for (at, slots) in self.0.values_mut().filter_map(|edit| edit.done.as_mut()) {
             if is_gone(*at) {
-                seats.remove(&seat);
+                slots.remove(&slot);
             }
         }
     }
@@ -120,8 +120,8 @@ impl Edits {
     /// Checks what must hold some time after the last fault, if all clocks were right.
     pub fn check(&self, disk: &Disk) {
         for (number, edit) in &self.0 {
-            let Some((_, seats)) = &edit.done else { continue };
-            if seats.is_empty() {
+            let Some((_, slots)) = &edit.done else { continue };
+            if slots.is_empty() {
                 continue;
             }
             let (_, parts) = parts(disk, edit.row).expect("nobody removes it");

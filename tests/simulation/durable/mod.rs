@@ -19,12 +19,12 @@ const KEPT: u64 = 120 * MINUTE;
 /// Maximum error of a clock, in milliseconds.
 const SKEW: i64 = 10 * 60_000;
 
-pub struct Story {
+pub struct Run {
     world: World,
     is_skewed: bool,
 }
 
-impl Story {
+impl Run {
     pub fn new(seed: u64) -> Self {
         Self::of(World::new(seed, KEPT))
     }
@@ -38,36 +38,36 @@ impl Story {
     }
 
     fn of(mut world: World) -> Self {
-        let seats = world.random.random_range(1..=5);
-        for seat in 0..seats {
-            world.add(seat);
+        let slots = world.random.random_range(1..=5);
+        for slot in 0..slots {
+            world.add(slot);
         }
         let is_skewed = world.random.random_bool(0.4);
         world.record.clocks_are_right = !is_skewed;
         if is_skewed {
-            for seat in 0..seats {
-                world.set_clock(seat, SKEW);
+            for slot in 0..slots {
+                world.set_clock(slot, SKEW);
             }
         }
         Self { world, is_skewed }
     }
 
     /// Simulates the run, and checks the invariants.
-    pub fn play(mut self) {
-        self.tell();
+    pub fn run_and_check(mut self) {
+        self.simulate();
         checks::after_calm(&mut self.world);
     }
 
     /// Simulates the run, and returns the log of what happened.
-    pub fn told(mut self) -> Vec<String> {
-        self.tell();
-        std::mem::take(&mut self.world.record.told)
+    pub fn trace_of_run(mut self) -> Vec<String> {
+        self.simulate();
+        std::mem::take(&mut self.world.record.trace)
     }
 
-    fn tell(&mut self) {
-        let seats = self.world.seats.len();
-        for seat in 0..seats {
-            self.world.start(seat);
+    fn simulate(&mut self) {
+        let slots = self.world.slots.len();
+        for slot in 0..slots {
+            self.world.start(slot);
         }
         self.world.run_for(2 * SECOND);
         let faults = self.world.random.random_range(1..9);
@@ -94,72 +94,72 @@ impl Story {
     }
 
     fn fault(&mut self) {
-        let seats = self.world.seats.len();
-        let seat = self.world.random.random_range(0..seats);
+        let slots = self.world.slots.len();
+        let slot = self.world.random.random_range(0..slots);
         let span = *[200, 800, 3 * SECOND, 20 * SECOND, 3 * MINUTE]
             .choose(&mut self.world.random)
             .expect("not empty");
         let span = self.world.random.random_range(1..=span);
         match self.world.random.random_range(0..9) {
             0 | 1 => {
-                self.world.kill(seat);
-                self.world.start_later(seat, span);
+                self.world.kill(slot);
+                self.world.start_later(slot, span);
             }
             2 => {
                 // all nodes lose power
-                for seat in 0..seats {
-                    self.world.kill(seat);
+                for slot in 0..slots {
+                    self.world.kill(slot);
                     let later = self.world.random.random_range(1..=span);
-                    self.world.start_later(seat, later);
+                    self.world.start_later(slot, later);
                 }
             }
-            3 | 4 => self.world.freeze(seat, span),
+            3 | 4 => self.world.freeze(slot, span),
             5 => {
-                let sides = (0..seats).map(|_| self.world.random.random_range(0..2)).collect();
+                let sides = (0..slots).map(|_| self.world.random.random_range(0..2)).collect();
                 self.world.split(sides, span);
             }
-            6 => self.world.fail_disk(seat, span),
-            7 => match self.world.seats[seat].backup.is_some() {
+            6 => self.world.fail_disk(slot, span),
+            7 => match self.world.slots[slot].backup.is_some() {
                 true => {
-                    self.world.kill(seat);
-                    self.world.restore(seat);
-                    self.world.start_later(seat, span);
+                    self.world.kill(slot);
+                    self.world.restore(slot);
+                    self.world.start_later(slot, span);
                 }
-                false => self.world.back_up(seat),
+                false => self.world.back_up(slot),
             },
-            _ if self.is_skewed => self.world.set_clock(seat, SKEW),
-            _ => self.world.kill_in_commit(seat, span),
+            _ if self.is_skewed => self.world.set_clock(slot, SKEW),
+            _ => self.world.kill_in_commit(slot, span),
         }
     }
 
     /// A node is away for about as long as tombstones are kept, or longer.
     fn long_absence(&mut self) {
-        let seats = self.world.seats.len();
-        let seat = self.world.random.random_range(0..seats);
+        let slots = self.world.slots.len();
+        let slot = self.world.random.random_range(0..slots);
         let span = match self.world.random.random_bool(0.7) {
             true => self.world.random.random_range(160 * MINUTE..200 * MINUTE),
             false => self.world.random.random_range(20 * MINUTE..90 * MINUTE),
         };
         match self.world.random.random_range(0..3) {
             0 => {
-                self.world.kill(seat);
+                self.world.kill(slot);
                 if self.world.random.random_bool(0.4) {
                     // its clock has stood still meanwhile, or was set back
                     let more = self.world.random.random_range(0..=KEPT);
-                    self.world.set_back(seat, span + more);
+                    self.world.set_back(slot, span + more);
                 }
-                self.world.start_later(seat, span);
+                self.world.start_later(slot, span);
             }
             1 => {
-                let sides = (0..seats).map(|other| u8::from(other == seat)).collect();
+                let sides = (0..slots).map(|other| u8::from(other == slot)).collect();
                 self.world.split(sides, span);
             }
             _ => {
                 // all nodes are down, and come back in any order
-                for seat in 0..seats {
-                    self.world.kill(seat);
+                for slot in 0..slots {
+                    self.world.kill(slot);
                     let later = self.world.random.random_range(0..10 * SECOND);
-                    self.world.start_later(seat, span + later);
+                    self.world.start_later(slot, span + later);
                 }
             }
         }

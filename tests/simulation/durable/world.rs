@@ -1,4 +1,4 @@
-//! The simulated nodes with their disks, and the time. The run (`Story`) chooses what happens to
+//! The simulated nodes with their disks, and the time. The `Run` chooses what happens to
 //! them.
 
 use std::cmp::Reverse;
@@ -31,7 +31,7 @@ use super::edits::{self, Edits};
 
 /// Milliseconds since the beginning of the run.
 pub type Time = u64;
-pub type Seat = usize;
+pub type Slot = usize;
 pub const SECOND: Time = 1_000;
 pub const MINUTE: Time = 60 * SECOND;
 
@@ -43,34 +43,34 @@ const PATIENCE: Time = 600;
 
 #[derive(Debug, Clone)]
 enum Event {
-    Start(Seat),
-    Tick(NodeId, Seat),
-    Look(NodeId, Seat),
-    Wake(NodeId, Seat),
+    Start(Slot),
+    Tick(NodeId, Slot),
+    Look(NodeId, Slot),
+    Wake(NodeId, Slot),
     /// A request arrives.
     Asked {
-        to: (NodeId, Seat),
-        from: (NodeId, Seat),
+        to: (NodeId, Slot),
+        from: (NodeId, Slot),
         ask: u64,
         topic: u8,
         body: Bytes,
     },
     /// The answer to a request arrives, or an error.
     Answered {
-        to: (NodeId, Seat),
+        to: (NodeId, Slot),
         ask: u64,
         answer: Result<Bytes, NodeRequestError>,
     },
     /// The disk has written and synced a commit.
-    Committed(NodeId, Seat),
+    Committed(NodeId, Slot),
     Work,
     /// Another node changes one of the rows of a change that has just begun.
     Rival(Vec<u8>),
     Heal(u64),
-    Mend(Seat),
+    Mend(Slot),
 }
 
-pub struct Life {
+pub struct Incarnation {
     pub id: NodeId,
     born: Time,
     core: DurableCore,
@@ -80,21 +80,21 @@ pub struct Life {
     /// The commit that is being written, with the numbers of its changes.
     writing: Option<(Vec<u64>, CommitPlan)>,
     /// The nodes that it sees, each with the time when it was last within reach.
-    view: BTreeMap<NodeId, (Seat, Time)>,
+    view: BTreeMap<NodeId, (Slot, Time)>,
     /// The members that the core was told last.
     members: Arc<ClusterMembers>,
     frozen: Option<Time>,
     /// Events that have arrived while it was frozen.
     missed: Vec<Event>,
     waiting: BTreeMap<u64, NodeId>,
-    questions: BTreeMap<u64, (NodeId, Seat, u64)>,
+    questions: BTreeMap<u64, (NodeId, Slot, u64)>,
     next_question: u64,
 }
 
 #[derive(Default)]
 pub struct Place {
     pub disk: Disk,
-    pub life: Option<Life>,
+    pub incarnation: Option<Incarnation>,
     pub backup: Option<(Disk, Time)>,
     is_failing: bool,
     clock: i64,
@@ -105,7 +105,7 @@ pub struct Place {
 pub struct World {
     pub now: Time,
     pub random: StdRng,
-    pub seats: Vec<Place>,
+    pub slots: Vec<Place>,
     pub record: Record,
     pub is_busy: bool,
     /// If rows with fields are changed: how many nodes, from the first, do not know fields.
@@ -115,8 +115,8 @@ pub struct World {
     events: BinaryHeap<Reverse<(Time, u64)>>,
     waiting: BTreeMap<u64, Event>,
     next: u64,
-    lives: u64,
-    /// During a split: its number, and the side that each seat is on.
+    incarnations: u64,
+    /// During a split: its number, and the side that each slot is on.
     sides: Option<(u64, Vec<u8>)>,
 }
 
@@ -125,7 +125,7 @@ impl World {
         let mut world = Self {
             now: 0,
             random: StdRng::seed_from_u64(seed),
-            seats: Vec::new(),
+            slots: Vec::new(),
             record: Record::default(),
             is_busy: true,
             old_nodes: None,
@@ -134,17 +134,17 @@ impl World {
             events: BinaryHeap::new(),
             waiting: BTreeMap::new(),
             next: 0,
-            lives: 0,
+            incarnations: 0,
             sides: None,
         };
         world.put(0, Event::Work);
         world
     }
 
-    pub fn add(&mut self, seat: Seat) {
-        self.seats.resize_with(seat + 1, Place::default);
+    pub fn add(&mut self, slot: Slot) {
+        self.slots.resize_with(slot + 1, Place::default);
         if self.old_nodes.is_some() {
-            self.seats[seat].disk = edits::disk(BEGIN);
+            self.slots[slot].disk = edits::disk(BEGIN);
         }
     }
 
@@ -170,106 +170,112 @@ impl World {
 
     // --- faults
 
-    pub fn set_clock(&mut self, seat: Seat, skew: i64) {
-        self.seats[seat].clock = self.random.random_range(-skew..=skew);
-        self.tell(format!("the clock of n{seat} is {} ms off", self.seats[seat].clock));
+    pub fn set_clock(&mut self, slot: Slot, skew: i64) {
+        self.slots[slot].clock = self.random.random_range(-skew..=skew);
+        self.log(format!("the clock of n{slot} is {} ms off", self.slots[slot].clock));
     }
 
     /// Sets the clock of a node that is down back by this time, until all faults end.
-    pub fn set_back(&mut self, seat: Seat, by: Time) {
-        self.seats[seat].lost_time = by;
+    pub fn set_back(&mut self, slot: Slot, by: Time) {
+        self.slots[slot].lost_time = by;
         self.record.clocks_are_right = false;
-        self.tell(format!("n{seat} will start with a clock that is {by} ms behind"));
+        self.log(format!("n{slot} will start with a clock that is {by} ms behind"));
     }
 
-    pub fn start_later(&mut self, seat: Seat, after: Time) {
-        self.put(after, Event::Start(seat));
+    pub fn start_later(&mut self, slot: Slot, after: Time) {
+        self.put(after, Event::Start(slot));
     }
 
-    pub fn kill(&mut self, seat: Seat) {
-        let Some(life) = self.seats[seat].life.take() else { return };
-        self.tell(format!("n{seat} {} is killed", life.id));
+    pub fn kill(&mut self, slot: Slot) {
+        let Some(incarnation) = self.slots[slot].incarnation.take() else { return };
+        self.log(format!("n{slot} {} is killed", incarnation.id));
         // what was not synced is lost, unless it was synced just before
-        if let Some((_, plan)) = life.writing
+        if let Some((_, plan)) = incarnation.writing
             && self.random.random_bool(0.5)
         {
-            self.commit(seat, &plan);
+            self.commit(slot, &plan);
         }
     }
 
     /// Kills a node while its disk is being written.
-    pub fn kill_in_commit(&mut self, seat: Seat, span: Time) {
+    pub fn kill_in_commit(&mut self, slot: Slot, span: Time) {
         for _ in 0..100 {
-            if self.seats[seat].life.as_ref().is_none_or(|life| life.writing.is_some()) {
+            if self.slots[slot]
+                .incarnation
+                .as_ref()
+                .is_none_or(|incarnation| incarnation.writing.is_some())
+            {
                 break;
             }
             self.run_for(1);
         }
-        self.kill(seat);
-        self.start_later(seat, span);
+        self.kill(slot);
+        self.start_later(slot, span);
     }
 
-    pub fn freeze(&mut self, seat: Seat, span: Time) {
+    pub fn freeze(&mut self, slot: Slot, span: Time) {
         let now = self.now;
-        let Some(life) = &mut self.seats[seat].life else { return };
-        if life.frozen.is_none() {
-            life.frozen = Some(now);
-            let id = life.id;
-            self.tell(format!("n{seat} is frozen for {span}"));
-            self.put(span, Event::Wake(id, seat));
+        let Some(incarnation) = &mut self.slots[slot].incarnation else { return };
+        if incarnation.frozen.is_none() {
+            incarnation.frozen = Some(now);
+            let id = incarnation.id;
+            self.log(format!("n{slot} is frozen for {span}"));
+            self.put(span, Event::Wake(id, slot));
         }
     }
 
     pub fn split(&mut self, sides: Vec<u8>, span: Time) {
-        self.tell(format!("split {sides:?} for {span}"));
+        self.log(format!("split {sides:?} for {span}"));
         self.next += 1;
         self.sides = Some((self.next, sides));
         self.put(span, Event::Heal(self.next));
     }
 
-    pub fn fail_disk(&mut self, seat: Seat, span: Time) {
-        self.tell(format!("the disk of n{seat} fails for {span}"));
-        self.seats[seat].is_failing = true;
-        self.put(span, Event::Mend(seat));
+    pub fn fail_disk(&mut self, slot: Slot, span: Time) {
+        self.log(format!("the disk of n{slot} fails for {span}"));
+        self.slots[slot].is_failing = true;
+        self.put(span, Event::Mend(slot));
     }
 
-    pub fn back_up(&mut self, seat: Seat) {
-        self.tell(format!("n{seat} is backed up"));
-        self.seats[seat].backup = Some((self.seats[seat].disk.clone(), self.now));
+    pub fn back_up(&mut self, slot: Slot) {
+        self.log(format!("n{slot} is backed up"));
+        self.slots[slot].backup = Some((self.slots[slot].disk.clone(), self.now));
     }
 
     /// Replaces the disk by an older copy of it.
-    pub fn restore(&mut self, seat: Seat) {
-        let (disk, when) = self.seats[seat].backup.take().expect("there is one");
-        self.tell(format!("n{seat} has its files of {when} again"));
-        self.record.restored(seat, when);
-        self.edits.forget(seat, |done| done >= when);
-        self.seats[seat].disk = disk;
+    pub fn restore(&mut self, slot: Slot) {
+        let (disk, when) = self.slots[slot].backup.take().expect("there is one");
+        self.log(format!("n{slot} has its files of {when} again"));
+        self.record.restored(slot, when);
+        self.edits.forget(slot, |done| done >= when);
+        self.slots[slot].disk = disk;
     }
 
     pub fn end_all_faults(&mut self) {
         self.sides = None;
-        for seat in 0..self.seats.len() {
-            self.seats[seat].is_failing = false;
-            self.seats[seat].lost_time = 0;
-            match &self.seats[seat].life {
-                None => self.start(seat),
-                Some(life) if life.frozen.is_some() => self.wake(life.id, seat),
+        for slot in 0..self.slots.len() {
+            self.slots[slot].is_failing = false;
+            self.slots[slot].lost_time = 0;
+            match &self.slots[slot].incarnation {
+                None => self.start(slot),
+                Some(incarnation) if incarnation.frozen.is_some() => {
+                    self.wake(incarnation.id, slot)
+                }
                 Some(_) => {}
             }
         }
     }
 
-    pub fn start(&mut self, seat: Seat) {
-        if self.seats[seat].life.is_some() {
+    pub fn start(&mut self, slot: Slot) {
+        if self.slots[slot].incarnation.is_some() {
             return;
         }
-        self.lives += 1;
-        let id = NodeId::new(self.lives, seat as u64);
-        let at = self.at(seat, self.now);
-        let name = name_of(seat);
-        let members = Arc::new(ClusterMembers::new(member(id, seat), []));
-        let place = &mut self.seats[seat];
+        self.incarnations += 1;
+        let id = NodeId::new(self.incarnations, slot as u64);
+        let at = self.at(slot, self.now);
+        let name = name_of(slot);
+        let members = Arc::new(ClusterMembers::new(member(id, slot), []));
+        let place = &mut self.slots[slot];
         let marks = place.disk.get(HISTORY_KEY).expect("readable");
         let settings = DurableSettings {
             tombstones_kept: Duration::from_millis(self.kept),
@@ -277,9 +283,9 @@ impl World {
         };
         let core = DurableCore::new(name, Arc::clone(&members), settings, marks.as_deref(), at);
         let (ledger, sums) = CommitPlanner::read(id, &place.disk).expect("readable");
-        let knows_fields = self.old_nodes.is_some_and(|old| seat >= old);
+        let knows_fields = self.old_nodes.is_some_and(|old| slot >= old);
         let ledger = ledger.with_field_codecs(if knows_fields { edits::FIELDS } else { &[] });
-        place.life = Some(Life {
+        place.incarnation = Some(Incarnation {
             id,
             born: self.now,
             core,
@@ -295,121 +301,126 @@ impl World {
             questions: BTreeMap::new(),
             next_question: 0,
         });
-        self.tell(format!("n{seat} is {id}"));
-        self.put(1, Event::Tick(id, seat));
-        self.put(self.next % 50, Event::Look(id, seat));
+        self.log(format!("n{slot} is {id}"));
+        self.put(1, Event::Tick(id, slot));
+        self.put(self.next % 50, Event::Look(id, slot));
     }
 
     // --- what happens
 
     fn happen(&mut self, event: Event) {
         let whose = match &event {
-            Event::Tick(id, seat) | Event::Look(id, seat) => Some((*id, *seat)),
+            Event::Tick(id, slot) | Event::Look(id, slot) => Some((*id, *slot)),
             Event::Asked { to, .. } | Event::Answered { to, .. } => Some(*to),
-            Event::Committed(id, seat) => Some((*id, *seat)),
+            Event::Committed(id, slot) => Some((*id, *slot)),
             _ => None,
         };
-        if let Some((id, seat)) = whose {
-            let life = self.seats[seat].life.as_mut().filter(|life| life.id == id);
-            let Some(life) = life else { return };
-            if life.frozen.is_some() {
-                return life.missed.push(event);
+        if let Some((id, slot)) = whose {
+            let incarnation =
+                self.slots[slot].incarnation.as_mut().filter(|incarnation| incarnation.id == id);
+            let Some(incarnation) = incarnation else { return };
+            if incarnation.frozen.is_some() {
+                return incarnation.missed.push(event);
             }
         }
         match event {
-            Event::Start(seat) => self.start(seat),
-            Event::Tick(id, seat) => {
+            Event::Start(slot) => self.start(slot),
+            Event::Tick(id, slot) => {
                 let pause = if self.is_busy { 700 } else { 20 * SECOND };
-                self.put(pause, Event::Tick(id, seat));
-                self.retry_disk(seat);
-                self.input(seat, DurableEvent::Tick);
+                self.put(pause, Event::Tick(id, slot));
+                self.retry_disk(slot);
+                self.input(slot, DurableEvent::Tick);
             }
-            Event::Look(id, seat) => {
+            Event::Look(id, slot) => {
                 let pause = if self.is_busy { 50 } else { 5 * SECOND };
-                self.put(pause, Event::Look(id, seat));
-                self.look(seat);
+                self.put(pause, Event::Look(id, slot));
+                self.look(slot);
             }
-            Event::Wake(id, seat) => self.wake(id, seat),
-            Event::Asked { to: (_, seat), from, ask, topic, body } => {
-                self.asked(seat, from, ask, topic, body);
+            Event::Wake(id, slot) => self.wake(id, slot),
+            Event::Asked { to: (_, slot), from, ask, topic, body } => {
+                self.asked(slot, from, ask, topic, body);
             }
-            Event::Answered { to: (_, seat), ask, answer } => {
-                let life = self.seats[seat].life.as_mut().expect("it lives");
-                if life.waiting.remove(&ask).is_some() {
-                    self.input(seat, DurableEvent::Answer { request: ask, answer });
+            Event::Answered { to: (_, slot), ask, answer } => {
+                let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
+                if incarnation.waiting.remove(&ask).is_some() {
+                    self.input(slot, DurableEvent::Answer { request: ask, answer });
                 }
             }
-            Event::Committed(_, seat) => self.committed(seat),
+            Event::Committed(_, slot) => self.committed(slot),
             Event::Work => self.work(),
             Event::Rival(key) => self.rival(key),
             Event::Heal(number) => {
                 if self.sides.as_ref().is_some_and(|(split, _)| *split == number) {
-                    self.tell("healed".into());
+                    self.log("healed".into());
                     self.sides = None;
                 }
             }
-            Event::Mend(seat) => self.seats[seat].is_failing = false,
+            Event::Mend(slot) => self.slots[slot].is_failing = false,
         }
     }
 
-    fn wake(&mut self, id: NodeId, seat: Seat) {
-        let life = self.seats[seat].life.as_mut().filter(|life| life.id == id);
-        let Some(life) = life.filter(|life| life.frozen.is_some()) else { return };
-        life.frozen = None;
-        let missed = std::mem::take(&mut life.missed);
-        self.tell(format!("n{seat} wakes"));
+    fn wake(&mut self, id: NodeId, slot: Slot) {
+        let incarnation =
+            self.slots[slot].incarnation.as_mut().filter(|incarnation| incarnation.id == id);
+        let Some(incarnation) = incarnation.filter(|incarnation| incarnation.frozen.is_some())
+        else {
+            return;
+        };
+        incarnation.frozen = None;
+        let missed = std::mem::take(&mut incarnation.missed);
+        self.log(format!("n{slot} wakes"));
         for event in missed {
             // a little later, but in their order, and before any new event
             self.put(0, event);
         }
     }
 
-    fn reaches(&self, from: Seat, to: Seat) -> bool {
+    fn reaches(&self, from: Slot, to: Slot) -> bool {
         self.sides.as_ref().is_none_or(|(_, sides)| sides.get(from) == sides.get(to))
     }
 
     /// Updates the nodes that a node sees. A change becomes visible some time after it has
     /// happened.
-    fn look(&mut self, seat: Seat) {
+    fn look(&mut self, slot: Slot) {
         let now = self.now;
-        let mut within: BTreeMap<NodeId, Seat> = BTreeMap::new();
+        let mut within: BTreeMap<NodeId, Slot> = BTreeMap::new();
         let mut alive = BTreeSet::new();
-        for (other, place) in self.seats.iter().enumerate() {
-            let Some(life) = &place.life else { continue };
-            alive.insert(life.id);
-            if other != seat && self.reaches(seat, other) && life.frozen.is_none() {
-                within.insert(life.id, other);
+        for (other, place) in self.slots.iter().enumerate() {
+            let Some(incarnation) = &place.incarnation else { continue };
+            alive.insert(incarnation.id);
+            if other != slot && self.reaches(slot, other) && incarnation.frozen.is_none() {
+                within.insert(incarnation.id, other);
             }
         }
-        let life = self.seats[seat].life.as_mut().expect("it lives");
+        let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
         for (id, other) in within {
-            life.view.insert(id, (other, now));
+            incarnation.view.insert(id, (other, now));
         }
-        life.view.retain(|id, (_, heard)| alive.contains(id) && now - *heard < PATIENCE);
-        let (id, view) = (life.id, life.view.clone());
+        incarnation.view.retain(|id, (_, heard)| alive.contains(id) && now - *heard < PATIENCE);
+        let (id, view) = (incarnation.id, incarnation.view.clone());
         // a node whose disk fails is home node of nothing, and announces that
-        let others = view.iter().map(|(id, (seat, _))| {
-            let state = match self.seats[*seat].is_failing {
+        let others = view.iter().map(|(id, (slot, _))| {
+            let state = match self.slots[*slot].is_failing {
                 true => NodeState::Joining,
                 false => NodeState::Serving,
             };
-            ClusterMember { state, ..member(*id, *seat) }
+            ClusterMember { state, ..member(*id, *slot) }
         });
-        let members = ClusterMembers::new(member(id, seat), others.collect::<Vec<_>>());
-        let members = Arc::new(members.with_store_writable(!self.seats[seat].is_failing));
-        let life = self.seats[seat].life.as_mut().expect("it lives");
-        if members == life.members {
+        let members = ClusterMembers::new(member(id, slot), others.collect::<Vec<_>>());
+        let members = Arc::new(members.with_store_writable(!self.slots[slot].is_failing));
+        let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
+        if members == incarnation.members {
             return;
         }
-        life.members = Arc::clone(&members);
-        let gone: Vec<u64> = life
+        incarnation.members = Arc::clone(&members);
+        let gone: Vec<u64> = incarnation
             .waiting
             .iter()
-            .filter(|(_, node)| !life.view.contains_key(node))
+            .filter(|(_, node)| !incarnation.view.contains_key(node))
             .map(|(ask, _)| *ask)
             .collect();
-        let me = (life.id, seat);
-        self.input(seat, DurableEvent::Members(members));
+        let me = (incarnation.id, slot);
+        self.input(slot, DurableEvent::Members(members));
         for ask in gone {
             self.put(
                 0,
@@ -418,24 +429,24 @@ impl World {
         }
     }
 
-    fn asked(&mut self, seat: Seat, from: (NodeId, Seat), ask: u64, topic: u8, body: Bytes) {
+    fn asked(&mut self, slot: Slot, from: (NodeId, Slot), ask: u64, topic: u8, body: Bytes) {
         if read_requests::is_read_request(topic) {
             let read =
-                read_requests::answer(&self.seats[seat].disk, topic, &body).expect("readable");
+                read_requests::answer(&self.slots[slot].disk, topic, &body).expect("readable");
             if let Some(body) = read {
-                self.reply(seat, from, ask, body);
+                self.reply(slot, from, ask, body);
             }
             return;
         }
-        let life = self.seats[seat].life.as_mut().expect("it lives");
-        life.next_question += 1;
-        let number = life.next_question;
-        life.questions.insert(number, (from.0, from.1, ask));
-        self.input(seat, DurableEvent::Request { number, from: from.0, topic, body });
+        let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
+        incarnation.next_question += 1;
+        let number = incarnation.next_question;
+        incarnation.questions.insert(number, (from.0, from.1, ask));
+        self.input(slot, DurableEvent::Request { number, from: from.0, topic, body });
     }
 
-    fn reply(&mut self, seat: Seat, to: (NodeId, Seat), ask: u64, body: Bytes) {
-        if self.reaches(seat, to.1) {
+    fn reply(&mut self, slot: Slot, to: (NodeId, Slot), ask: u64, body: Bytes) {
+        if self.reaches(slot, to.1) {
             let after = self.random.random_range(0..20);
             self.put(after, Event::Answered { to, ask, answer: Ok(body) });
         }
@@ -445,14 +456,17 @@ impl World {
     fn work(&mut self) {
         let pause = if self.is_busy { self.random.random_range(0..400) } else { 10 * SECOND };
         self.put(pause, Event::Work);
-        let seat = self.random.random_range(0..self.seats.len());
-        let is_up = self.seats[seat].life.as_ref().is_some_and(|life| life.frozen.is_none());
+        let slot = self.random.random_range(0..self.slots.len());
+        let is_up = self.slots[slot]
+            .incarnation
+            .as_ref()
+            .is_some_and(|incarnation| incarnation.frozen.is_none());
         if !self.is_busy || !is_up {
             return;
         }
         let by: u64 = self.random.random();
         if self.old_nodes.is_some() {
-            return self.edit(seat, by);
+            return self.edit(slot, by);
         }
         let number = self.record.next_change();
         // most changes are for a few rows; other rows are changed once or twice, which shows
@@ -484,59 +498,62 @@ impl World {
             let soon = self.random.random_range(0..60);
             self.put(soon, Event::Rival(key));
         }
-        self.record.begun(self.now, number, by, seat, &changes);
-        self.input(seat, DurableEvent::Change { number, change_id: by, changes });
+        self.record.begun(self.now, number, by, slot, &changes);
+        self.input(slot, DurableEvent::Change { number, change_id: by, changes });
     }
 
     fn rival(&mut self, key: Vec<u8>) {
-        let seat = self.random.random_range(0..self.seats.len());
-        let is_up = self.seats[seat].life.as_ref().is_some_and(|life| life.frozen.is_none());
+        let slot = self.random.random_range(0..self.slots.len());
+        let is_up = self.slots[slot]
+            .incarnation
+            .as_ref()
+            .is_some_and(|incarnation| incarnation.frozen.is_none());
         if !is_up {
             return;
         }
         let (by, number) = (self.random.random(), self.record.next_change());
         let changes =
             vec![DurableChange::put(Table::Roster, key, format!("{number}").into_bytes())];
-        self.record.begun(self.now, number, by, seat, &changes);
-        self.input(seat, DurableEvent::Change { number, change_id: by, changes });
+        self.record.begun(self.now, number, by, slot, &changes);
+        self.input(slot, DurableEvent::Change { number, change_id: by, changes });
     }
 
-    fn edit(&mut self, seat: Seat, by: u64) {
+    fn edit(&mut self, slot: Slot, by: u64) {
         self.next += 1;
         let (number, chosen) = (self.next, self.random.random());
-        let wall = self.at(seat, 0).wall;
-        let change = self.edits.begin(self.now, wall, number, chosen, &self.seats[seat].disk);
-        self.tell(format!("change {number} at n{seat}: {change:?}"));
-        self.input(seat, DurableEvent::Change { number, change_id: by, changes: vec![change] });
+        let wall = self.at(slot, 0).wall;
+        let change = self.edits.begin(self.now, wall, number, chosen, &self.slots[slot].disk);
+        self.log(format!("change {number} at n{slot}: {change:?}"));
+        self.input(slot, DurableEvent::Change { number, change_id: by, changes: vec![change] });
     }
 
     // --- one node
 
-    fn at(&self, seat: Seat, born: Time) -> ClockReading {
-        let place = &self.seats[seat];
+    fn at(&self, slot: Slot, born: Time) -> ClockReading {
+        let place = &self.slots[slot];
         let wall = (BEGIN + self.now).saturating_add_signed(place.clock) - place.lost_time;
         ClockReading { steady: self.now - born, wall }
     }
 
-    fn input(&mut self, seat: Seat, input: DurableEvent) {
-        let born = self.seats[seat].life.as_ref().expect("it lives").born;
-        let at = self.at(seat, born);
-        let life = self.seats[seat].life.as_mut().expect("it lives");
+    fn input(&mut self, slot: Slot, input: DurableEvent) {
+        let born = self.slots[slot].incarnation.as_ref().expect("the node runs").born;
+        let at = self.at(slot, born);
+        let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
         let mut out = Vec::new();
-        life.core.handle(at, &life.sums, input, &mut out);
+        incarnation.core.handle(at, &incarnation.sums, input, &mut out);
         for output in out {
-            self.carry_out(seat, output);
+            self.carry_out(slot, output);
         }
-        self.begin_commit(seat);
+        self.begin_commit(slot);
     }
 
-    fn carry_out(&mut self, seat: Seat, output: DurableAction) {
-        let life = self.seats[seat].life.as_mut().expect("it lives");
-        let me = (life.id, seat);
+    fn carry_out(&mut self, slot: Slot, output: DurableAction) {
+        let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
+        let me = (incarnation.id, slot);
         match output {
             DurableAction::SendRequest { request: ask, to, topic, body, timeout: patience } => {
-                life.waiting.insert(ask, to);
-                let Some((other, _)) = life.view.get(&to).copied() else {
+                incarnation.waiting.insert(ask, to);
+                let Some((other, _)) = incarnation.view.get(&to).copied() else {
                     let answer = Err(NodeRequestError::Unreachable);
                     return self.put(0, Event::Answered { to: me, ask, answer });
                 };
@@ -545,22 +562,22 @@ impl World {
                     patience,
                     Event::Answered { to: me, ask, answer: Err(NodeRequestError::TimedOut) },
                 );
-                if self.reaches(seat, other) {
+                if self.reaches(slot, other) {
                     let after = self.random.random_range(0..20);
                     self.put(after, Event::Asked { to: (to, other), from: me, ask, topic, body });
                 }
             }
             DurableAction::Reply { number, body } => {
-                if let Some((id, other, ask)) = life.questions.remove(&number) {
-                    self.reply(seat, (id, other), ask, body);
+                if let Some((id, other, ask)) = incarnation.questions.remove(&number) {
+                    self.reply(slot, (id, other), ask, body);
                 }
             }
-            DurableAction::DropRequest { number } => drop(life.questions.remove(&number)),
+            DurableAction::DropRequest { number } => drop(incarnation.questions.remove(&number)),
             DurableAction::Write { intent_number: job, intent } => {
-                life.jobs.push_back((job, intent))
+                incarnation.jobs.push_back((job, intent))
             }
             DurableAction::FinishChange { number, answer } => {
-                let disks: Vec<&Disk> = self.seats.iter().map(|place| &place.disk).collect();
+                let disks: Vec<&Disk> = self.slots.iter().map(|place| &place.disk).collect();
                 if !self.edits.end(self.now, number, answer.is_ok(), &disks) {
                     self.record.done(self.now, number, &answer, &disks);
                 }
@@ -570,92 +587,93 @@ impl World {
             DurableAction::Log(say) => {
                 if matches!(say, DurableLogMessage::Discarded { .. }) {
                     let horizon = self.now.saturating_sub(self.kept);
-                    self.record.gave_up(seat, horizon);
-                    self.edits.forget(seat, |done| done <= horizon);
+                    self.record.gave_up(slot, horizon);
+                    self.edits.forget(slot, |done| done <= horizon);
                 }
                 if !matches!(say, DurableLogMessage::Fetched { .. }) {
-                    self.tell(format!("n{seat}: {say:?}"));
+                    self.log(format!("n{slot}: {say:?}"));
                 }
             }
         }
     }
 
-    fn begin_commit(&mut self, seat: Seat) {
+    fn begin_commit(&mut self, slot: Slot) {
         let together = self.random.random_range(1..10);
-        let place = &mut self.seats[seat];
-        let life = place.life.as_mut().expect("it lives");
-        if life.writing.is_some() || life.jobs.is_empty() {
+        let place = &mut self.slots[slot];
+        let incarnation = place.incarnation.as_mut().expect("the node runs");
+        if incarnation.writing.is_some() || incarnation.jobs.is_empty() {
             return;
         }
-        let count = together.min(life.jobs.len());
-        let (numbers, intents): (Vec<_>, Vec<_>) = life.jobs.drain(..count).unzip();
-        let mut plan = life.ledger.plan(&place.disk, &life.sums, intents).expect("readable");
+        let count = together.min(incarnation.jobs.len());
+        let (numbers, intents): (Vec<_>, Vec<_>) = incarnation.jobs.drain(..count).unzip();
+        let mut plan =
+            incarnation.ledger.plan(&place.disk, &incarnation.sums, intents).expect("readable");
         let made = plan.take_changed_rows(&numbers);
-        life.ledger.record_sent(&plan);
-        life.writing = Some((numbers, plan));
-        let id = life.id;
+        incarnation.ledger.record_sent(&plan);
+        incarnation.writing = Some((numbers, plan));
+        let id = incarnation.id;
         // a sync may take longer than other nodes need for the replicated rows
         let after = self.random.random_range(1..30);
-        self.put(after, Event::Committed(id, seat));
+        self.put(after, Event::Committed(id, slot));
         if !made.is_empty() {
-            self.input(seat, DurableEvent::Planned(made));
+            self.input(slot, DurableEvent::Planned(made));
         }
     }
 
-    fn commit(&mut self, seat: Seat, plan: &CommitPlan) {
+    fn commit(&mut self, slot: Slot, plan: &CommitPlan) {
         // clocks may be ten minutes wrong
         let old = (BEGIN + self.now + 10 * MINUTE).saturating_sub(self.kept);
-        self.record.committed(self.now, old, seat, &self.seats[seat].disk, &plan.writes);
-        self.seats[seat].disk.write(&plan.writes);
+        self.record.committed(self.now, old, slot, &self.slots[slot].disk, &plan.writes);
+        self.slots[slot].disk.write(&plan.writes);
     }
 
-    fn committed(&mut self, seat: Seat) {
-        let life = self.seats[seat].life.as_mut().expect("it lives");
-        let Some((numbers, plan)) = life.writing.take() else { return };
-        let results = match self.seats[seat].is_failing {
+    fn committed(&mut self, slot: Slot) {
+        let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
+        let Some((numbers, plan)) = incarnation.writing.take() else { return };
+        let results = match self.slots[slot].is_failing {
             false => {
-                self.commit(seat, &plan);
-                let life = self.seats[seat].life.as_mut().expect("it lives");
-                life.ledger.record_committed(&plan, &mut life.sums);
+                self.commit(slot, &plan);
+                let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
+                incarnation.ledger.record_committed(&plan, &mut incarnation.sums);
                 numbers.into_iter().zip(plan.outcomes.into_iter().map(Ok)).collect()
             }
             true => {
                 // after an error it is unknown whether the data was written
                 if self.random.random_bool(0.3) {
-                    self.commit(seat, &plan);
+                    self.commit(slot, &plan);
                 }
-                self.read_again(seat);
+                self.read_again(slot);
                 let failed =
                     StoreError { place: "disk".into(), reason: "no space left on device".into() };
                 numbers.into_iter().map(|number| (number, Err(failed.clone()))).collect()
             }
         };
-        self.input(seat, DurableEvent::Written(results));
+        self.input(slot, DurableEvent::Written(results));
     }
 
-    fn read_again(&mut self, seat: Seat) {
-        let place = &mut self.seats[seat];
-        let life = place.life.as_mut().expect("it lives");
-        life.sums = life.ledger.reload(&place.disk).expect("readable");
+    fn read_again(&mut self, slot: Slot) {
+        let place = &mut self.slots[slot];
+        let incarnation = place.incarnation.as_mut().expect("the node runs");
+        incarnation.sums = incarnation.ledger.reload(&place.disk).expect("readable");
     }
 
-    fn retry_disk(&mut self, seat: Seat) {
-        let life = self.seats[seat].life.as_ref().expect("it lives");
-        if self.seats[seat].is_failing && life.writing.is_none() {
-            self.read_again(seat);
+    fn retry_disk(&mut self, slot: Slot) {
+        let incarnation = self.slots[slot].incarnation.as_ref().expect("the node runs");
+        if self.slots[slot].is_failing && incarnation.writing.is_none() {
+            self.read_again(slot);
         }
     }
 
-    fn tell(&mut self, what: String) {
-        self.record.tell(self.now, what);
+    fn log(&mut self, what: String) {
+        self.record.log(self.now, what);
     }
 }
 
-fn name_of(seat: Seat) -> jabiru::cluster::node::NodeName {
-    format!("n{seat}").parse().expect("a name")
+fn name_of(slot: Slot) -> jabiru::cluster::node::NodeName {
+    format!("n{slot}").parse().expect("a name")
 }
 
-fn member(id: NodeId, seat: Seat) -> ClusterMember {
-    let node = ClusterNode { id, name: name_of(seat) };
+fn member(id: NodeId, slot: Slot) -> ClusterMember {
+    let node = ClusterNode { id, name: name_of(slot) };
     ClusterMember { node, state: NodeState::Serving, arrival: 0 }
 }

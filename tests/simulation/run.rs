@@ -5,14 +5,14 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use crate::checks::{self, GOODBYE_SEEN, KILL_SEEN};
-use crate::events::{Event, MILLISECOND, SECOND, Seat, Time};
+use crate::events::{Event, MILLISECOND, SECOND, Slot, Time};
 use crate::world::{QUICK_WAY, World};
 
 /// Time after the last fault until all nodes must agree. A node that could not be reached is
 /// connected again within a second, and a silent connection is closed in less.
 const CALM: Time = 8 * SECOND;
 
-pub struct Story {
+pub struct Run {
     world: World,
     kind: Kind,
 }
@@ -30,72 +30,72 @@ enum Kind {
     Many,
 }
 
-impl Story {
-    pub fn of_any_faults(seed: u64) -> Story {
-        Story::new(seed, Kind::Any, 2)
+impl Run {
+    pub fn of_any_faults(seed: u64) -> Run {
+        Run::new(seed, Kind::Any, 2)
     }
 
-    pub fn of_false_alarms(seed: u64) -> Story {
-        Story::new(seed, Kind::FalseAlarms, 2)
+    pub fn of_false_alarms(seed: u64) -> Run {
+        Run::new(seed, Kind::FalseAlarms, 2)
     }
 
-    pub fn of_one_kill(seed: u64) -> Story {
-        Story::new(seed, Kind::OneKill, 2)
+    pub fn of_one_kill(seed: u64) -> Run {
+        Run::new(seed, Kind::OneKill, 2)
     }
 
-    pub fn of_one_goodbye(seed: u64) -> Story {
-        Story::new(seed, Kind::OneGoodbye, 2)
+    pub fn of_one_goodbye(seed: u64) -> Run {
+        Run::new(seed, Kind::OneGoodbye, 2)
     }
 
-    pub fn of_slow_ways(seed: u64) -> Story {
-        Story::new(seed, Kind::SlowWays, 2)
+    pub fn of_slow_paths(seed: u64) -> Run {
+        Run::new(seed, Kind::SlowWays, 2)
     }
 
-    pub fn of_faults_on_slow_ways(seed: u64) -> Story {
-        Story::new(seed, Kind::FaultsOnSlowWays, 2)
+    pub fn of_faults_on_slow_paths(seed: u64) -> Run {
+        Run::new(seed, Kind::FaultsOnSlowWays, 2)
     }
 
-    pub fn of_a_long_freeze(seed: u64) -> Story {
-        Story::new(seed, Kind::LongFreeze, 2)
+    pub fn of_a_long_freeze(seed: u64) -> Run {
+        Run::new(seed, Kind::LongFreeze, 2)
     }
 
-    pub fn of_lost_envelopes(seed: u64) -> Story {
-        Story::new(seed, Kind::LostEnvelopes, 2)
+    pub fn of_lost_envelopes(seed: u64) -> Run {
+        Run::new(seed, Kind::LostEnvelopes, 2)
     }
 
-    /// A cluster of `seats` nodes, at least 5.
-    pub fn of_many(seed: u64, seats: usize) -> Story {
-        let mut story = Story::new(seed, Kind::Many, 2);
-        story.world.lives.resize_with(seats, || None);
-        story.world.silent.resize(seats, false);
-        story
+    /// A cluster of `slots` nodes, at least 5.
+    pub fn of_many(seed: u64, slots: usize) -> Run {
+        let mut run = Run::new(seed, Kind::Many, 2);
+        run.world.incarnations.resize_with(slots, || None);
+        run.world.silent.resize(slots, false);
+        run
     }
 
-    fn new(seed: u64, kind: Kind, seats_min: usize) -> Story {
+    fn new(seed: u64, kind: Kind, slots_min: usize) -> Run {
         let mut world = World::new(seed, 0);
-        let seats = world.random.random_range(seats_min..=9);
-        world.lives.resize_with(seats, || None);
-        world.silent.resize(seats, false);
-        Story { world, kind }
+        let slots = world.random.random_range(slots_min..=9);
+        world.incarnations.resize_with(slots, || None);
+        world.silent.resize(slots, false);
+        Run { world, kind }
     }
 
     /// Simulates the run, and checks the invariants.
-    pub fn play(mut self) {
-        self.tell();
+    pub fn run_and_check(mut self) {
+        self.simulate();
         checks::after_calm(&self.world);
     }
 
     /// Simulates the run, and returns the log of what happened.
-    pub fn told(mut self) -> Vec<String> {
-        self.tell();
-        std::mem::take(&mut self.world.record.told)
+    pub fn trace_of_run(mut self) -> Vec<String> {
+        self.simulate();
+        std::mem::take(&mut self.world.record.trace)
     }
 
-    fn tell(&mut self) {
-        let seats = self.world.lives.len();
-        for seat in 0..seats {
+    fn simulate(&mut self) {
+        let slots = self.world.incarnations.len();
+        for slot in 0..slots {
             let at = self.world.random.random_range(0..300 * MILLISECOND);
-            self.world.events.put(at, Event::Start(seat));
+            self.world.events.put(at, Event::Start(slot));
         }
         self.world.run_until(2 * SECOND);
         match self.kind {
@@ -110,9 +110,9 @@ impl Story {
                 self.world.way = QUICK_WAY;
             }
             Kind::LongFreeze => {
-                let seat = self.seat();
+                let slot = self.slot();
                 let until = self.world.now + 60 * SECOND;
-                self.freeze(seat, until);
+                self.freeze(slot, until);
                 self.world.run_until(until + SECOND);
             }
             Kind::LostEnvelopes => self.lost_envelopes(),
@@ -208,13 +208,13 @@ impl Story {
         self.end_all_faults();
     }
 
-    fn seat(&mut self) -> Seat {
-        let seats = self.world.lives.len();
-        self.world.random.random_range(0..seats)
+    fn slot(&mut self) -> Slot {
+        let slots = self.world.incarnations.len();
+        self.world.random.random_range(0..slots)
     }
 
     fn fault(&mut self) {
-        let (one, other) = (self.seat(), self.seat());
+        let (one, other) = (self.slot(), self.slot());
         let span =
             *[20, 100, 250, 500, 800, 1_500, 4_000].choose(&mut self.world.random).unwrap_or(&100);
         let span = self.world.random.random_range(1..=span) * MILLISECOND;
@@ -237,8 +237,8 @@ impl Story {
             6 => {
                 // the node cannot receive or cannot send: either links or gossip are cut
                 let links = self.world.random.random_bool(0.5);
-                for seat in 0..self.world.lives.len() {
-                    self.cut(one, seat, until, !links, links);
+                for slot in 0..self.world.incarnations.len() {
+                    self.cut(one, slot, until, !links, links);
                 }
             }
             7 => self.reset(one, other),
@@ -253,7 +253,7 @@ impl Story {
         }
     }
 
-    fn cut(&mut self, from: Seat, to: Seat, until: Time, gossip: bool, links: bool) {
+    fn cut(&mut self, from: Slot, to: Slot, until: Time, gossip: bool, links: bool) {
         if from == to {
             return;
         }
@@ -267,8 +267,9 @@ impl Story {
     }
 
     fn split(&mut self, until: Time) {
-        let sides: Vec<bool> =
-            (0..self.world.lives.len()).map(|_| self.world.random.random_bool(0.5)).collect();
+        let sides: Vec<bool> = (0..self.world.incarnations.len())
+            .map(|_| self.world.random.random_bool(0.5))
+            .collect();
         for (from, side) in sides.iter().enumerate() {
             for to in (0..sides.len()).filter(|to| sides[*to] != *side) {
                 self.cut(from, to, until, true, true);
@@ -277,52 +278,52 @@ impl Story {
     }
 
     /// Freezes the process. Its kernel still accepts data.
-    fn freeze(&mut self, seat: Seat, until: Time) {
-        if let Some(life) = &mut self.world.lives[seat] {
-            life.frozen = life.frozen.max(until);
+    fn freeze(&mut self, slot: Slot, until: Time) {
+        if let Some(incarnation) = &mut self.world.incarnations[slot] {
+            incarnation.frozen = incarnation.frozen.max(until);
         }
     }
 
     /// Turns off the host, with all that runs there.
-    fn fall_silent(&mut self, seat: Seat, until: Time) {
-        self.world.silent[seat] = true;
-        self.world.kill(seat);
+    fn fall_silent(&mut self, slot: Slot, until: Time) {
+        self.world.silent[slot] = true;
+        self.world.kill(slot);
         let end = until.max(self.world.now + 10 * MILLISECOND);
         self.world.run_until(end);
-        self.world.silent[seat] = false;
+        self.world.silent[slot] = false;
         self.world.wake_connections();
-        self.world.start(seat);
+        self.world.start(slot);
     }
 
     /// Gossip fails everywhere, so only links show that a node is alive. Then the links of one node
     /// are reset, or carry nothing.
-    fn without_gossip(&mut self, seat: Seat, until: Time) {
+    fn without_gossip(&mut self, slot: Slot, until: Time) {
         let quiet = self.world.now + 900 * MILLISECOND;
-        let seats = self.world.lives.len();
-        for from in 0..seats {
-            for to in 0..seats {
+        let slots = self.world.incarnations.len();
+        for from in 0..slots {
+            for to in 0..slots {
                 self.cut(from, to, quiet + SECOND, true, false);
             }
         }
         self.world.run_until(quiet);
         let is_reset = self.world.random.random_bool(0.5);
-        for other in 0..seats {
+        for other in 0..slots {
             if is_reset {
-                self.reset(seat, other);
+                self.reset(slot, other);
             } else {
-                self.cut(seat, other, until.max(quiet), false, true);
-                self.cut(other, seat, until.max(quiet), false, true);
+                self.cut(slot, other, until.max(quiet), false, true);
+                self.cut(other, slot, until.max(quiet), false, true);
             }
         }
     }
 
     /// Resets the link between two healthy nodes.
-    fn reset(&mut self, one: Seat, other: Seat) {
+    fn reset(&mut self, one: Slot, other: Slot) {
         let connections = &self.world.network.connections;
-        let between = |ends: [Seat; 2]| ends == [one, other] || ends == [other, one];
+        let between = |ends: [Slot; 2]| ends == [one, other] || ends == [other, one];
         let ids: Vec<u64> = connections
             .iter()
-            .filter(|(_, connection)| between(connection.ends.map(|(_, seat)| seat)))
+            .filter(|(_, connection)| between(connection.ends.map(|(_, slot)| slot)))
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
@@ -335,9 +336,9 @@ impl Story {
         self.world.network.cut_gossip.clear();
         self.world.network.cut_links.clear();
         self.world.wake_connections();
-        for seat in 0..self.world.lives.len() {
+        for slot in 0..self.world.incarnations.len() {
             if self.world.random.random_bool(0.8) {
-                self.world.start(seat);
+                self.world.start(slot);
             }
         }
         // nodes that are to start later start before the final check
@@ -346,9 +347,9 @@ impl Story {
     }
 
     fn false_alarms(&mut self) {
-        let seats = self.world.lives.len();
+        let slots = self.world.incarnations.len();
         for _ in 0..self.world.random.random_range(1..15) {
-            let (one, other) = (self.seat(), self.seat());
+            let (one, other) = (self.slot(), self.slot());
             match self.world.random.random_range(0..6) {
                 0 | 1 => self.reset(one, other),
                 2 => {
@@ -358,8 +359,8 @@ impl Story {
                     self.freeze(one, until);
                 }
                 3 => self.deaf_then_stalled(one),
-                4 if seats > 2 => self.rejected(one, other),
-                _ if seats > 2 => {
+                4 if slots > 2 => self.rejected(one, other),
+                _ if slots > 2 => {
                     // two nodes cannot reach each other, but the others reach both
                     let until =
                         self.world.now + self.world.random.random_range(1..3_000) * MILLISECOND;
@@ -378,21 +379,21 @@ impl Story {
 
     /// A node receives nothing for a moment, and is frozen before that ends. It must not conclude
     /// that all other nodes were silent all the time.
-    fn deaf_then_stalled(&mut self, seat: Seat) {
+    fn deaf_then_stalled(&mut self, slot: Slot) {
         let calm = self.world.now + SECOND;
         self.world.run_until(calm);
         let stalled = calm + 350 * MILLISECOND;
-        for from in 0..self.world.lives.len() {
-            self.cut(from, seat, stalled + 200 * MILLISECOND, true, true);
+        for from in 0..self.world.incarnations.len() {
+            self.cut(from, slot, stalled + 200 * MILLISECOND, true, true);
         }
         self.world.run_until(stalled);
-        self.freeze(seat, stalled + 390 * MILLISECOND);
+        self.freeze(slot, stalled + 390 * MILLISECOND);
         self.world.run_until(stalled + SECOND);
     }
 
     /// A firewall closes the connection between two nodes, and refuses new ones as if the hosts
     /// did. The other nodes reach both.
-    fn rejected(&mut self, one: Seat, other: Seat) {
+    fn rejected(&mut self, one: Slot, other: Slot) {
         let calm = self.world.now + SECOND;
         self.world.run_until(calm);
         let both = [(one, other), (other, one)];
@@ -404,9 +405,9 @@ impl Story {
         self.world.run_until(until + 2 * SECOND);
     }
 
-    fn one_end(&mut self, end: fn(&mut World, Seat)) {
-        let seat = self.seat();
-        end(&mut self.world, seat);
+    fn one_end(&mut self, end: fn(&mut World, Slot)) {
+        let slot = self.slot();
+        end(&mut self.world, slot);
         let until = self.world.now + 3 * SECOND;
         self.world.run_until(until);
     }
