@@ -36,7 +36,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ejabberd::Ejabberd;
-use net::Stage;
+use net::TestNetwork;
 use ours::Ours;
 use server::Service;
 use support::DOMAIN;
@@ -78,26 +78,26 @@ struct Seen {
 /// A cluster that loses a node, and the simulated network between its nodes.
 struct Cluster {
     service: Box<dyn Service>,
-    stage: Stage,
+    network: TestNetwork,
 }
 
 const PEOPLE: [&str; 2] = ["asks", "answers"];
 
 fn ours(count: usize) -> Cluster {
-    let stage = Stage::build(count);
-    let ours = Ours::start(stage.places());
+    let network = TestNetwork::build(count);
+    let ours = Ours::start(network.places());
     PEOPLE.iter().for_each(|name| ours.nodes.account(name, name));
-    Cluster { service: Box::new(ours), stage }
+    Cluster { service: Box::new(ours), network }
 }
 
 fn theirs(count: usize, folder: &Path) -> Cluster {
-    let stage = Stage::build(count);
+    let network = TestNetwork::build(count);
     let papers = folder.join("papers.pem");
     let file = |name| fs::read_to_string(support::tls().join(name)).expect("readable");
     fs::write(&papers, file("key.pem") + &file("cert.pem")).expect("writable");
-    let theirs = Ejabberd::start(stage.places(), folder, &papers);
+    let theirs = Ejabberd::start(network.places(), folder, &papers);
     theirs.people(&PEOPLE);
-    Cluster { service: Box::new(theirs), stage }
+    Cluster { service: Box::new(theirs), network }
 }
 
 async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
@@ -132,8 +132,8 @@ async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
         Fault::Killed => cluster.service.kill_last(),
         Fault::CutOff => {
             for other in 0..NODES - 1 {
-                cluster.stage.cut(other, NODES - 1);
-                cluster.stage.cut(NODES - 1, other);
+                cluster.network.cut(other, NODES - 1);
+                cluster.network.cut(NODES - 1, other);
             }
         }
     }
@@ -164,7 +164,7 @@ async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
             break;
         }
     }
-    (0..NODES).for_each(|at| cluster.stage.mend(at));
+    (0..NODES).for_each(|at| cluster.network.mend(at));
     Seen { gone: gone.unwrap_or_default(), asked: number - first + 1, vanished: open.len() }
 }
 

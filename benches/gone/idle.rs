@@ -30,9 +30,9 @@ pub(crate) fn idle(folder: &Path) {
     for count in CLUSTERS {
         let folder = folder.join(count.to_string());
         fs::create_dir(&folder).expect("writable");
-        for Cluster { service, stage } in [crate::ours(count), crate::theirs(count, &folder)] {
+        for Cluster { service, network } in [crate::ours(count), crate::theirs(count, &folder)] {
             services.push((count, service));
-            networks.push(stage);
+            networks.push(network);
         }
     }
     let [chain, key] = ["cert.pem", "key.pem"].map(|name| support::tls().join(name));

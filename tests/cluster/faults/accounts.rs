@@ -1,14 +1,14 @@
 //! The same account is changed on both sides of a network split.
 
-use super::net::Stage;
-use super::story::{operate, seen};
+use super::net::TestNetwork;
+use super::scenario::{operate, seen};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 /// Two nodes that cannot reach each other, with accounts that both have.
 struct Apart {
     nodes: Nodes,
-    stage: Stage,
+    network: TestNetwork,
 }
 
 fn jid(user: &str) -> String {
@@ -17,16 +17,16 @@ fn jid(user: &str) -> String {
 
 impl Apart {
     fn begin(users: &[&str]) -> Apart {
-        let stage = Stage::build(2);
-        let mut nodes = Nodes::prepare_at(stage.places(), "");
+        let network = TestNetwork::build(2);
+        let mut nodes = Nodes::prepare_at(network.places(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
         nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
         nodes.wait_until_all_agree();
         users.iter().for_each(|user| nodes.account(user, "first"));
-        stage.cut(0, 1);
-        stage.cut(1, 0);
+        network.cut(0, 1);
+        network.cut(1, 0);
         wait_for("each is alone", || nodes.list.iter().all(|node| seen(node) == Some(1)));
-        Apart { nodes, stage }
+        Apart { nodes, network }
     }
 
     fn operate(&self, at: usize, words: &[&str], input: &str) -> String {
@@ -34,8 +34,8 @@ impl Apart {
     }
 
     fn heal(&self) {
-        self.stage.mend(0);
-        self.stage.mend(1);
+        self.network.mend(0);
+        self.network.mend(1);
         self.nodes.wait_until_all_agree();
     }
 

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::net::Stage;
+use super::net::TestNetwork;
 use crate::support::wire::{Wire, trust};
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
@@ -17,16 +17,16 @@ const ASKED_MAX: u32 = 20;
 /// clients use addresses that do not change.
 struct Moving {
     nodes: Nodes,
-    stage: Stage,
+    network: TestNetwork,
     romeo: Wire,
     juliet: Wire,
 }
 
 impl Moving {
     async fn begin() -> Moving {
-        let stage = Stage::build(3);
-        let mut nodes = Nodes::prepare_at(stage.places(), "");
-        let doors = [0, 1].map(|at| stage.side_door(at));
+        let network = TestNetwork::build(3);
+        let mut nodes = Nodes::prepare_at(network.places(), "");
+        let endpoints = [0, 1].map(|at| network.side_address(at));
         for node in &nodes.list {
             for port in [node.ports.mesh, node.ports.direct] {
                 let listens = format!("\"{}:{port}\"", node.place.host);
@@ -47,14 +47,15 @@ impl Moving {
         for user in ["romeo", "juliet"] {
             nodes.account(user, user);
         }
-        let door = |at: usize| SocketAddr::new(IpAddr::V4(doors[at]), nodes.list[at].ports.direct);
-        let mut romeo = Wire::open(&trust(), door(0), "romeo", "r").await.expect("a login");
-        let mut juliet = Wire::open(&trust(), door(1), "juliet", "r").await.expect("a login");
+        let endpoint =
+            |at: usize| SocketAddr::new(IpAddr::V4(endpoints[at]), nodes.list[at].ports.direct);
+        let mut romeo = Wire::open(&trust(), endpoint(0), "romeo", "r").await.expect("a login");
+        let mut juliet = Wire::open(&trust(), endpoint(1), "juliet", "r").await.expect("a login");
         for wire in [&mut romeo, &mut juliet] {
             wire.say("<presence/>").await.expect("it listens");
         }
         wait_for("all see both", || nodes.list.iter().all(|node| node.sessions().len() == 2));
-        let mut moving = Moving { nodes, stage, romeo, juliet };
+        let mut moving = Moving { nodes, network, romeo, juliet };
         moving.speak("before").await;
         moving
     }
@@ -89,7 +90,7 @@ impl Moving {
     async fn relocate(mut self, which: &[usize]) {
         let ids: Vec<u32> = self.nodes.list.iter().map(Node::id).collect();
         let begin = Instant::now();
-        let now: Vec<_> = which.iter().map(|at| (*at, self.stage.move_host(*at))).collect();
+        let now: Vec<_> = which.iter().map(|at| (*at, self.network.move_host(*at))).collect();
         // nodes do not notice lost links at once, so they must agree on the new addresses
         for (at, address) in &now {
             let place = format!("{address}:{}", self.nodes.list[*at].ports.mesh);

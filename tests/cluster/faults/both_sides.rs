@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::story::{Story, operate};
+use super::scenario::{Scenario, operate};
 use crate::support::wire::{Wire, trust};
 use crate::support::{DOMAIN, SOON};
 
@@ -18,11 +18,11 @@ pub struct Twins([Wire; 2]);
 
 impl Twins {
     /// Logs in at both nodes.
-    pub async fn log_in(story: &Story, nodes: [usize; 2]) -> Twins {
+    pub async fn log_in(scenario: &Scenario, nodes: [usize; 2]) -> Twins {
         let trust = trust();
         let mut wires = Vec::new();
         for at in nodes {
-            let node = &story.nodes.list[at];
+            let node = &scenario.nodes.list[at];
             let address = SocketAddr::new(node.place.host, node.ports.direct);
             let mut wire = Wire::open(&trust, address, TWIN, "x").await.expect("a login");
             wire.say("<presence/>").await.expect("it listens");
@@ -33,14 +33,14 @@ impl Twins {
     }
 
     /// Waits until one session has ended with `conflict`, and all nodes see only the other.
-    pub async fn one_stays(self, story: &mut Story) {
+    pub async fn one_stays(self, scenario: &mut Scenario) {
         let address = format!("{TWIN}@{DOMAIN}/x");
-        story
-            .wait("all nodes see one twin", |story| {
+        scenario
+            .wait("all nodes see one twin", |scenario| {
                 let count = |node: &crate::support::Node| {
                     node.sessions().iter().filter(|jid| **jid == address).count()
                 };
-                story.is_whole() && story.nodes.list.iter().all(|node| count(node) == 1)
+                scenario.is_whole() && scenario.nodes.list.iter().all(|node| count(node) == 1)
             })
             .await;
         let mut told = 0;
@@ -77,17 +77,17 @@ async fn last(wire: &mut Wire) -> String {
 }
 
 /// Adds a contact to the roster of the account `TWIN`, at one node.
-pub fn befriend(story: &Story, at: usize, contact: &str) {
+pub fn befriend(scenario: &Scenario, at: usize, contact: &str) {
     let (account, contact) = (format!("{TWIN}@{DOMAIN}"), format!("{contact}@{DOMAIN}"));
-    operate(&story.nodes.list[at], &["roster", &account, "add", &contact], "");
+    operate(&scenario.nodes.list[at], &["roster", &account, "add", &contact], "");
 }
 
 /// Waits until this roster has all these contacts on all nodes.
-pub async fn all_know(story: &mut Story, contacts: &[&str]) {
+pub async fn all_know(scenario: &mut Scenario, contacts: &[&str]) {
     let account = format!("{TWIN}@{DOMAIN}");
-    story
-        .wait("all nodes have the same roster", |story| {
-            story.nodes.list.iter().all(|node| {
+    scenario
+        .wait("all nodes have the same roster", |scenario| {
+            scenario.nodes.list.iter().all(|node| {
                 let said = operate(node, &["roster", &account, "list"], "");
                 contacts.iter().all(|contact| said.contains(&format!("{contact}@{DOMAIN}")))
             })

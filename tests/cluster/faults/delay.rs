@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use nfq::{Message, Queue, Verdict};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::net::Stage;
+use super::net::TestNetwork;
 
 /// Number of the netfilter queue. Each network namespace has its own queues.
 const QUEUE: u16 = 7;
@@ -32,20 +32,20 @@ pub struct Delay {
 
 impl Delay {
     /// Delays all packets between nodes by `delay`, and by a random time up to `jitter`.
-    pub fn begin(stage: &Stage, count: usize, delay: Duration, jitter: Duration) -> Delay {
+    pub fn begin(network: &TestNetwork, count: usize, delay: Duration, jitter: Duration) -> Delay {
         let is_over = Arc::<AtomicBool>::default();
         let mut threads = Vec::new();
         for to in 0..count {
-            let (space, is_over) = (stage.space(to), Arc::clone(&is_over));
-            let (tell, told) = std::sync::mpsc::channel();
+            let (space, is_over) = (network.space(to), Arc::clone(&is_over));
+            let (ready_sender, ready) = std::sync::mpsc::channel();
             threads.push(thread::spawn(move || {
                 let queue = open(&space);
-                tell.send(()).expect("somebody waits");
+                ready_sender.send(()).expect("somebody waits");
                 pass(queue, delay, jitter, &is_over);
             }));
-            told.recv().expect("a queue in the namespace");
+            ready.recv().expect("a queue in the namespace");
             for from in (0..count).filter(|from| *from != to) {
-                stage.queue(from, to, QUEUE);
+                network.queue(from, to, QUEUE);
             }
         }
         Delay { is_over, threads }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::both_sides::TWIN;
 use super::invariants::quantile;
-use super::story::Story;
+use super::scenario::Scenario;
 use crate::support::wire::{Wire, trust};
 use crate::support::{DOMAIN, wait_for};
 
@@ -37,16 +37,16 @@ pub struct Flooded {
 
 impl Flood {
     /// Starts a flood from a client of node `from` to a client of node `to`.
-    pub async fn begin(story: &Story, from: usize, to: usize) -> Flood {
+    pub async fn begin(scenario: &Scenario, from: usize, to: usize) -> Flood {
         let log_in = async |at: usize, resource: &str| {
-            let node = &story.nodes.list[at];
+            let node = &scenario.nodes.list[at];
             let address = SocketAddr::new(node.place.host, node.ports.direct);
             Wire::open(&trust(), address, TWIN, resource).await.expect("a login")
         };
         let (mut writer, mut reader) = (log_in(from, "writer").await, log_in(to, "reader").await);
         let address = format!("{TWIN}@{DOMAIN}/reader");
         wait_for("the writer's node knows the reader", || {
-            story.nodes.list[from].sessions().contains(&address)
+            scenario.nodes.list[from].sessions().contains(&address)
         });
         let is_over = Arc::new(AtomicBool::new(false));
         let (ends, begin) = (Arc::clone(&is_over), Instant::now());

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_seen_once() {
+    fn loss_is_seen_once() {
         let mut history = two();
         let contacts = [(1, 0)];
         let see = |history: &mut History, is_available, at| {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_of_a_healthy_node_stays() {
+    fn stream_of_a_healthy_node_stays_open() {
         let mut history = two();
         history.end(0, SECOND, End::Broken);
         history.end(1, SECOND, End::Closed);

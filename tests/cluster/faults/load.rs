@@ -34,7 +34,7 @@ pub enum Phase {
 
 /// The address at which clients reach a node, and whether they may use it.
 #[derive(Clone, Copy, Debug)]
-pub struct Door {
+pub struct Endpoint {
     pub address: SocketAddr,
     pub is_open: bool,
 }
@@ -44,7 +44,7 @@ pub struct Load {
     history: Arc<Mutex<History>>,
     begin: Instant,
     users: usize,
-    doors: watch::Sender<Vec<Door>>,
+    endpoints: watch::Sender<Vec<Endpoint>>,
     phase: watch::Sender<Phase>,
     trust: TlsConnector,
     clients: JoinSet<()>,
@@ -56,7 +56,7 @@ struct Client {
     users: usize,
     history: Arc<Mutex<History>>,
     begin: Instant,
-    doors: watch::Receiver<Vec<Door>>,
+    endpoints: watch::Receiver<Vec<Endpoint>>,
     phase: watch::Receiver<Phase>,
     trust: TlsConnector,
     /// Number of messages that it has sent, in all its sessions.
@@ -65,12 +65,12 @@ struct Client {
 
 impl Load {
     /// Creates a load for so many users, without connecting them.
-    pub fn new(users: usize, doors: Vec<Door>) -> Load {
+    pub fn new(users: usize, endpoints: Vec<Endpoint>) -> Load {
         Load {
             history: Arc::default(),
             begin: Instant::now(),
             users,
-            doors: watch::Sender::new(doors),
+            endpoints: watch::Sender::new(endpoints),
             phase: watch::Sender::new(Phase::Listening),
             trust: trust(),
             clients: JoinSet::new(),
@@ -84,7 +84,7 @@ impl Load {
             users: self.users,
             history: Arc::clone(&self.history),
             begin: self.begin,
-            doors: self.doors.subscribe(),
+            endpoints: self.endpoints.subscribe(),
             phase: self.phase.subscribe(),
             trust: self.trust.clone(),
             said: user,
@@ -104,8 +104,8 @@ impl Load {
         self.phase.send_replace(phase);
     }
 
-    pub fn set_door(&self, node: usize, is_open: bool) {
-        self.doors.send_modify(|doors| doors[node].is_open = is_open);
+    pub fn set_endpoint(&self, node: usize, is_open: bool) {
+        self.endpoints.send_modify(|endpoints| endpoints[node].is_open = is_open);
     }
 
     /// Number of users who have a session.
@@ -134,11 +134,11 @@ impl Client {
         // some clients connect to another node at once, some wait for their own
         let waits = self.user % 4 == 3;
         while *self.phase.borrow() != Phase::Over {
-            let door = self.door(waits);
-            let Some((node, door)) = door else {
+            let endpoint = self.endpoint(waits);
+            let Some((node, endpoint)) = endpoint else {
                 let changed = async {
                     tokio::select! {
-                        changed = self.doors.changed() => changed.is_ok(),
+                        changed = self.endpoints.changed() => changed.is_ok(),
                         changed = self.phase.changed() => changed.is_ok(),
                     }
                 };
@@ -147,7 +147,7 @@ impl Client {
                 }
                 continue;
             };
-            match Wire::open(&self.trust, door.address, &name, RESOURCE).await {
+            match Wire::open(&self.trust, endpoint.address, &name, RESOURCE).await {
                 Ok(wire) => self.session(wire, node).await,
                 Err(_) => tokio::time::sleep(RETURN_PAUSE).await,
             }
@@ -155,13 +155,13 @@ impl Client {
     }
 
     /// The client's own node, or the next one that accepts clients.
-    fn door(&mut self, waits: bool) -> Option<(usize, Door)> {
+    fn endpoint(&mut self, waits: bool) -> Option<(usize, Endpoint)> {
         let phase = *self.phase.borrow_and_update();
-        let doors = self.doors.borrow_and_update();
-        let own = self.user % doors.len();
-        let others = if waits && phase == Phase::Talking { 1 } else { doors.len() };
-        let mut places = (own..own + others).map(|at| at % doors.len());
-        places.find(|at| doors[*at].is_open).map(|at| (at, doors[at]))
+        let endpoints = self.endpoints.borrow_and_update();
+        let own = self.user % endpoints.len();
+        let others = if waits && phase == Phase::Talking { 1 } else { endpoints.len() };
+        let mut places = (own..own + others).map(|at| at % endpoints.len());
+        places.find(|at| endpoints[*at].is_open).map(|at| (at, endpoints[at]))
     }
 
     async fn session(&mut self, mut wire: Wire, node: usize) {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use super::net::Stage;
+use super::net::TestNetwork;
 use crate::support::{Node, Nodes, wait_for};
 
 /// How long gossip remembers a dead node in this test. The default is 15 minutes.
@@ -24,22 +24,22 @@ fn know_only(node: &Node, seed: &str) {
 /// Two nodes have a third one as their only seed. It dies for good, and the two are separated for
 /// longer than gossip remembers them.
 pub async fn with_seeds_gone() {
-    let stage = Stage::build(3);
-    let mut nodes = Nodes::prepare_at(stage.places(), "");
+    let network = TestNetwork::build(3);
+    let mut nodes = Nodes::prepare_at(network.places(), "");
     let seed = format!("{}:{}", nodes.list[0].place.host, nodes.list[0].ports.mesh);
     nodes.list.iter().for_each(|node| know_only(node, &seed));
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
     nodes.list[0].kill();
     for (one, other) in [(1, 2), (2, 1)] {
-        stage.cut(one, other);
+        network.cut(one, other);
     }
     let alone = |node: &Node| node.verdict().as_deref() == Some("1 node, alone");
     wait_for("each is alone", || nodes.list[1..].iter().all(alone));
     // nothing shows from outside when gossip has forgotten a node
     tokio::time::sleep(2 * KEPT).await;
     nodes.account("romeo", "romeo");
-    (1..3).for_each(|at| stage.mend(at));
+    (1..3).for_each(|at| network.mend(at));
     nodes.wait_until_those_agree(&[1, 2]);
     assert_eq!(nodes.list[2].accounts(), ["romeo@localhost"]);
 }

@@ -22,15 +22,15 @@ mod net;
 mod nodes;
 mod partitions;
 mod rooms;
+mod scenario;
 mod slow_disk;
-mod story;
 mod upgrade;
 
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use self::story::Story;
+use self::scenario::Scenario;
 
 /// One test at a time: each judges times, and `cargo test` runs those of a program in parallel.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -39,13 +39,13 @@ fn alone() -> MutexGuard<'static, ()> {
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn tell(story: impl Future<Output = ()>) {
+fn run_alone(scenario: impl Future<Output = ()>) {
     let _alone = alone();
     if !net::is_allowed() {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(story);
+    runtime.block_on(scenario);
 }
 
 const fn seconds(count: u64) -> Duration {
@@ -56,13 +56,13 @@ const fn seconds(count: u64) -> Duration {
 const FAST: Duration = Duration::from_millis(50);
 
 /// Whether the status of a node reports this problem.
-fn says(story: &Story, at: usize, words: &str) -> bool {
-    story.nodes.list[at].verdict().is_some_and(|verdict| verdict.contains(words))
+fn reports_problem(scenario: &Scenario, at: usize, words: &str) -> bool {
+    scenario.nodes.list[at].verdict().is_some_and(|verdict| verdict.contains(words))
 }
 
 /// The notes in the status of a node.
-fn notes(story: &Story, at: usize) -> Vec<String> {
-    let status = story.nodes.list[at].status();
+fn notes(scenario: &Scenario, at: usize) -> Vec<String> {
+    let status = scenario.nodes.list[at].status();
     let notes = status.map(|status| status["notes"].clone()).unwrap_or_default();
     serde_json::from_value(notes).unwrap_or_default()
 }

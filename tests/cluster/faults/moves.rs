@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::delay::Delay;
-use super::net::Stage;
-use super::tell;
+use super::net::TestNetwork;
+use super::run_alone;
 use crate::support::resumption::check_quick_moves;
 use crate::support::{Node, Nodes};
 
@@ -13,17 +13,17 @@ const DELAY: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(4
 
 #[test]
 fn client_changes_nodes_quickly_while_links_are_slow() {
-    tell(async {
-        let stage = Stage::build(3);
-        let mut nodes = Nodes::prepare_at(stage.places(), "");
+    run_alone(async {
+        let network = TestNetwork::build(3);
+        let mut nodes = Nodes::prepare_at(network.places(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
         nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
         nodes.wait_until_all_agree();
         nodes.account("romeo", "r0m30");
         nodes.account("juliet", "jul13t");
-        let delay = Delay::begin(&stage, 3, DELAY[0], DELAY[1] - DELAY[0]);
+        let delay = Delay::begin(&network, 3, DELAY[0], DELAY[1] - DELAY[0]);
         check_quick_moves(&nodes, 3);
-        (0..3).for_each(|at| stage.mend(at));
+        (0..3).for_each(|at| network.mend(at));
         delay.end();
     });
 }

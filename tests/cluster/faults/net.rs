@@ -21,7 +21,7 @@ const PREFIX: &str = "jf";
 const CHAIN: &str = "INPUT";
 
 /// The namespaces, one for each node. They are removed when this is dropped.
-pub struct Stage {
+pub struct TestNetwork {
     name: String,
     subnet: [u8; 3],
     count: usize,
@@ -40,33 +40,33 @@ pub fn is_allowed() -> bool {
     false
 }
 
-impl Stage {
+impl TestNetwork {
     /// Creates a namespace for each of so many nodes.
-    pub fn build(count: usize) -> Stage {
+    pub fn build(count: usize) -> TestNetwork {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         remove_leftovers();
-        let (process, stage) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let number = process.wrapping_mul(7).wrapping_add(stage).to_le_bytes();
+        let (process, network) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let number = process.wrapping_mul(7).wrapping_add(network).to_le_bytes();
         let subnet = [10, 64 + number[1] % 64, number[0]];
-        let stage = Stage { name: format!("{PREFIX}{process}-{stage}"), subnet, count };
-        let bridge = stage.name.as_str();
+        let network = TestNetwork { name: format!("{PREFIX}{process}-{network}"), subnet, count };
+        let bridge = network.name.as_str();
         run("ip", &["link", "add", bridge, "type", "bridge"]);
         run("ip", &["link", "set", bridge, "alias", &pid_namespace()]);
-        run("ip", &["addr", "add", &format!("{}/24", stage.address(254)), "dev", bridge]);
+        run("ip", &["addr", "add", &format!("{}/24", network.address(254)), "dev", bridge]);
         run("ip", &["link", "set", bridge, "up"]);
         for at in 0..count {
-            let space = stage.space(at);
+            let space = network.space(at);
             let cable = format!("{bridge}.{at}");
             run("ip", &["netns", "add", &space]);
             let peer = ["peer", "name", "eth0", "netns", &space];
             run("ip", &[&["link", "add", &cable, "type", "veth"], &peer[..]].concat());
             run("ip", &["link", "set", &cable, "master", bridge, "up"]);
-            let address = format!("{}/24", stage.host(at));
+            let address = format!("{}/24", network.host(at));
             run("ip", &["-n", &space, "addr", "add", &address, "dev", "eth0"]);
             run("ip", &["-n", &space, "link", "set", "lo", "up"]);
             run("ip", &["-n", &space, "link", "set", "eth0", "up"]);
         }
-        stage
+        network
     }
 
     /// The environments in which the nodes run.
@@ -94,7 +94,7 @@ impl Stage {
     }
 
     /// A second address of a node, which stays when the first one changes.
-    pub fn side_door(&self, at: usize) -> Ipv4Addr {
+    pub fn side_address(&self, at: usize) -> Ipv4Addr {
         let address = self.address(u8::try_from(at + 151).expect("few nodes"));
         let words = ["addr", "add", &format!("{address}/32"), "dev", "lo"];
         run("ip", &[&["-n", &self.space(at)], &words[..]].concat());
@@ -152,7 +152,7 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for TestNetwork {
     fn drop(&mut self) {
         for at in 0..self.count {
             // this also removes its network interfaces

@@ -4,8 +4,8 @@
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 
-use super::net::Stage;
-use super::story::seen;
+use super::net::TestNetwork;
+use super::scenario::seen;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
@@ -81,8 +81,8 @@ fn room_through(order: [usize; 2], nodes: &Nodes, kind: &str) -> String {
 
 /// One of three nodes is cut off. It was the home node of a room, its backup node, or neither.
 pub fn bans_and_settings() {
-    let stage = Stage::build(3);
-    let mut nodes = Nodes::prepare_at(stage.places(), "");
+    let network = TestNetwork::build(3);
+    let mut nodes = Nodes::prepare_at(network.places(), "");
     nodes.list.iter_mut().for_each(Node::spawn);
     nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
     nodes.wait_until_all_agree();
@@ -99,8 +99,8 @@ pub fn bans_and_settings() {
         there.enter(room, "there");
     }
     for other in [0, 1] {
-        stage.cut(2, other);
-        stage.cut(other, 2);
+        network.cut(2, other);
+        network.cut(other, 2);
     }
     // no node has noticed the split yet
     rooms.iter().for_each(|room| here.ban(room, "zed"));
@@ -112,7 +112,7 @@ pub fn bans_and_settings() {
         here.configure(room, "roomname", "Hall");
         there.ban(room, "bob");
     }
-    (0..3).for_each(|at| stage.mend(at));
+    (0..3).for_each(|at| network.mend(at));
     nodes.wait_until_all_agree();
     for room in &rooms {
         for owner in [&mut here, &mut there] {

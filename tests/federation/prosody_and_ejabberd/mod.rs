@@ -19,7 +19,7 @@ use self::peer::{Kind, Peer, Proof};
 use self::person::Person;
 use self::refused::{they_are_refused, we_are_refused};
 use self::together::{they_live_together, they_share_one_stream};
-use self::world::{Papers, World};
+use self::world::{CertificateFiles, World};
 use crate::net;
 use crate::servers::authority::Shown;
 use crate::support::wire::careless;
@@ -27,13 +27,13 @@ use crate::support::wire::careless;
 /// One test at a time, because each takes much of a small machine.
 static ALONE: Mutex<()> = Mutex::new(());
 
-fn tell(story: impl Future<Output = ()>) {
+fn run_scenario(scenario: impl Future<Output = ()>) {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     if !net::is_allowed() {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(story);
+    runtime.block_on(scenario);
 }
 
 /// Starts Prosody and ejabberd in one network.
@@ -50,8 +50,8 @@ async fn they_understand_each_other(proof: Proof) {
     let mut world = World::build(2);
     world.name(&[("prosody.test", &[0]), ("ejabberd.test", &[1])]);
     let peers = peers(&world, proof);
-    let mut anna = Person::online(&careless(), peers[0].door(), "anna", "prosody.test").await;
-    let mut ben = Person::online(&careless(), peers[1].door(), "ben", "ejabberd.test").await;
+    let mut anna = Person::online(&careless(), peers[0].endpoint(), "anna", "prosody.test").await;
+    let mut ben = Person::online(&careless(), peers[1].endpoint(), "ben", "ejabberd.test").await;
     anna.write(&ben.jid, "there").await;
     ben.read("there").await;
     ben.write(&anna.jid, "back").await;
@@ -60,12 +60,12 @@ async fn they_understand_each_other(proof: Proof) {
 
 #[test]
 fn prosody_and_ejabberd_by_certificates() {
-    tell(they_understand_each_other(Proof::External));
+    run_scenario(they_understand_each_other(Proof::External));
 }
 
 #[test]
 fn prosody_and_ejabberd_by_dialback() {
-    tell(they_understand_each_other(Proof::Dialback));
+    run_scenario(they_understand_each_other(Proof::Dialback));
 }
 
 /// A cluster of this build and one other server, which trust the same authority.
@@ -90,7 +90,7 @@ impl Two {
         proof: Proof,
         count: usize,
         more: &str,
-        other: impl Fn(&World, &str) -> Option<Papers>,
+        other: impl Fn(&World, &str) -> Option<CertificateFiles>,
     ) -> Two {
         let mut world = World::build(count + 1);
         let all: Vec<usize> = (0..count).collect();
@@ -105,108 +105,108 @@ impl Two {
 
     /// Connects a user of the cluster at a node. The client accepts any certificate.
     async fn here(&self, user: &str, node: usize) -> Person {
-        Person::online(&careless(), self.ours.door(node), user, OURS).await
+        Person::online(&careless(), self.ours.endpoint(node), user, OURS).await
     }
 
     /// Connects a user of the other server.
     async fn there(&self, user: &str) -> Person {
-        Person::online(&careless(), self.peer.door(), user, self.peer.domain).await
+        Person::online(&careless(), self.peer.endpoint(), user, self.peer.domain).await
     }
 }
 
 #[test]
 fn one_node_and_prosody_by_certificates() {
-    tell(they_live_together(Kind::Prosody, Proof::External, 1));
+    run_scenario(they_live_together(Kind::Prosody, Proof::External, 1));
 }
 
 #[test]
 fn one_node_and_prosody_by_dialback() {
-    tell(they_live_together(Kind::Prosody, Proof::Dialback, 1));
+    run_scenario(they_live_together(Kind::Prosody, Proof::Dialback, 1));
 }
 
 #[test]
 fn one_node_and_ejabberd_by_certificates() {
-    tell(they_live_together(Kind::Ejabberd, Proof::External, 1));
+    run_scenario(they_live_together(Kind::Ejabberd, Proof::External, 1));
 }
 
 #[test]
 fn one_node_and_ejabberd_by_dialback() {
-    tell(they_live_together(Kind::Ejabberd, Proof::Dialback, 1));
+    run_scenario(they_live_together(Kind::Ejabberd, Proof::Dialback, 1));
 }
 
 #[test]
 fn three_nodes_and_prosody_by_certificates() {
-    tell(they_live_together(Kind::Prosody, Proof::External, 3));
+    run_scenario(they_live_together(Kind::Prosody, Proof::External, 3));
 }
 
 #[test]
 fn three_nodes_and_prosody_by_dialback() {
-    tell(they_live_together(Kind::Prosody, Proof::Dialback, 3));
+    run_scenario(they_live_together(Kind::Prosody, Proof::Dialback, 3));
 }
 
 #[test]
 fn three_nodes_and_ejabberd_by_certificates() {
-    tell(they_live_together(Kind::Ejabberd, Proof::External, 3));
+    run_scenario(they_live_together(Kind::Ejabberd, Proof::External, 3));
 }
 
 #[test]
 fn three_nodes_and_ejabberd_by_dialback() {
-    tell(they_live_together(Kind::Ejabberd, Proof::Dialback, 3));
+    run_scenario(they_live_together(Kind::Ejabberd, Proof::Dialback, 3));
 }
 
 #[test]
 fn one_node_and_prosody_by_bidirectional_streams() {
-    tell(they_live_together(Kind::Prosody, Proof::BothWays, 1));
-    tell(they_share_one_stream(1));
+    run_scenario(they_live_together(Kind::Prosody, Proof::BothWays, 1));
+    run_scenario(they_share_one_stream(1));
 }
 
 #[test]
 fn three_nodes_and_prosody_by_bidirectional_streams() {
-    tell(they_live_together(Kind::Prosody, Proof::BothWays, 3));
-    tell(they_share_one_stream(3));
+    run_scenario(they_live_together(Kind::Prosody, Proof::BothWays, 3));
+    run_scenario(they_share_one_stream(3));
 }
 
 #[test]
 fn prosody_with_a_bad_certificate_is_refused() {
-    tell(they_are_refused(Kind::Prosody));
+    run_scenario(they_are_refused(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_with_a_bad_certificate_is_refused() {
-    tell(they_are_refused(Kind::Ejabberd));
+    run_scenario(they_are_refused(Kind::Ejabberd));
 }
 
 #[test]
 fn prosody_refuses_our_bad_certificate() {
-    tell(we_are_refused(Kind::Prosody));
+    run_scenario(we_are_refused(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_refuses_our_bad_certificate() {
-    tell(we_are_refused(Kind::Ejabberd));
+    run_scenario(we_are_refused(Kind::Ejabberd));
 }
 
 #[test]
 fn prosody_restarts() {
-    tell(troubles::it_starts_again(Kind::Prosody));
+    run_scenario(troubles::it_starts_again(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_restarts() {
-    tell(troubles::it_starts_again(Kind::Ejabberd));
+    run_scenario(troubles::it_starts_again(Kind::Ejabberd));
 }
 
 #[test]
 fn prosody_freezes() {
-    tell(troubles::it_stands_still(Kind::Prosody));
+    run_scenario(troubles::it_stands_still(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_vanishes() {
-    tell(troubles::it_vanishes(Kind::Ejabberd));
+    run_scenario(troubles::it_vanishes(Kind::Ejabberd));
 }
 
 #[test]
 fn node_with_the_connection_is_killed() {
-    tell(troubles::the_linked_node_is_killed(Kind::Prosody));
+    run_scenario(troubles::the_linked_node_is_killed(Kind::Prosody));
 }

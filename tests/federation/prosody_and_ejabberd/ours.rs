@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::peer::Proof;
-use super::world::{Papers, World};
+use super::world::{CertificateFiles, World};
 use crate::support::{self, Nodes};
 
 /// The domain of the cluster.
@@ -19,7 +19,13 @@ pub struct Ours {
 
 impl Ours {
     /// Starts the nodes on the first hosts.
-    pub fn start(world: &World, count: usize, papers: &Papers, proof: Proof, more: &str) -> Ours {
+    pub fn start(
+        world: &World,
+        count: usize,
+        papers: &CertificateFiles,
+        proof: Proof,
+        more: &str,
+    ) -> Ours {
         let places = (0..count).map(|at| world.place(at)).collect();
         let manager = format!(
             "[s2s_manager]\nprivate_addresses = true\ndialback = {}\nroots = {:?}\n{more}\n",
@@ -48,7 +54,7 @@ impl Ours {
     }
 
     /// The address at which clients reach a node by direct TLS.
-    pub fn door(&self, at: usize) -> SocketAddr {
+    pub fn endpoint(&self, at: usize) -> SocketAddr {
         let node = &self.nodes.list[at];
         (node.place.host, node.ports.direct).into()
     }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::world::{Papers, World, wait_for_port};
+use super::world::{CertificateFiles, World, wait_for_port};
 use crate::support::deadline::succeed;
 
 /// The server software.
@@ -59,7 +59,13 @@ pub const PEOPLE: [&str; 2] = ["anna", "ben"];
 
 impl Peer {
     /// Starts a server on this host.
-    pub fn start(world: &World, host: usize, kind: Kind, papers: &Papers, proof: Proof) -> Peer {
+    pub fn start(
+        world: &World,
+        host: usize,
+        kind: Kind,
+        papers: &CertificateFiles,
+        proof: Proof,
+    ) -> Peer {
         let domain = kind.domain();
         let folder = world.folder.path().join(domain);
         fs::create_dir_all(folder.join("data")).expect("writable");
@@ -113,7 +119,7 @@ impl Peer {
     }
 
     /// The address at which clients reach it by direct TLS.
-    pub fn door(&self) -> SocketAddr {
+    pub fn endpoint(&self) -> SocketAddr {
         (self.address, 5223).into()
     }
 
@@ -182,7 +188,7 @@ fn prosody(
     folder: &Path,
     domain: &str,
     address: IpAddr,
-    papers: &Papers,
+    papers: &CertificateFiles,
     root: &Path,
     proof: Proof,
 ) -> String {
@@ -214,7 +220,7 @@ fn prosody(
     )
 }
 
-fn ejabberd(domain: &str, papers: &Papers, root: &Path, proof: Proof) -> String {
+fn ejabberd(domain: &str, papers: &CertificateFiles, root: &Path, proof: Proof) -> String {
     let dialback = match proof {
         // Debian's ejabberd does not support bidirectional streams
         Proof::External | Proof::BothWays => "",

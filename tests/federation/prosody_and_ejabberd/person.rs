@@ -21,11 +21,11 @@ impl Person {
     /// Logs in and is available.
     pub async fn online(
         trust: &TlsConnector,
-        door: SocketAddr,
+        endpoint: SocketAddr,
         user: &str,
         domain: &str,
     ) -> Person {
-        let mut person = Person::bound(trust, door, user, domain).await;
+        let mut person = Person::bound(trust, endpoint, user, domain).await;
         // servers send roster pushes only to clients that have requested the roster
         person.say("<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>").await;
         let is_roster = |stanza: &str| attribute(stanza, "id") == Some("roster");
@@ -36,8 +36,8 @@ impl Person {
         person
     }
 
-    async fn bound(trust: &TlsConnector, door: SocketAddr, user: &str, domain: &str) -> Person {
-        let wire = Wire::open_at(trust, door, domain, user, "r").await;
+    async fn bound(trust: &TlsConnector, endpoint: SocketAddr, user: &str, domain: &str) -> Person {
+        let wire = Wire::open_at(trust, endpoint, domain, user, "r").await;
         let wire = wire.unwrap_or_else(|error| panic!("{user}@{domain}: {error}"));
         Person { wire, jid: format!("{user}@{domain}/r"), heard: Vec::new(), asked: 0 }
     }

@@ -5,7 +5,7 @@ use super::Two;
 use super::ours::OURS;
 use super::peer::{Kind, Proof};
 use super::person::Person;
-use super::world::{Papers, World};
+use super::world::{CertificateFiles, World};
 use crate::servers::authority::Shown;
 use crate::support::wire::attribute;
 
@@ -18,7 +18,7 @@ enum Bad {
 }
 
 impl Bad {
-    fn papers(self, world: &World, name: &str) -> Papers {
+    fn papers(self, world: &World, name: &str) -> CertificateFiles {
         match self {
             Bad::Expired => world.papers(name, &Shown::Expired),
             Bad::OfAnotherName => world.papers(name, &Shown::Other("other.test".into())),

@@ -60,15 +60,15 @@ pub async fn it_vanishes(kind: Kind) {
     let mut anna = two.there("anna").await;
     let there = anna.jid.clone();
     let begin = Instant::now();
-    two.world.stage.cut(1, 0);
-    two.world.stage.cut(0, 1);
+    two.world.network.cut(1, 0);
+    two.world.network.cut(0, 1);
     romeo.write(&there, "nowhere").await;
     let answer = romeo.read("nowhere").await;
     assert!(answer.contains("remote-server-timeout"), "{answer}");
     // with the default `connect_timeout` it would take longer
     assert!(begin.elapsed() < Duration::from_secs(10), "it took {:?}", begin.elapsed());
-    two.world.stage.mend(0);
-    two.world.stage.mend(1);
+    two.world.network.mend(0);
+    two.world.network.mend(1);
     until_it_arrives(&mut romeo, &mut anna).await;
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::net::Stage;
+use crate::net::TestNetwork;
 use crate::servers::authority::{Authority, Shown};
 use crate::support::{Place, wait_for};
 
@@ -17,7 +17,7 @@ const NETNS: &str = "/etc/netns";
 
 /// The files of a certificate.
 #[derive(Clone, Debug)]
-pub struct Papers {
+pub struct CertificateFiles {
     /// The certificate chain.
     pub chain: PathBuf,
     /// The private key.
@@ -28,7 +28,7 @@ pub struct Papers {
 
 /// The hosts, their DNS names, and the certificate authority.
 pub struct World {
-    pub stage: Stage,
+    pub network: TestNetwork,
     pub authority: Authority,
     pub folder: TempDir,
     /// Files to be removed at the end.
@@ -39,14 +39,14 @@ pub struct World {
 impl World {
     /// Creates so many hosts for servers, and one for the DNS server.
     pub fn build(hosts: usize) -> World {
-        let stage = Stage::build(hosts + 1);
+        let network = TestNetwork::build(hosts + 1);
         let folder = tempfile::tempdir().expect("a folder");
         let authority = Authority::new();
         fs::write(folder.path().join("root.pem"), authority.pem()).expect("writable");
-        let mut world = World { stage, authority, folder, resolv: Vec::new(), names: None };
-        let name_server = format!("nameserver {}\n", world.stage.host(hosts));
+        let mut world = World { network, authority, folder, resolv: Vec::new(), names: None };
+        let name_server = format!("nameserver {}\n", world.network.host(hosts));
         for at in 0..=hosts {
-            let folder = PathBuf::from(NETNS).join(world.stage.space(at));
+            let folder = PathBuf::from(NETNS).join(world.network.space(at));
             fs::create_dir_all(&folder).expect("we are root");
             fs::write(folder.join("resolv.conf"), &name_server).expect("writable");
             world.resolv.push(folder);
@@ -60,32 +60,32 @@ impl World {
     }
 
     /// Writes a certificate for this name.
-    pub fn papers(&self, name: &str, shown: &Shown) -> Papers {
+    pub fn papers(&self, name: &str, shown: &Shown) -> CertificateFiles {
         self.papers_of(&self.authority, name, shown)
     }
 
     /// Writes a valid certificate by an authority that no server trusts.
-    pub fn strange_papers(&self, name: &str) -> Papers {
+    pub fn strange_papers(&self, name: &str) -> CertificateFiles {
         self.papers_of(&Authority::named("a stranger"), name, &Shown::Valid)
     }
 
-    fn papers_of(&self, authority: &Authority, name: &str, shown: &Shown) -> Papers {
+    fn papers_of(&self, authority: &Authority, name: &str, shown: &Shown) -> CertificateFiles {
         let folder = authority.write(&self.folder.path().join("papers").join(name), name, shown);
         let (chain, key) = (folder.join("cert.pem"), folder.join("key.pem"));
         let text = |path: &PathBuf| fs::read_to_string(path).expect("readable");
         let both = folder.join("both.pem");
         fs::write(&both, text(&key) + &text(&chain)).expect("writable");
-        Papers { chain, key, both }
+        CertificateFiles { chain, key, both }
     }
 
     /// The environment of a server on this host.
     pub fn place(&self, at: usize) -> Place {
-        self.stage.places().swap_remove(at)
+        self.network.places().swap_remove(at)
     }
 
     /// The address of a host.
     pub fn address(&self, at: usize) -> IpAddr {
-        self.stage.host(at).into()
+        self.network.host(at).into()
     }
 
     /// Sets the DNS records of these domains: SRV records for all hosts of a domain, and an address

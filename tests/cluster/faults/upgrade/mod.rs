@@ -19,7 +19,7 @@ use jabiru::sasl::credentials::{Credentials, Iterations};
 use jabiru::sasl::hash::HashFunction;
 
 use self::belongings::Belongings;
-use crate::faults::load::{Door, Load, Phase};
+use crate::faults::load::{Endpoint, Load, Phase};
 use crate::faults::{alone, invariants};
 use crate::support::raw::Raw;
 use crate::support::wire::{Wire, trust};
@@ -55,13 +55,13 @@ fn bring_forward(node: &mut Node) {
 
 /// Stops a node, and starts it with another build. Its clients use other nodes meanwhile.
 async fn replace(nodes: &mut Nodes, load: &Load, at: usize, how: fn(&mut Node)) {
-    load.set_door(at, false);
+    load.set_endpoint(at, false);
     let node = &mut nodes.list[at];
     node.stop();
     how(node);
     node.start();
     nodes.wait_until_all_agree();
-    load.set_door(at, true);
+    load.set_endpoint(at, true);
     tokio::time::sleep(CHAT).await;
 }
 
@@ -106,11 +106,11 @@ async fn upgrade_one_by_one() {
         nodes.list[0].jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
     }
     let belongings = Belongings::leave(&nodes.list[0], &names[0]);
-    let door = |node: &Node| {
+    let endpoint = |node: &Node| {
         let address = SocketAddr::new(node.place.host, node.ports.direct);
-        Door { address, is_open: true }
+        Endpoint { address, is_open: true }
     };
-    let mut load = Load::new(users, nodes.list.iter().map(door).collect());
+    let mut load = Load::new(users, nodes.list.iter().map(endpoint).collect());
     (0..USERS).for_each(|user| load.enter(user));
     wait("all users are there", || load.present() == USERS).await;
     load.set_phase(Phase::Talking);

@@ -8,8 +8,8 @@ use super::archives;
 use super::both_sides::TWIN;
 use super::history::Time;
 use super::invariants;
-use super::load::{Door, Load, Phase};
-use super::net::{Stage, run};
+use super::load::{Endpoint, Load, Phase};
+use super::net::{TestNetwork, run};
 use crate::support::{DOMAIN, Nodes, SOON, succeed, wait_for};
 
 /// Number of users that are connected from the beginning. Each is a contact of one other.
@@ -27,10 +27,10 @@ const ASKED_MAX: u32 = 15;
 pub type Span = (Time, Time);
 
 /// A running test.
-pub struct Story {
+pub struct Scenario {
     /// The nodes are dropped before the network namespaces in which they run.
     pub nodes: Nodes,
-    pub stage: Stage,
+    pub network: TestNetwork,
     pub load: Load,
     /// Nodes whose client streams a fault has broken.
     struck: Vec<bool>,
@@ -40,23 +40,23 @@ pub struct Story {
     pub wrong: Vec<String>,
 }
 
-impl Story {
+impl Scenario {
     /// Starts so many nodes with clients that chat.
-    pub async fn begin(count: usize) -> Story {
-        Story::begin_with(count, |_| {}).await
+    pub async fn begin(count: usize) -> Scenario {
+        Scenario::begin_with(count, |_| {}).await
     }
 
-    /// As [`Story::begin`]; `prepare` changes the nodes before they start.
-    pub async fn begin_with(count: usize, prepare: impl FnOnce(&mut Nodes)) -> Story {
-        let stage = Stage::build(count);
+    /// As [`Scenario::begin`]; `prepare` changes the nodes before they start.
+    pub async fn begin_with(count: usize, prepare: impl FnOnce(&mut Nodes)) -> Scenario {
+        let network = TestNetwork::build(count);
         // archives are on, as by default
-        let mut nodes = Nodes::prepare_at(stage.places(), "[archive]");
+        let mut nodes = Nodes::prepare_at(network.places(), "[archive]");
         prepare(&mut nodes);
         nodes.list.iter_mut().for_each(crate::support::Node::spawn);
         nodes.list.iter_mut().for_each(crate::support::Node::wait_until_it_serves);
         for node in &nodes.list {
             let begin = Instant::now();
-            while !(is_at_peace(node, count) && seen(node) == Some(count)) {
+            while !(is_healthy(node, count) && seen(node) == Some(count)) {
                 assert!(begin.elapsed() < SOON, "no agreement: {:?}", node.verdict());
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -70,20 +70,20 @@ impl Story {
             let [one, other] = [pair, pair + 1].map(|user| format!("u{user}@{DOMAIN}"));
             nodes.list[0].jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
         }
-        let door = |node: &crate::support::Node| {
+        let endpoint = |node: &crate::support::Node| {
             let address = SocketAddr::new(node.place.host, node.ports.direct);
-            Door { address, is_open: true }
+            Endpoint { address, is_open: true }
         };
-        let doors = nodes.list.iter().map(door).collect();
-        let mut load = Load::new(USERS + SLEEPERS, doors);
+        let endpoints = nodes.list.iter().map(endpoint).collect();
+        let mut load = Load::new(USERS + SLEEPERS, endpoints);
         (0..USERS).for_each(|user| load.enter(user));
         let struck = vec![false; count];
-        let mut story =
-            Story { nodes, stage, load, struck, may_lose: Vec::new(), wrong: Vec::new() };
-        story.wait("all users are there", |story| story.load.present() == USERS).await;
-        story.load.set_phase(Phase::Talking);
-        story.talk(Duration::from_secs(1)).await;
-        story
+        let mut scenario =
+            Scenario { nodes, network, load, struck, may_lose: Vec::new(), wrong: Vec::new() };
+        scenario.wait("all users are there", |scenario| scenario.load.present() == USERS).await;
+        scenario.load.set_phase(Phase::Talking);
+        scenario.talk(Duration::from_secs(1)).await;
+        scenario
     }
 
     /// Lets the clients chat for some time.
@@ -92,7 +92,7 @@ impl Story {
     }
 
     /// Waits for a state, for [`SOON`] at most.
-    pub async fn wait(&mut self, what: &str, is_so: impl Fn(&Story) -> bool) {
+    pub async fn wait(&mut self, what: &str, is_so: impl Fn(&Scenario) -> bool) {
         let begin = Instant::now();
         while !is_so(self) {
             assert!(begin.elapsed() < SOON, "waited in vain: {what}");
@@ -112,7 +112,7 @@ impl Story {
 
     /// Kills a node. Its clients connect to other nodes.
     pub fn kill(&mut self, at: usize) {
-        self.load.set_door(at, false);
+        self.load.set_endpoint(at, false);
         self.struck[at] = true;
         self.all_may_lose(at);
         self.nodes.list[at].kill();
@@ -121,10 +121,10 @@ impl Story {
     /// Starts a killed node again.
     pub fn spawn(&mut self, at: usize) {
         self.nodes.list[at].spawn();
-        self.load.set_door(at, true);
+        self.load.set_endpoint(at, true);
     }
 
-    /// As [`Story::spawn`], and waits until the node answers.
+    /// As [`Scenario::spawn`], and waits until the node answers.
     pub fn restart(&mut self, at: usize) {
         self.spawn(at);
         self.nodes.list[at].wait_until_it_serves();
@@ -149,8 +149,8 @@ impl Story {
 
     /// Separates two nodes.
     pub fn cut_pair(&self, one: usize, other: usize) {
-        self.stage.cut(one, other);
-        self.stage.cut(other, one);
+        self.network.cut(one, other);
+        self.network.cut(other, one);
     }
 
     /// Separates two groups of nodes. Each may lose the other from its view.
@@ -165,7 +165,7 @@ impl Story {
 
     /// Ends all faults of the network.
     pub fn heal(&self) {
-        (0..self.nodes.list.len()).for_each(|at| self.stage.mend(at));
+        (0..self.nodes.list.len()).for_each(|at| self.network.mend(at));
     }
 
     /// Waits until the tables of all nodes are equal. The clients stop writing, because tables that
@@ -204,7 +204,7 @@ impl Story {
         let count = self.nodes.list.len();
         let mut tables = Vec::new();
         for node in &self.nodes.list {
-            if !is_at_peace(node, count) {
+            if !is_healthy(node, count) {
                 return false;
             }
             let mut sessions = node.sessions();
@@ -228,9 +228,10 @@ impl Story {
     /// the history.
     pub async fn end(mut self) {
         self.calm().await;
-        self.wait("all users are there again", |story| story.load.present() == USERS).await;
+        self.wait("all users are there again", |scenario| scenario.load.present() == USERS).await;
         (USERS..USERS + SLEEPERS).for_each(|user| self.load.enter(user));
-        self.wait("all users are there", |story| story.load.present() == USERS + SLEEPERS).await;
+        self.wait("all users are there", |scenario| scenario.load.present() == USERS + SLEEPERS)
+            .await;
         self.listen().await;
         let history = self.load.history().clone();
         self.wrong.extend(archives::wrong_archives(&history, &self.nodes).await);
@@ -243,8 +244,8 @@ impl Story {
     /// Waits until nothing is missing in the history, for a limited time.
     async fn listen(&mut self) {
         let begin = Instant::now();
-        let is_whole = |story: &Story| {
-            let history = story.load.history();
+        let is_whole = |scenario: &Scenario| {
+            let history = scenario.load.history();
             let contacts = contacts();
             invariants::vanished(&history).is_empty()
                 && invariants::wrongly_seen(&history, &contacts).is_empty()
@@ -318,9 +319,9 @@ impl Story {
         limit: Duration,
     ) {
         // the last messages may not have arrived yet
-        let p99 = |story: &mut Story, (from, to): Span| {
-            let to = to.min(story.load.now().saturating_sub(limit));
-            story.quantile(among, (from, to), 990)
+        let p99 = |scenario: &mut Scenario, (from, to): Span| {
+            let to = to.min(scenario.load.now().saturating_sub(limit));
+            scenario.quantile(among, (from, to), 990)
         };
         let usual = usual.map_or(Duration::ZERO, |usual| p99(self, usual));
         let p99 = p99(self, span);
@@ -344,7 +345,7 @@ impl Story {
 
 /// Whether a node sees so many nodes, and reports no problem except wrong clocks, which some tests
 /// cause.
-fn is_at_peace(node: &crate::support::Node, count: usize) -> bool {
+fn is_healthy(node: &crate::support::Node, count: usize) -> bool {
     let Some(verdict) = node.verdict() else { return false };
     let Some(rest) = verdict.strip_prefix(&format!("{count} nodes")) else { return false };
     let faults = rest.strip_prefix(": ").map(|faults| faults.split("; "));
@@ -394,7 +395,7 @@ pub fn operate(node: &crate::support::Node, words: &[&str], input: &str) -> Stri
 }
 
 #[test]
-fn a_log_names_who_was_lost() {
+fn log_names_the_lost_node() {
     let log = "2026 INFO jabiru::cluster::handle: node gone node=n1 id=x nodes=2\nother\n";
     assert_eq!(gone(log), ["n1"]);
 }
