@@ -40,7 +40,7 @@ pub struct Client {
 
 /// How a client connects to its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum Transport {
     Direct,
     Web,
 }
@@ -53,11 +53,11 @@ pub type Fault = String;
 
 impl Client {
     /// Opens a stream, and waits for its features.
-    pub fn open(node: &Node, door: Door, unmap: Unmap) -> Result<Client, Fault> {
+    pub fn open(node: &Node, transport: Transport, unmap: Unmap) -> Result<Client, Fault> {
         let mut client = Client {
-            raw: match door {
-                Door::Direct => Raw::direct(node),
-                Door::Web => Raw::web(node),
+            raw: match transport {
+                Transport::Direct => Raw::direct(node),
+                Transport::Web => Raw::web(node),
             },
             reader: Reader::new(),
             heard: VecDeque::new(),

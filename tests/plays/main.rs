@@ -1,4 +1,4 @@
-//! Runs scenarios: conversations of XMPP clients with real nodes. `plays/README.md` has their
+//! Runs scenarios: conversations of XMPP clients with real nodes. `README.md` has their
 //! format. Each runs once with all clients on one node, and once with each client on another of
 //! three nodes, one of them by WebSocket. Users must not notice the difference.
 //!
@@ -14,10 +14,10 @@ mod support;
 
 mod client;
 mod clients;
-mod likeness;
-mod script;
+mod matching;
+mod parser;
+mod runner;
 mod service;
-mod stage;
 mod tree;
 
 use std::fs;
@@ -25,18 +25,18 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use script::Play;
+use parser::Scenario;
+use runner::{Placement, run_scenario};
 use service::{Rounds, Service};
-use stage::{Placing, perform};
 
 /// Number of scenarios that run at the same time. They mostly wait.
-const STAGES: usize = 8;
+const PARALLEL_SCENARIOS: usize = 8;
 
 /// Number of nodes if the clients are on different ones.
 const NODES: usize = 3;
 
 /// The selected scenarios, in the order of their files.
-fn plays() -> Vec<Play> {
+fn scenarios() -> Vec<Scenario> {
     let folder = std::env::var("JABIRU_PLAYS").unwrap_or("tests/plays".into());
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     let mut files: Vec<_> = fs::read_dir(folder)
@@ -46,64 +46,67 @@ fn plays() -> Vec<Play> {
         .collect();
     files.sort();
     let wanted = std::env::var("JABIRU_PLAY").unwrap_or_default();
-    let mut plays = Vec::new();
+    let mut scenarios = Vec::new();
     for file in files {
         let name = file.file_stem().expect("a name").to_string_lossy().into_owned();
         let text = fs::read_to_string(&file).expect("text");
-        let parsed = script::parse(&name, &text);
+        let parsed = parser::parse(&name, &text);
         let parsed =
             parsed.unwrap_or_else(|(line, why)| panic!("tests/plays/{name}.play:{line}: {why}"));
-        plays.extend(parsed);
+        scenarios.extend(parsed);
     }
-    plays.retain(|play| format!("{}: {}", play.file, play.title).contains(&wanted));
-    plays
+    scenarios.retain(|scenario| format!("{}: {}", scenario.file, scenario.title).contains(&wanted));
+    scenarios
 }
 
-/// The runs: each scenario with one placing of its clients.
-fn performances(plays: &[Play]) -> Vec<(&Play, Placing)> {
-    let mut all: Vec<_> = [Placing::OneNode, Placing::EachOnAnother]
+/// The runs: each scenario with one placement of its clients.
+fn runs(scenarios: &[Scenario]) -> Vec<(&Scenario, Placement)> {
+    let mut all: Vec<_> = [Placement::OneNode, Placement::EachOnAnother]
         .into_iter()
-        .flat_map(|placing| plays.iter().map(move |play| (play, placing)))
-        .filter(|(play, placing)| !play.is_for_several || *placing == Placing::EachOnAnother)
+        .flat_map(|placement| scenarios.iter().map(move |scenario| (scenario, placement)))
+        .filter(|(scenario, placement)| {
+            !scenario.is_for_several || *placement == Placement::EachOnAnother
+        })
         .collect();
     // scenarios that start nodes take longest
-    all.sort_by_key(|(play, _)| !play.needs_own_nodes());
+    all.sort_by_key(|(scenario, _)| !scenario.needs_own_nodes());
     all
 }
 
-fn start(placing: Placing, config: &[(String, String)]) -> Service {
-    let count = if placing == Placing::OneNode { 1 } else { NODES };
+fn start(placement: Placement, config: &[(String, String)]) -> Service {
+    let count = if placement == Placement::OneNode { 1 } else { NODES };
     Service::start(count, config)
 }
 
 /// Runs one scenario after the other, until none is left.
 fn work(
-    all: &[(&Play, Placing)],
+    all: &[(&Scenario, Placement)],
     next: &AtomicUsize,
-    houses: &[(Placing, Service)],
-    stage: usize,
+    services: &[(Placement, Service)],
+    worker: usize,
     failures: &Mutex<Vec<String>>,
 ) {
-    let mut shared: Vec<Rounds> = houses
+    let mut shared: Vec<Rounds> = services
         .iter()
-        .map(|(_, service)| Rounds::start(service, &format!("rounds{stage}")).expect("sessions"))
+        .map(|(_, service)| Rounds::start(service, &format!("rounds{worker}")).expect("sessions"))
         .collect();
     loop {
         let number = next.fetch_add(1, Ordering::Relaxed);
-        let Some((play, placing)) = all.get(number) else { return };
-        let performed = if play.needs_own_nodes() {
-            let config = stage::mapped(&play.config, number);
-            let service = start(*placing, &config);
+        let Some((scenario, placement)) = all.get(number) else { return };
+        let outcome = if scenario.needs_own_nodes() {
+            let config = runner::mapped(&scenario.config, number);
+            let service = start(*placement, &config);
             let rounds = Rounds::start(&service, "rounds");
-            rounds.and_then(|mut rounds| perform(play, number, &service, &mut rounds))
+            rounds.and_then(|mut rounds| run_scenario(scenario, number, &service, &mut rounds))
         } else {
-            let mut both = houses.iter().zip(&mut shared);
+            let mut both = services.iter().zip(&mut shared);
             let ((_, service), rounds) =
-                both.find(|((other, _), _)| other == placing).expect("there are both");
-            perform(play, number, service, rounds)
+                both.find(|((other, _), _)| other == placement).expect("there are both");
+            run_scenario(scenario, number, service, rounds)
         };
-        if let Err(why) = performed {
-            let failure = format!("{}.play: {} ({placing}), {why}", play.file, play.title);
+        if let Err(why) = outcome {
+            let failure =
+                format!("{}.play: {} ({placement}), {why}", scenario.file, scenario.title);
             eprintln!("{failure}\n");
             failures.lock().expect("no panic").push(failure);
         }
@@ -111,17 +114,17 @@ fn work(
 }
 
 #[test]
-fn all_plays_on_one_node_and_on_three() {
-    let plays = plays();
-    assert!(!plays.is_empty(), "no play is wanted");
-    let all = performances(&plays);
-    let houses = [Placing::OneNode, Placing::EachOnAnother].map(|one| (one, start(one, &[])));
+fn all_scenarios_on_one_node_and_on_three() {
+    let scenarios = scenarios();
+    assert!(!scenarios.is_empty(), "no scenario has this name");
+    let all = runs(&scenarios);
+    let services = [Placement::OneNode, Placement::EachOnAnother].map(|one| (one, start(one, &[])));
     let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..STAGES)
-            .map(|stage| {
-                let (all, next, houses, failures) = (&all, &next, &houses, &failures);
-                scope.spawn(move || work(all, next, houses, stage, failures))
+        let threads: Vec<_> = (0..PARALLEL_SCENARIOS)
+            .map(|worker| {
+                let (all, next, services, failures) = (&all, &next, &services, &failures);
+                scope.spawn(move || work(all, next, services, worker, failures))
             })
             .collect();
         // a panic in one thread is a failure, but the others finish their work
@@ -133,10 +136,10 @@ fn all_plays_on_one_node_and_on_three() {
     });
     let failures = failures.into_inner().expect("no panic");
     let count = all.len();
-    println!("{count} performances of {} plays", plays.len());
+    println!("{count} runs of {} scenarios", scenarios.len());
     assert!(
         failures.is_empty(),
-        "{} of {count} performances failed:\n\n{}",
+        "{} of {count} runs failed:\n\n{}",
         failures.len(),
         failures.join("\n\n")
     );
@@ -144,17 +147,18 @@ fn all_plays_on_one_node_and_on_three() {
 
 /// Scenarios that must fail, and the reported reason.
 #[test]
-fn failing_play_names_its_line_and_the_reason() {
+fn failing_scenario_names_its_line_and_the_reason() {
     const PING: &str =
         "Romeo says: <iq type='get' id='a' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>";
     const PONG: &str = "Romeo hears: <iq type='result' id='a' from='localhost'/>";
-    let service = start(Placing::OneNode, &[]);
+    let service = start(Placement::OneNode, &[]);
     let mut rounds = Rounds::start(&service, "rounds").expect("sessions");
     let mut fails = |number: usize, lines: &[&str], why: &str| {
         let text =
             format!("Romeo is romeo@localhost/x\n=== One\nRomeo comes\n{}", lines.join("\n"));
-        let plays = script::parse("x", &text).expect("a play");
-        let failure = perform(&plays[0], number, &service, &mut rounds).expect_err("it is wrong");
+        let scenarios = parser::parse("x", &text).expect("a scenario");
+        let failure =
+            run_scenario(&scenarios[0], number, &service, &mut rounds).expect_err("it is wrong");
         assert!(failure.starts_with(why), "{failure}");
     };
     let wrong = PONG.replace("result", "error");

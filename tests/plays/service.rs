@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::client::{Client, Door, Fault, Unmap};
+use super::client::{Client, Fault, Transport, Unmap};
 use crate::support::{Nodes, SOON, run};
 
 /// The password of all accounts.
@@ -54,8 +54,8 @@ impl Service {
     }
 
     /// Opens a stream to one of the nodes.
-    pub fn open(&self, node: usize, door: Door, unmap: Unmap) -> Result<Client, Fault> {
-        Client::open(&self.nodes().list[node], door, unmap)
+    pub fn open(&self, node: usize, transport: Transport, unmap: Unmap) -> Result<Client, Fault> {
+        Client::open(&self.nodes().list[node], transport, unmap)
     }
 
     /// Kills a node.
@@ -154,7 +154,7 @@ impl Rounds {
         service.account(&account)?;
         let mut rounds = Rounds { lines: Vec::new(), names: Vec::new(), count: 0 };
         for at in service.alive() {
-            let mut client = service.open(at, Door::Direct, Box::new(str::to_owned))?;
+            let mut client = service.open(at, Transport::Direct, Box::new(str::to_owned))?;
             client.authenticate(user, PASSWORD)?.map_err(|why| format!("{user}: {why}"))?;
             client.bind(&format!("n{at}"))?;
             rounds.lines.push((at, client));

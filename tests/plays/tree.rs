@@ -1,4 +1,4 @@
-//! Stanzas as trees, parsed by rxml. `likeness` compares them.
+//! Stanzas as trees, parsed by rxml. `matching` compares them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -165,7 +165,7 @@ fn escape(text: &str) -> String {
 }
 
 #[test]
-fn a_stream_in_pieces_is_the_same_as_in_one() {
+fn chunking_does_not_change_the_trees() {
     let text = format!("{HEADER}<message to='a@b'><body>x &amp; y</body></message><presence/>");
     let whole = Reader::new().read(text.as_bytes()).expect("XML");
     let mut reader = Reader::new();
@@ -176,7 +176,7 @@ fn a_stream_in_pieces_is_the_same_as_in_one() {
 }
 
 #[test]
-fn what_is_no_xml_is_refused() {
+fn malformed_xml_is_refused() {
     for wrong in ["<a>", "<a></b>", "</a>", "<a b=c/>", "<p:a/>"] {
         assert!(Tree::parse_all(wrong).is_err(), "{wrong}");
     }

@@ -14,7 +14,7 @@ use super::scenario::{
     LoginStep, ParticipantIndex, Scenario, ScenarioLine, ScenarioSection, ScenarioStep, Transport,
 };
 use super::servers::TestServer;
-use crate::likeness::{Known, includes};
+use crate::matching::{Bindings, includes};
 use crate::tree::Tree;
 
 /// The password of all accounts.
@@ -62,7 +62,7 @@ struct ScenarioRun<'a> {
     open_connections: BTreeMap<ParticipantIndex, ScenarioConnection>,
     programs: BTreeMap<ParticipantIndex, ClientProgram>,
     /// Values of the names in braces.
-    known: Known,
+    known: Bindings,
     /// The answer to the last form.
     form: String,
     /// What the last `waits for` has received.
@@ -93,7 +93,7 @@ pub fn run_scenario(
         number,
         open_connections: BTreeMap::new(),
         programs: BTreeMap::new(),
-        known: Known::new(),
+        known: Bindings::new(),
         form: String::new(),
         last: Vec::new(),
         services: Vec::new(),
@@ -460,7 +460,7 @@ impl ScenarioRun<'_> {
             (*is_item || !among_items)
                 && (!is_only || identities == 1)
                 && query.is_some_and(|query| {
-                    wanted.iter().all(|one| includes(one, query, "", &mut Known::new()).is_ok())
+                    wanted.iter().all(|one| includes(one, query, "", &mut Bindings::new()).is_ok())
                 })
         };
         let found = self.services.iter().find(has_all);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::tree::{Name, Tree};
 
 /// The values that the names of a scenario stand for so far.
-pub type Known = BTreeMap<String, String>;
+pub type Bindings = BTreeMap<String, String>;
 
 /// Allows further child elements.
 const MORE: &str = "...";
@@ -26,16 +26,31 @@ struct Rule<'a> {
 /// Compares a received stanza with the expected one, and records the values of names. `me` is the
 /// full JID of the client: a stanza without `from` is from its own account, and one without `to` is
 /// for it (RFC 6120 §8.1).
-pub fn compare(expected: &Tree, heard: &Tree, me: &str, known: &mut Known) -> Result<(), String> {
+pub fn compare(
+    expected: &Tree,
+    heard: &Tree,
+    me: &str,
+    known: &mut Bindings,
+) -> Result<(), String> {
     check(expected, heard, Rule { me: Some(me), is_open: false }, known)
 }
 
 /// As [`compare`], but the stanza may contain more than is expected.
-pub fn includes(expected: &Tree, heard: &Tree, me: &str, known: &mut Known) -> Result<(), String> {
+pub fn includes(
+    expected: &Tree,
+    heard: &Tree,
+    me: &str,
+    known: &mut Bindings,
+) -> Result<(), String> {
     check(expected, heard, Rule { me: Some(me), is_open: true }, known)
 }
 
-fn check(expected: &Tree, heard: &Tree, rule: Rule<'_>, known: &mut Known) -> Result<(), String> {
+fn check(
+    expected: &Tree,
+    heard: &Tree,
+    rule: Rule<'_>,
+    known: &mut Bindings,
+) -> Result<(), String> {
     let mut tried = known.clone();
     same(expected, heard, rule, &mut tried)?;
     *known = tried;
@@ -55,7 +70,7 @@ impl Rule<'_> {
     }
 }
 
-fn same(expected: &Tree, heard: &Tree, rule: Rule<'_>, known: &mut Known) -> Result<(), String> {
+fn same(expected: &Tree, heard: &Tree, rule: Rule<'_>, known: &mut Bindings) -> Result<(), String> {
     let name = &expected.name.1;
     if expected.name != heard.name {
         let ((ns, name), (other_ns, other)) = (&expected.name, &heard.name);
@@ -93,7 +108,7 @@ fn children(
     heard: &[&Tree],
     more: bool,
     rule: Rule<'_>,
-    known: &mut Known,
+    known: &mut Bindings,
 ) -> Result<(), String> {
     let Some((first, rest)) = expected.split_first() else {
         return match heard.first() {
@@ -124,7 +139,7 @@ fn children(
     }
 }
 
-fn value_is(wanted: &str, value: &str, known: &mut Known) -> Result<(), String> {
+fn value_is(wanted: &str, value: &str, known: &mut Bindings) -> Result<(), String> {
     if wanted == "*" || wanted == "?" {
         return Ok(());
     }
@@ -159,20 +174,20 @@ mod tests {
     }
 
     #[track_caller]
-    fn like(expected: &str, heard: &str) -> Known {
-        let mut known = Known::new();
+    fn like(expected: &str, heard: &str) -> Bindings {
+        let mut known = Bindings::new();
         compare(&one(expected), &one(heard), ME, &mut known).expect("they are alike");
         known
     }
 
     #[track_caller]
     fn unlike(expected: &str, heard: &str, why: &str) {
-        let found = compare(&one(expected), &one(heard), ME, &mut Known::new());
+        let found = compare(&one(expected), &one(heard), ME, &mut Bindings::new());
         assert_eq!(found.expect_err("they differ"), why, "{expected} and {heard}");
     }
 
     #[test]
-    fn attributes_have_no_order_and_texts_no_play() {
+    fn attributes_match_in_any_order_and_texts_exactly() {
         like("<message from='a' type='chat'/>", "<message type='chat' from='a' xml:lang='en'/>");
         unlike("<message/>", "<message type='chat'/>", "<message> has type='chat'");
         unlike("<message type='chat'/>", "<message/>", "<message> has no type");
@@ -195,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_is_anything_and_a_question_mark_also_nothing() {
+    fn star_matches_any_value_and_question_mark_also_none() {
         like("<iq id='*'><x xmlns='a'>*</x></iq>", "<iq id='7'><x xmlns='a'>long</x></iq>");
         unlike("<iq id='*'/>", "<iq/>", "<iq> has no id");
         like("<iq id='?'/>", "<iq/>");
@@ -203,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_the_same_wherever_it_stands() {
+    fn name_binds_to_one_value() {
         let known =
             like("<iq id='{x}'><a>{x}</a><b>{y}</b></iq>", "<iq id='7'><a>7</a><b>8</b></iq>");
         assert_eq!((known["x"].as_str(), known["y"].as_str()), ("7", "8"));
@@ -219,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn children_come_in_any_order_and_none_is_forgotten() {
+    fn all_children_must_match_in_any_order() {
         like("<iq><a/><b/></iq>", "<iq><b/><a/></iq>");
         unlike("<iq><a/></iq>", "<iq><a/><b/></iq>", "in <iq>: nobody expects <b/>");
         unlike("<iq><a/><a/></iq>", "<iq><a/></iq>", "in <iq>: there is no <a/>");
@@ -229,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_named_is_oneself() {
+    fn missing_address_means_the_own_one() {
         like("<iq/>", "<iq from='romeo@localhost' to='romeo@localhost/garden'/>");
         like("<iq/>", "<iq to='romeo@localhost'/>");
         unlike("<iq/>", "<iq from='localhost'/>", "<iq> has from='localhost'");
@@ -243,9 +258,9 @@ mod tests {
     }
 
     #[test]
-    fn an_open_comparison_ignores_what_is_not_expected() {
+    fn open_comparison_ignores_unexpected_parts() {
         let heard = one("<iq type='result' id='1'><a k='1' l='2'><b/>x</a><c/></iq>");
-        let mut known = Known::new();
+        let mut known = Bindings::new();
         let mut open = |expected: &str| includes(&one(expected), &heard, ME, &mut known);
         assert_eq!(open("<iq id='1'><a l='{l}'/></iq>"), Ok(()));
         assert_eq!(open("<iq from='romeo@localhost'/>"), Ok(()));

@@ -1,11 +1,11 @@
-//! Runs one scenario with one placing of its clients.
+//! Runs one scenario with one placement of its clients.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::client::{Client, Door, Fault, condition};
-use super::likeness::{Known, compare};
-use super::script::{Act, Actor, Line, Play, Who};
+use super::client::{Client, Fault, Transport, condition};
+use super::matching::{Bindings, compare};
+use super::parser::{Line, Participant, ParticipantIndex, Scenario, Step};
 use super::service::{PASSWORD, Rounds, Service};
 use super::tree::Tree;
 
@@ -19,63 +19,63 @@ const TIMES_TO_SILENCE: usize = 3;
 
 /// On which nodes the clients are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placing {
+pub enum Placement {
     OneNode,
     EachOnAnother,
 }
 
-impl fmt::Display for Placing {
+impl fmt::Display for Placement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Placing::OneNode => "all on one node",
-            Placing::EachOnAnother => "each on another node",
+            Placement::OneNode => "all on one node",
+            Placement::EachOnAnother => "each on another node",
         })
     }
 }
 
 /// A running scenario. `number` makes the names of its accounts unique.
-pub struct Stage<'a> {
-    play: &'a Play,
+pub struct ScenarioRun<'a> {
+    scenario: &'a Scenario,
     number: usize,
     service: &'a Service,
     rounds: &'a mut Rounds,
     /// The connected clients.
-    clients: BTreeMap<Who, Client>,
+    clients: BTreeMap<ParticipantIndex, Client>,
     passwords: BTreeMap<String, String>,
-    known: Known,
+    known: Bindings,
     /// The client that has done something whose effect may not have reached all nodes yet.
-    restless: Option<Who>,
+    restless: Option<ParticipantIndex>,
 }
 
 /// Runs a scenario.
-pub fn perform(
-    play: &Play,
+pub fn run_scenario(
+    scenario: &Scenario,
     number: usize,
     service: &Service,
     rounds: &mut Rounds,
 ) -> Result<(), String> {
-    let mut stage = Stage {
-        play,
+    let mut run = ScenarioRun {
+        scenario,
         number,
         service,
         rounds,
         clients: BTreeMap::new(),
         passwords: BTreeMap::new(),
-        known: Known::new(),
+        known: Bindings::new(),
         restless: None,
     };
-    stage.accounts().map_err(|why| format!("before it begins: {why}"))?;
-    for line in &play.lines {
-        stage.line(line).map_err(|why| format!("line {}: {why}", line.number))?;
+    run.accounts().map_err(|why| format!("before it begins: {why}"))?;
+    for line in &scenario.lines {
+        run.line(line).map_err(|why| format!("line {}: {why}", line.number))?;
     }
-    stage.end().map_err(|why| format!("at the end: {why}"))
+    run.end().map_err(|why| format!("at the end: {why}"))
 }
 
-impl Stage<'_> {
+impl ScenarioRun<'_> {
     /// Creates the accounts of all clients.
     fn accounts(&mut self) -> Result<(), Fault> {
-        for actor in &self.play.cast {
-            let bare = self.bare(actor);
+        for participant in &self.scenario.participants {
+            let bare = self.bare(participant);
             let is_made = self.passwords.contains_key(&bare);
             if is_made || !self.has_account(&bare) {
                 continue;
@@ -89,23 +89,23 @@ impl Stage<'_> {
     /// Whether the account exists. A client whose first step is to open a stream may create it
     /// itself.
     fn has_account(&self, bare: &str) -> bool {
-        let is_one = |who: Who| self.bare(&self.play.cast[who]) == bare;
-        let first = self.play.lines.iter().find_map(|line| match &line.act {
-            Act::Opens(who) if is_one(*who) => Some(false),
-            Act::Comes { who, .. } | Act::ComesOnline(who) if is_one(*who) => Some(true),
-            Act::Contacts { one, other, .. } if is_one(*one) || is_one(*other) => Some(true),
+        let is_one = |who: ParticipantIndex| self.bare(&self.scenario.participants[who]) == bare;
+        let first = self.scenario.lines.iter().find_map(|line| match &line.step {
+            Step::Opens(who) if is_one(*who) => Some(false),
+            Step::Comes { who, .. } | Step::ComesOnline(who) if is_one(*who) => Some(true),
+            Step::Contacts { one, other, .. } if is_one(*one) || is_one(*other) => Some(true),
             _ => None,
         });
         first.unwrap_or(false)
     }
 
     fn line(&mut self, line: &Line) -> Result<(), Fault> {
-        match &line.act {
-            Act::Contacts { one, other, both } => self.contacts(*one, *other, *both),
-            Act::Opens(who) => self.open(*who),
-            Act::Comes { who, password } => self.come(*who, password.as_deref()),
-            Act::ComesOnline(who) => self.come_online(*who),
-            Act::CannotCome { who, password, condition } => {
+        match &line.step {
+            Step::Contacts { one, other, both } => self.contacts(*one, *other, *both),
+            Step::Opens(who) => self.open(*who),
+            Step::Comes { who, password } => self.come(*who, password.as_deref()),
+            Step::ComesOnline(who) => self.come_online(*who),
+            Step::CannotCome { who, password, condition } => {
                 self.calm(None)?;
                 self.open(*who)?;
                 match self.authenticate(*who, password.as_deref())? {
@@ -116,24 +116,24 @@ impl Stage<'_> {
                     other => Err(format!("authentication said {other:?}")),
                 }
             }
-            Act::Says { who, words, at_once } => self.say(*who, words, *at_once),
-            Act::Hears { who, stanzas, in_order } => self.hear(*who, stanzas, *in_order),
-            Act::HearsNothing(who) => self.silence(*who),
-            Act::Offered { who, feature, is_there } => self.offered(*who, feature, *is_there),
-            Act::Goes(who) => {
+            Step::Says { who, words, at_once } => self.say(*who, words, *at_once),
+            Step::Hears { who, stanzas, in_order } => self.hear(*who, stanzas, *in_order),
+            Step::HearsNothing(who) => self.silence(*who),
+            Step::Offered { who, feature, is_there } => self.offered(*who, feature, *is_there),
+            Step::Goes(who) => {
                 let mut client = self.leaving(*who)?;
                 client.close()?;
                 self.gone(*who)
             }
-            Act::IsCutOff(who) => {
+            Step::IsCutOff(who) => {
                 // the connection is closed without a TLS alert
                 drop(self.leaving(*who)?);
                 self.gone(*who)
             }
-            Act::IsThrownOut { who, condition } => self.thrown_out(*who, condition),
-            Act::Operator { words, fails } => self.operate(words, *fails),
-            Act::NodeIsKilled(who) => self.kill(*who),
-            Act::Differ { one, other } => {
+            Step::IsThrownOut { who, condition } => self.thrown_out(*who, condition),
+            Step::Operator { words, fails } => self.operate(words, *fails),
+            Step::NodeIsKilled(who) => self.kill(*who),
+            Step::Differ { one, other } => {
                 let value = |name| self.known.get(name).ok_or(format!("who knows {name}?"));
                 match value(one)? != value(other)? {
                     true => Ok(()),
@@ -143,46 +143,46 @@ impl Stage<'_> {
         }
     }
 
-    fn open(&mut self, who: Who) -> Result<(), Fault> {
+    fn open(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
         if self.clients.contains_key(&who) {
-            return Err(format!("{} is there already", self.play.cast[who].name));
+            return Err(format!("{} is there already", self.scenario.participants[who].name));
         }
         let number = self.number;
         let node = self.node(who);
         // clients on every second node use WebSocket
-        let door = if node % 2 == 1 { Door::Web } else { Door::Direct };
+        let transport = if node % 2 == 1 { Transport::Web } else { Transport::Direct };
         let unmap = Box::new(move |text: &str| unmap(text, number));
-        let client = self.service.open(node, door, unmap)?;
+        let client = self.service.open(node, transport, unmap)?;
         self.clients.insert(who, client);
         Ok(())
     }
 
     fn authenticate(
         &mut self,
-        who: Who,
+        who: ParticipantIndex,
         password: Option<&str>,
     ) -> Result<Result<(), String>, Fault> {
-        let bare = self.bare(&self.play.cast[who]);
+        let bare = self.bare(&self.scenario.participants[who]);
         let known = self.passwords.get(&bare).cloned().unwrap_or(PASSWORD.to_owned());
         let user = bare.split('@').next().unwrap_or_default();
         let user = user.to_owned();
         self.client(who)?.authenticate(&user, password.unwrap_or(&known))
     }
 
-    fn come(&mut self, who: Who, password: Option<&str>) -> Result<(), Fault> {
+    fn come(&mut self, who: ParticipantIndex, password: Option<&str>) -> Result<(), Fault> {
         self.calm(None)?;
         self.open(who)?;
         self.authenticate(who, password)?.map_err(|why| format!("authentication: {why}"))?;
-        let jid = self.full(&self.play.cast[who]);
+        let jid = self.full(&self.scenario.participants[who]);
         let resource = jid.split_once('/').map_or("", |(_, resource)| resource);
         self.client(who)?.bind(resource)?;
         // from then on, all nodes send it stanzas
         self.service.wait_for_session(&jid, true)
     }
 
-    fn come_online(&mut self, who: Who) -> Result<(), Fault> {
+    fn come_online(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
         self.come(who, None)?;
-        let own = self.play.cast[who].jid.clone();
+        let own = self.scenario.participants[who].jid.clone();
         let client = self.client(who)?;
         client.ask("<iq type='get' id='play-roster'><query xmlns='jabber:iq:roster'/></iq>")?;
         client.say("<presence/>");
@@ -193,7 +193,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    fn say(&mut self, who: Who, words: &str, at_once: bool) -> Result<(), Fault> {
+    fn say(&mut self, who: ParticipantIndex, words: &str, at_once: bool) -> Result<(), Fault> {
         if !at_once {
             self.calm(Some(who))?;
         }
@@ -206,13 +206,18 @@ impl Stage<'_> {
         Ok(())
     }
 
-    fn hear(&mut self, who: Who, stanzas: &[Tree], in_order: bool) -> Result<(), Fault> {
-        let me = self.play.cast[who].jid.clone();
+    fn hear(
+        &mut self,
+        who: ParticipantIndex,
+        stanzas: &[Tree],
+        in_order: bool,
+    ) -> Result<(), Fault> {
+        let me = self.scenario.participants[who].jid.clone();
         let mut awaited: Vec<&Tree> = stanzas.iter().collect();
         let mut heard = Vec::new();
         while !awaited.is_empty() {
             let next = self.client(who)?.next().map_err(|why| {
-                report(&format!("{} {why}", self.play.cast[who].name), &heard, &awaited)
+                report(&format!("{} {why}", self.scenario.participants[who].name), &heard, &awaited)
             })?;
             let candidates = if in_order { 1 } else { awaited.len() };
             let mut reasons = Vec::new();
@@ -230,15 +235,20 @@ impl Stage<'_> {
         Ok(())
     }
 
-    fn silence(&mut self, who: Who) -> Result<(), Fault> {
+    fn silence(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
         self.quiet()?;
         let client = self.client(who)?;
         client.ping()?;
         nothing_left(client)
     }
 
-    fn offered(&mut self, who: Who, feature: &Tree, is_there: bool) -> Result<(), Fault> {
-        let me = self.play.cast[who].jid.clone();
+    fn offered(
+        &mut self,
+        who: ParticipantIndex,
+        feature: &Tree,
+        is_there: bool,
+    ) -> Result<(), Fault> {
+        let me = self.scenario.participants[who].jid.clone();
         let features = self.client(who)?.features.clone().ok_or("no features were heard")?;
         let mut known = self.known.clone();
         let fits = |child: &Tree| compare(feature, child, &me, &mut known).is_ok();
@@ -250,7 +260,7 @@ impl Stage<'_> {
 
     /// Removes a client that is about to disconnect, and checks that it has received nothing
     /// unexpected.
-    fn leaving(&mut self, who: Who) -> Result<Client, Fault> {
+    fn leaving(&mut self, who: ParticipantIndex) -> Result<Client, Fault> {
         self.calm(None)?;
         if self.client(who)?.is_bound {
             self.client(who)?.ping()?;
@@ -261,13 +271,13 @@ impl Stage<'_> {
     }
 
     /// Waits until all nodes have noticed the end of a session.
-    fn gone(&mut self, who: Who) -> Result<(), Fault> {
-        let jid = self.full(&self.play.cast[who]);
+    fn gone(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
+        let jid = self.full(&self.scenario.participants[who]);
         self.service.wait_for_session(&jid, false)?;
         self.rounds(ROUNDS_BETWEEN)
     }
 
-    fn thrown_out(&mut self, who: Who, wanted: &str) -> Result<(), Fault> {
+    fn thrown_out(&mut self, who: ParticipantIndex, wanted: &str) -> Result<(), Fault> {
         let mut client = self.clients.remove(&who).ok_or("it is not there")?;
         let error = client.next()?;
         if condition(&error) != Some(wanted) {
@@ -288,28 +298,33 @@ impl Stage<'_> {
         Ok(())
     }
 
-    fn kill(&mut self, who: Who) -> Result<(), Fault> {
+    fn kill(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
         self.quiet()?;
         let node = self.node(who);
         self.service.kill(node);
         self.rounds.forget(node);
-        let lost: Vec<Who> =
+        let lost: Vec<ParticipantIndex> =
             self.clients.keys().copied().filter(|who| self.node(*who) == node).collect();
         for who in lost {
             self.clients.remove(&who);
-            let jid = self.full(&self.play.cast[who]);
+            let jid = self.full(&self.scenario.participants[who]);
             self.service.wait_for_session(&jid, false)?;
         }
         Ok(())
     }
 
     /// Makes two accounts contacts of each other, by sessions that end afterwards.
-    fn contacts(&mut self, one: Who, other: Who, both: bool) -> Result<(), Fault> {
-        let cast = &self.play.cast;
-        let pair = [self.bare(&cast[one]), self.bare(&cast[other])];
+    fn contacts(
+        &mut self,
+        one: ParticipantIndex,
+        other: ParticipantIndex,
+        both: bool,
+    ) -> Result<(), Fault> {
+        let participants = &self.scenario.participants;
+        let pair = [self.bare(&participants[one]), self.bare(&participants[other])];
         let mut clients = Vec::new();
         for jid in &pair {
-            let mut client = self.service.open(0, Door::Direct, Box::new(str::to_owned))?;
+            let mut client = self.service.open(0, Transport::Direct, Box::new(str::to_owned))?;
             let user = jid.split('@').next().unwrap_or_default();
             client.authenticate(user, PASSWORD)?.map_err(|why| format!("{jid}: {why}"))?;
             client.bind("before")?;
@@ -339,7 +354,7 @@ impl Stage<'_> {
 
     /// Waits until earlier steps have had their effect, unless `next` is the client that has done
     /// them.
-    fn calm(&mut self, next: Option<Who>) -> Result<(), Fault> {
+    fn calm(&mut self, next: Option<ParticipantIndex>) -> Result<(), Fault> {
         if self.restless.is_none() || self.restless == next {
             return Ok(());
         }
@@ -374,7 +389,7 @@ impl Stage<'_> {
     fn end(&mut self) -> Result<(), Fault> {
         self.quiet()?;
         for (who, client) in &mut self.clients {
-            let name = &self.play.cast[*who].name;
+            let name = &self.scenario.participants[*who].name;
             if !client.is_over && client.is_bound {
                 client.ping().map_err(|why| format!("{name} {why}"))?;
             }
@@ -383,21 +398,21 @@ impl Stage<'_> {
         Ok(())
     }
 
-    fn client(&mut self, who: Who) -> Result<&mut Client, Fault> {
-        let name = &self.play.cast[who].name;
+    fn client(&mut self, who: ParticipantIndex) -> Result<&mut Client, Fault> {
+        let name = &self.scenario.participants[who].name;
         self.clients.get_mut(&who).ok_or_else(|| format!("{name} is not there"))
     }
 
-    fn node(&self, who: Who) -> usize {
+    fn node(&self, who: ParticipantIndex) -> usize {
         who % self.service.count()
     }
 
-    fn full(&self, actor: &Actor) -> String {
-        map(&actor.jid, self.number)
+    fn full(&self, participant: &Participant) -> String {
+        map(&participant.jid, self.number)
     }
 
-    fn bare(&self, actor: &Actor) -> String {
-        self.full(actor).split('/').next().unwrap_or_default().to_owned()
+    fn bare(&self, participant: &Participant) -> String {
+        self.full(participant).split('/').next().unwrap_or_default().to_owned()
     }
 }
 
@@ -461,7 +476,7 @@ fn unmap(text: &str, number: usize) -> String {
 }
 
 #[test]
-fn accounts_of_a_performance_are_its_own() {
+fn each_run_has_its_own_accounts() {
     let mapped = map("<a to='romeo@localhost/x' from='@localhost'>j-1@LOCALHOST</a>", 7);
     assert_eq!(mapped, "<a to='romeo.7@localhost/x' from='@localhost'>j-1.7@LOCALHOST</a>");
     assert_eq!(unmap("romeo.7@localhost/x", 7), "romeo@localhost/x");

@@ -4,11 +4,11 @@ use super::tree::Tree;
 
 /// A scenario.
 #[derive(Debug, Clone)]
-pub struct Play {
+pub struct Scenario {
     /// Name of the file, without its extension.
     pub file: String,
     pub title: String,
-    pub cast: Vec<Actor>,
+    pub participants: Vec<Participant>,
     pub lines: Vec<Line>,
     /// What the scenario needs in the configuration: pairs of a section and a line.
     pub config: Vec<(String, String)>,
@@ -18,7 +18,7 @@ pub struct Play {
 
 /// A client of a scenario. It may connect several times.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Actor {
+pub struct Participant {
     pub name: String,
     /// Its full JID.
     pub jid: String,
@@ -28,61 +28,61 @@ pub struct Actor {
 pub struct Line {
     /// Number of the line in the file, beginning with 1.
     pub number: usize,
-    pub act: Act,
+    pub step: Step,
 }
 
 /// Index of a client in the scenario.
-pub type Who = usize;
+pub type ParticipantIndex = usize;
 
 /// A step of a scenario.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Act {
+pub enum Step {
     /// Two accounts are subscribed to each other's presence, or only the first one to the second.
     Contacts {
-        one: Who,
-        other: Who,
+        one: ParticipantIndex,
+        other: ParticipantIndex,
         both: bool,
     },
     /// The client connects, and does not log in.
-    Opens(Who),
+    Opens(ParticipantIndex),
     /// The client connects, authenticates and binds a resource.
     Comes {
-        who: Who,
+        who: ParticipantIndex,
         password: Option<String>,
     },
     /// As `Comes`; the client also fetches the roster and becomes available.
-    ComesOnline(Who),
+    ComesOnline(ParticipantIndex),
     /// Authentication fails.
     CannotCome {
-        who: Who,
+        who: ParticipantIndex,
         password: Option<String>,
         condition: String,
     },
     /// `at_once`: without waiting until earlier stanzas have had their effect.
     Says {
-        who: Who,
+        who: ParticipantIndex,
         words: String,
         at_once: bool,
     },
     Hears {
-        who: Who,
+        who: ParticipantIndex,
         stanzas: Vec<Tree>,
         in_order: bool,
     },
-    HearsNothing(Who),
+    HearsNothing(ParticipantIndex),
     /// Whether the last stream features contain an element.
     Offered {
-        who: Who,
+        who: ParticipantIndex,
         feature: Tree,
         is_there: bool,
     },
     /// The client closes its stream.
-    Goes(Who),
+    Goes(ParticipantIndex),
     /// The client loses its connection.
-    IsCutOff(Who),
+    IsCutOff(ParticipantIndex),
     /// The server closes its stream with an error.
     IsThrownOut {
-        who: Who,
+        who: ParticipantIndex,
         condition: String,
     },
     Operator {
@@ -90,7 +90,7 @@ pub enum Act {
         fails: bool,
     },
     /// The node of the client is killed.
-    NodeIsKilled(Who),
+    NodeIsKilled(ParticipantIndex),
     /// Two names stand for different values.
     Differ {
         one: String,
@@ -103,23 +103,23 @@ pub type Fault = (usize, String);
 
 /// Reads all scenarios of a file. Clients that are defined before the first title are in all of
 /// them.
-pub fn parse(file: &str, text: &str) -> Result<Vec<Play>, Fault> {
-    let mut plays: Vec<Play> = Vec::new();
-    let mut common = Play::new(file, "");
+pub fn parse(file: &str, text: &str) -> Result<Vec<Scenario>, Fault> {
+    let mut scenarios: Vec<Scenario> = Vec::new();
+    let mut common = Scenario::new(file, "");
     for (number, words) in lines(text) {
         if let Some(title) = words.strip_prefix("===") {
-            plays.push(Play { title: title.trim().to_owned(), ..common.clone() });
+            scenarios.push(Scenario { title: title.trim().to_owned(), ..common.clone() });
             continue;
         }
-        let play = plays.last_mut().unwrap_or(&mut common);
-        play.line(number, &words).map_err(|why| (number, why))?;
+        let scenario = scenarios.last_mut().unwrap_or(&mut common);
+        scenario.line(number, &words).map_err(|why| (number, why))?;
     }
     if let Some(line) = common.lines.first() {
-        return Err((line.number, "this is in no play: titles begin with ===".into()));
+        return Err((line.number, "this is in no scenario: titles begin with ===".into()));
     }
-    match plays.iter().find(|play| play.lines.is_empty()) {
+    match scenarios.iter().find(|scenario| scenario.lines.is_empty()) {
         Some(empty) => Err((0, format!("nothing happens in {:?}", empty.title))),
-        None => Ok(plays),
+        None => Ok(scenarios),
     }
 }
 
@@ -141,12 +141,12 @@ fn lines(text: &str) -> Vec<(usize, String)> {
     found
 }
 
-impl Play {
-    fn new(file: &str, title: &str) -> Play {
-        Play {
+impl Scenario {
+    fn new(file: &str, title: &str) -> Scenario {
+        Scenario {
             file: file.to_owned(),
             title: title.to_owned(),
-            cast: Vec::new(),
+            participants: Vec::new(),
             lines: Vec::new(),
             config: Vec::new(),
             is_for_several: false,
@@ -155,7 +155,7 @@ impl Play {
 
     /// Whether the scenario needs nodes of its own.
     pub fn needs_own_nodes(&self) -> bool {
-        let kills = |line: &Line| matches!(line.act, Act::NodeIsKilled(_));
+        let kills = |line: &Line| matches!(line.step, Step::NodeIsKilled(_));
         !self.config.is_empty() || self.lines.iter().any(kills)
     }
 
@@ -171,99 +171,106 @@ impl Play {
             return Ok(());
         }
         if let Some((name, jid)) = words.split_once(" is ").filter(|(_, jid)| jid.contains('@')) {
-            if !jid.contains('/') || self.cast.iter().any(|actor| actor.name == name) {
+            if !jid.contains('/')
+                || self.participants.iter().any(|participant| participant.name == name)
+            {
                 return Err(format!("{name} must be one full JID"));
             }
-            self.cast.push(Actor { name: name.to_owned(), jid: jid.to_owned() });
+            self.participants.push(Participant { name: name.to_owned(), jid: jid.to_owned() });
             return Ok(());
         }
-        let act = self.act(words)?;
-        self.lines.push(Line { number, act });
+        let step = self.step(words)?;
+        self.lines.push(Line { number, step });
         Ok(())
     }
 
-    fn act(&self, words: &str) -> Result<Act, String> {
+    fn step(&self, words: &str) -> Result<Step, String> {
         if let Some(command) = words.strip_prefix("the operator: ") {
-            return Ok(Act::Operator { words: split(command), fails: false });
+            return Ok(Step::Operator { words: split(command), fails: false });
         }
         if let Some(command) = words.strip_prefix("the operator fails: ") {
-            return Ok(Act::Operator { words: split(command), fails: true });
+            return Ok(Step::Operator { words: split(command), fails: true });
         }
         if let Some(name) = words.strip_prefix("the node of ") {
             let name = name.strip_suffix(" is killed").ok_or("a node can be killed, no more")?;
-            return Ok(Act::NodeIsKilled(self.who(name)?));
+            return Ok(Step::NodeIsKilled(self.who(name)?));
         }
         if words.starts_with('{') {
             let names = words.strip_suffix(" differ").and_then(|names| names.split_once(" and "));
             let (one, other) = names.ok_or("names can differ, no more")?;
             let name = |name: &str| name.trim_matches(['{', '}']).to_owned();
-            return Ok(Act::Differ { one: name(one), other: name(other) });
+            return Ok(Step::Differ { one: name(one), other: name(other) });
         }
         if let Some((one, other)) =
             words.strip_suffix(" are friends").and_then(|pair| pair.split_once(" and "))
         {
-            return Ok(Act::Contacts { one: self.who(one)?, other: self.who(other)?, both: true });
+            return Ok(Step::Contacts { one: self.who(one)?, other: self.who(other)?, both: true });
         }
         let (name, verb) = words.split_once(' ').ok_or("this says nothing")?;
-        self.deed(self.who(name)?, verb)
+        self.client_step(self.who(name)?, verb)
     }
 
     /// Parses what a client does.
-    fn deed(&self, who: Who, verb: &str) -> Result<Act, String> {
+    fn client_step(&self, who: ParticipantIndex, verb: &str) -> Result<Step, String> {
         let (verb, xml) = match verb.split_once(':') {
             Some((verb, xml)) => (verb, Some(xml.trim())),
             None => (verb, None),
         };
         match (verb, xml) {
-            ("opens a stream", None) => Ok(Act::Opens(who)),
-            ("comes", None) => Ok(Act::Comes { who, password: None }),
-            ("comes online", None) => Ok(Act::ComesOnline(who)),
-            ("goes", None) => Ok(Act::Goes(who)),
-            ("is cut off", None) => Ok(Act::IsCutOff(who)),
-            ("hears nothing", None) => Ok(Act::HearsNothing(who)),
+            ("opens a stream", None) => Ok(Step::Opens(who)),
+            ("comes", None) => Ok(Step::Comes { who, password: None }),
+            ("comes online", None) => Ok(Step::ComesOnline(who)),
+            ("goes", None) => Ok(Step::Goes(who)),
+            ("is cut off", None) => Ok(Step::IsCutOff(who)),
+            ("hears nothing", None) => Ok(Step::HearsNothing(who)),
             ("says" | "says at once", Some(words)) => {
                 // the stanzas must be well-formed already before names are replaced by values
                 trees(words)?;
                 let at_once = verb.ends_with("at once");
-                Ok(Act::Says { who, words: words.to_owned(), at_once })
+                Ok(Step::Says { who, words: words.to_owned(), at_once })
             }
-            ("hears", Some(xml)) => Ok(Act::Hears { who, stanzas: trees(xml)?, in_order: true }),
+            ("hears", Some(xml)) => Ok(Step::Hears { who, stanzas: trees(xml)?, in_order: true }),
             ("hears in any order", Some(xml)) => {
-                Ok(Act::Hears { who, stanzas: trees(xml)?, in_order: false })
+                Ok(Step::Hears { who, stanzas: trees(xml)?, in_order: false })
             }
             ("is offered", Some(xml)) => {
-                Ok(Act::Offered { who, feature: trees(xml)?.remove(0), is_there: true })
+                Ok(Step::Offered { who, feature: trees(xml)?.remove(0), is_there: true })
             }
             ("is not offered", Some(xml)) => {
-                Ok(Act::Offered { who, feature: trees(xml)?.remove(0), is_there: false })
+                Ok(Step::Offered { who, feature: trees(xml)?.remove(0), is_there: false })
             }
             ("is thrown out", Some(condition)) => {
-                Ok(Act::IsThrownOut { who, condition: condition.to_owned() })
+                Ok(Step::IsThrownOut { who, condition: condition.to_owned() })
             }
             ("cannot come", Some(condition)) => {
-                Ok(Act::CannotCome { who, password: None, condition: condition.to_owned() })
+                Ok(Step::CannotCome { who, password: None, condition: condition.to_owned() })
             }
             (verb, xml) => self.with_words(who, verb, xml),
         }
     }
 
     /// Parses steps that contain another word, such as a password.
-    fn with_words(&self, who: Who, verb: &str, xml: Option<&str>) -> Result<Act, String> {
+    fn with_words(
+        &self,
+        who: ParticipantIndex,
+        verb: &str,
+        xml: Option<&str>,
+    ) -> Result<Step, String> {
         if let Some(other) = verb.strip_prefix("sees ") {
-            return Ok(Act::Contacts { one: who, other: self.who(other)?, both: false });
+            return Ok(Step::Contacts { one: who, other: self.who(other)?, both: false });
         }
         let of = |start: &str| verb.strip_prefix(start).map(str::to_owned);
         match (of("comes with the password "), of("cannot come with the password "), xml) {
-            (password @ Some(_), _, None) => Ok(Act::Comes { who, password }),
+            (password @ Some(_), _, None) => Ok(Step::Comes { who, password }),
             (_, password @ Some(_), Some(condition)) => {
-                Ok(Act::CannotCome { who, password, condition: condition.to_owned() })
+                Ok(Step::CannotCome { who, password, condition: condition.to_owned() })
             }
             _ => Err(format!("nobody can {verb:?}")),
         }
     }
 
-    fn who(&self, name: &str) -> Result<Who, String> {
-        let place = self.cast.iter().position(|actor| actor.name == name);
+    fn who(&self, name: &str) -> Result<ParticipantIndex, String> {
+        let place = self.participants.iter().position(|participant| participant.name == name);
         place.ok_or_else(|| format!("who is {name}?"))
     }
 }
@@ -301,12 +308,13 @@ fn with_errors(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    const CAST: &str = "Romeo is romeo@localhost/garden\nJuliet is juliet@localhost/balcony\n";
+    const PARTICIPANTS: &str =
+        "Romeo is romeo@localhost/garden\nJuliet is juliet@localhost/balcony\n";
 
     #[track_caller]
-    fn act(line: &str) -> Act {
-        let plays = parse("x", &format!("{CAST}=== One\n{line}")).expect("a play");
-        plays[0].lines[0].act.clone()
+    fn step(line: &str) -> Step {
+        let scenarios = parse("x", &format!("{PARTICIPANTS}=== One\n{line}")).expect("a scenario");
+        scenarios[0].lines[0].step.clone()
     }
 
     #[track_caller]
@@ -316,46 +324,54 @@ mod tests {
     }
 
     #[test]
-    fn directions_are_read() {
-        assert_eq!(act("Romeo comes"), Act::Comes { who: 0, password: None });
-        assert_eq!(act("Juliet comes online"), Act::ComesOnline(1));
+    fn steps_are_parsed() {
+        assert_eq!(step("Romeo comes"), Step::Comes { who: 0, password: None });
+        assert_eq!(step("Juliet comes online"), Step::ComesOnline(1));
         let password = Some("new".to_owned());
-        assert_eq!(act("Romeo comes with the password new"), Act::Comes { who: 0, password });
-        assert_eq!(act("Juliet is cut off"), Act::IsCutOff(1));
-        let friends = Act::Contacts { one: 1, other: 0, both: true };
-        assert_eq!(act("Juliet and Romeo are friends"), friends);
+        assert_eq!(step("Romeo comes with the password new"), Step::Comes { who: 0, password });
+        assert_eq!(step("Juliet is cut off"), Step::IsCutOff(1));
+        let friends = Step::Contacts { one: 1, other: 0, both: true };
+        assert_eq!(step("Juliet and Romeo are friends"), friends);
         assert_eq!(
-            act("Romeo says: <message\n  to='juliet@localhost'/>"),
-            Act::Says { who: 0, words: "<message\nto='juliet@localhost'/>".into(), at_once: false }
+            step("Romeo says: <message\n  to='juliet@localhost'/>"),
+            Step::Says {
+                who: 0,
+                words: "<message\nto='juliet@localhost'/>".into(),
+                at_once: false
+            }
         );
-        let Act::Hears { stanzas, in_order, .. } =
-            act("Romeo hears in any order:\n  <presence/>\n\n  # a remark\n  <iq/>")
+        let Step::Hears { stanzas, in_order, .. } =
+            step("Romeo hears in any order:\n  <presence/>\n\n  # a remark\n  <iq/>")
         else {
             panic!("he hears");
         };
         assert_eq!((stanzas.len(), in_order), (2, false));
         let words = ["user", "remove", "juliet@localhost"].map(str::to_owned).to_vec();
-        let operator = Act::Operator { words, fails: false };
-        assert_eq!(act("the operator: user remove juliet@localhost"), operator);
-        let differ = Act::Differ { one: "a".into(), other: "b".into() };
-        assert_eq!(act("{a} and {b} differ"), differ);
+        let operator = Step::Operator { words, fails: false };
+        assert_eq!(step("the operator: user remove juliet@localhost"), operator);
+        let differ = Step::Differ { one: "a".into(), other: "b".into() };
+        assert_eq!(step("{a} and {b} differ"), differ);
     }
 
     #[test]
-    fn what_is_written_wrong_is_named() {
+    fn syntax_errors_have_line_and_reason() {
         wrong("=== One\nRomeo comes", 2, "who is Romeo?");
-        wrong(&format!("{CAST}=== One\nRomeo sings"), 4, "nobody can \"sings\"");
-        wrong(&format!("{CAST}Romeo comes"), 3, "this is in no play: titles begin with ===");
-        wrong(&format!("{CAST}=== One"), 0, "nothing happens in \"One\"");
+        wrong(&format!("{PARTICIPANTS}=== One\nRomeo sings"), 4, "nobody can \"sings\"");
+        wrong(
+            &format!("{PARTICIPANTS}Romeo comes"),
+            3,
+            "this is in no scenario: titles begin with ===",
+        );
+        wrong(&format!("{PARTICIPANTS}=== One"), 0, "nothing happens in \"One\"");
         wrong("Romeo is romeo@localhost", 1, "Romeo must be one full JID");
-        let open = format!("{CAST}=== One\nRomeo says: <message>");
+        let open = format!("{PARTICIPANTS}=== One\nRomeo says: <message>");
         assert_eq!(parse("x", &open).expect_err("not closed").0, 4);
-        wrong(&format!("{CAST}=== One\nRomeo hears: x"), 4, "there is no stanza");
+        wrong(&format!("{PARTICIPANTS}=== One\nRomeo hears: x"), 4, "there is no stanza");
     }
 
     #[test]
-    fn an_error_is_written_in_three_words() {
-        let Act::Hears { stanzas, .. } = act("Romeo hears: <iq>{error cancel conflict}</iq>")
+    fn error_shorthand_expands_to_a_stanza_error() {
+        let Step::Hears { stanzas, .. } = step("Romeo hears: <iq>{error cancel conflict}</iq>")
         else {
             panic!("he hears");
         };
