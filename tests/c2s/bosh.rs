@@ -285,17 +285,18 @@ fn strophe_client_chats_over_bosh() {
     let nodes = start();
     let url = |node: &Node| format!("https://localhost:{}/http-bind", node.ports.web);
     let mut strophe = Slix::bosh();
-    strophe.tell(&format!("connect r romeo@localhost/garden secret {}", url(&nodes.list[0])));
+    strophe
+        .send_command(&format!("connect r romeo@localhost/garden secret {}", url(&nodes.list[0])));
     assert_eq!(strophe.wait_for("r online"), "r online romeo@localhost/garden");
     let mut juliet = online(&nodes.list[1], "juliet");
-    strophe.tell("say r juliet@localhost But soft, what light");
+    strophe.send_command("say r juliet@localhost But soft, what light");
     assert!(juliet.hear("</message>").contains("<body>But soft, what light</body>"));
-    strophe.tell(&format!("move r {}", url(&nodes.list[1])));
+    strophe.send_command(&format!("move r {}", url(&nodes.list[1])));
     for words in ["Ay me", "Romeo, doff thy name"] {
         juliet.say(message("romeo@localhost", words).as_bytes());
         assert_eq!(strophe.wait_for("r heard"), format!("r heard juliet@localhost/tcp {words}"));
     }
-    strophe.tell("close r");
+    strophe.send_command("close r");
     strophe.wait_for("r offline");
     wait_for("only juliet is left", || nodes.list[1].sessions() == ["juliet@localhost/tcp"]);
 }

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::servers::authority::{Authority, Shown};
+use crate::servers::initiator::Initiator;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, prepare, start};
-use crate::servers::stranger::Stranger;
 use crate::support::component::Component;
 use crate::support::deadline::Deadline;
 use crate::support::raw::Raw;
@@ -220,7 +220,7 @@ fn server_is_slowed() {
     let theirs = authority.write(&folder.join("theirs"), "b.example", &Shown::Valid);
     let mut juliet = Person::online(&service, 1, "juliet");
     let port = service.ports[0].starttls;
-    let mut server = Stranger::proved(port, &theirs, "b.example", "a.example");
+    let mut server = Initiator::proved(port, &theirs, "b.example", "a.example");
     let addresses = "from='romeo@b.example' to='juliet@a.example'";
     let (writer, _) =
         flood_by(move |words| server.say(words), addresses, (LONG_MESSAGES, 8_000), Arc::default());

@@ -5,7 +5,7 @@ use std::process::Command;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, OtherNameValue, SanType};
 
 use crate::streams::start;
-use crate::support::client::{Door, One};
+use crate::support::client::{TlsMode, XmppClient};
 use crate::support::deadline::output;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{self, Nodes};
@@ -135,8 +135,8 @@ async fn scram_plus_binds_to_the_tls_channel() {
     for mechanism in ["SCRAM-SHA-256-PLUS", "SCRAM-SHA-1-PLUS"] {
         let nodes = Nodes::start_with(1, &format!("mechanisms = [\"{mechanism}\"]"));
         nodes.account("romeo", "r0m30");
-        for door in [Door::StartTls, Door::Direct] {
-            One::online(&nodes.list[0], door, "romeo", "garden", "r0m30").await;
+        for tls_mode in [TlsMode::StartTls, TlsMode::Direct] {
+            XmppClient::online(&nodes.list[0], tls_mode, "romeo", "garden", "r0m30").await;
         }
     }
 }

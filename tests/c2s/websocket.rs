@@ -34,14 +34,14 @@ fn web_client_chats_and_resumes_on_another_node() {
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "jul13t");
     let mut web = Slix::web();
-    web.tell(&format!("connect r romeo@localhost/garden r0m30 {}", url(&nodes.list[0])));
+    web.send_command(&format!("connect r romeo@localhost/garden r0m30 {}", url(&nodes.list[0])));
     let online = web.wait_for("r online");
     assert!(online.starts_with("r online romeo@localhost/garden/"), "{online}");
     let mut juliet = Raw::direct(&nodes.list[1]);
     juliet.scram("juliet", "jul13t", "balcony");
     juliet.say(b"<presence/>");
     juliet.hear("<presence");
-    web.tell("say r juliet@localhost But soft, what light");
+    web.send_command("say r juliet@localhost But soft, what light");
     assert!(juliet.hear("</message>").contains("<body>But soft, what light</body>"));
     let mut says = |words: &str| {
         let body = format!("<body>{words}</body>");
@@ -50,7 +50,7 @@ fn web_client_chats_and_resumes_on_another_node() {
     };
     says("Ay me");
     assert_eq!(web.wait_for("r heard"), "r heard juliet@localhost/balcony Ay me");
-    web.tell(&format!("break r {}", url(&nodes.list[2])));
+    web.send_command(&format!("break r {}", url(&nodes.list[2])));
     says("Romeo, doff thy name");
     web.wait_for("r resumed");
     assert_eq!(web.wait_for("r heard"), "r heard juliet@localhost/balcony Romeo, doff thy name");
@@ -58,7 +58,7 @@ fn web_client_chats_and_resumes_on_another_node() {
     nodes.list[0].kill();
     says("What man art thou");
     assert_eq!(web.wait_for("r heard"), "r heard juliet@localhost/balcony What man art thou");
-    web.tell("close r");
+    web.send_command("close r");
     web.wait_for("r offline");
     wait_for("only juliet is left", || nodes.list[1].sessions() == ["juliet@localhost/balcony"]);
 }
@@ -274,14 +274,14 @@ fn nginx_forwards_web_clients_with_their_addresses() {
     let (_nginx, port) = nginx(&nodes, plain);
     let mut web = Slix::web();
     let url = format!("wss://localhost:{port}/xmpp-websocket");
-    web.tell(&format!("connect r romeo@localhost/garden r0m30 {url}"));
+    web.send_command(&format!("connect r romeo@localhost/garden r0m30 {url}"));
     let online = web.wait_for("r online");
     assert!(online.starts_with("r online romeo@localhost/garden/"), "{online}");
-    web.tell("say r romeo@localhost O, speak again");
+    web.send_command("say r romeo@localhost O, speak again");
     let heard = web.wait_for("r heard");
     assert!(heard.starts_with("r heard romeo@localhost/garden/"), "{heard}");
     assert!(heard.ends_with(" O, speak again"), "{heard}");
-    web.tell(&format!("meta {}", url.replace("wss:", "https:")));
+    web.send_command(&format!("meta {}", url.replace("wss:", "https:")));
     assert_eq!(web.wait_for("meta"), format!("meta {url}"));
     http_upload::pass(&nodes, port);
 }

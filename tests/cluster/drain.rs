@@ -27,13 +27,13 @@ fn chat(to: &str, text: &str) -> String {
 }
 
 /// A running command that may take long.
-struct Typed(std::process::Child);
+struct RunningCommand(std::process::Child);
 
-impl Typed {
-    fn begin(node: &Node, args: &[&str]) -> Typed {
+impl RunningCommand {
+    fn begin(node: &Node, args: &[&str]) -> RunningCommand {
         let mut command = std::process::Command::new(support::JABIRU);
         let command = command.args(args).arg("--socket").arg(node.socket());
-        Typed(command.stderr(std::process::Stdio::null()).spawn().expect("it starts"))
+        RunningCommand(command.stderr(std::process::Stdio::null()).spawn().expect("it starts"))
     }
 
     fn has_ended_with(&mut self, code: i32) -> bool {
@@ -45,7 +45,7 @@ impl Typed {
     }
 }
 
-impl Drop for Typed {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         // the command may have ended already
         let _ = self.0.kill();
@@ -54,7 +54,7 @@ impl Drop for Typed {
 }
 
 /// The exit code and the output of a command.
-pub(crate) fn said(node: &Node, args: &[&str]) -> (i32, String) {
+pub(crate) fn run_command(node: &Node, args: &[&str]) -> (i32, String) {
     let socket = format!("--socket={}", node.socket());
     let output = run(&[args, &[&socket]].concat(), "");
     let text = [output.stdout, output.stderr].concat();
@@ -68,7 +68,7 @@ fn messages_sent_while_a_node_stops_are_not_lost() {
     let mut romeo = available(&nodes.list[0], "romeo", "orchard");
     let mut juliet = available(&nodes.list[1], "juliet", "balcony");
     thread::scope(|scope| {
-        let stopping = scope.spawn(|| said(&nodes.list[0], &["stop"]));
+        let stopping = scope.spawn(|| run_command(&nodes.list[0], &["stop"]));
         let last = romeo.hear("</stream:stream>");
         assert!(last.contains("<reset xmlns='urn:ietf:params:xml:ns:xmpp-streams'/>"), "{last}");
         romeo.say(chat("juliet", "one").as_bytes());
@@ -99,7 +99,7 @@ fn last_node_stores_messages_before_it_stops() {
     make_accounts(&nodes.list[0], FRIENDS);
     let mut romeo = available(&nodes.list[0], "romeo", "orchard");
     thread::scope(|scope| {
-        let stopping = scope.spawn(|| said(&nodes.list[0], &["stop"]));
+        let stopping = scope.spawn(|| run_command(&nodes.list[0], &["stop"]));
         assert!(romeo.hear("</stream:stream>").contains("<system-shutdown"));
         // too many for a single commit of the store
         let friends = (0..20).flat_map(|_| (0..FRIENDS).map(name));
@@ -128,7 +128,7 @@ fn stopping_node_waits_for_its_deliveries() {
     let mut romeo = available(&nodes.list[0], "romeo", "orchard");
     let mut juliet = available(&nodes.list[1], "juliet", "balcony");
     thread::scope(|scope| {
-        let stopping = scope.spawn(|| said(&nodes.list[0], &["stop"]));
+        let stopping = scope.spawn(|| run_command(&nodes.list[0], &["stop"]));
         romeo.hear("</stream:stream>");
         nodes.list[1].signal("-STOP");
         romeo.say(format!("{}</stream:stream>", chat("juliet", "one")).as_bytes());
@@ -174,7 +174,7 @@ fn drained_node_redirects_clients() {
         n1.ports.plain
     );
     let mut romeo = available(n0, "romeo", "orchard");
-    let (code, words) = said(n0, &["drain"]);
+    let (code, words) = run_command(n0, &["drain"]);
     assert_eq!(code, 0, "{words}");
     assert!(
         words.starts_with("n0 drains: new clients go to other nodes, 1 session stays"),
@@ -185,7 +185,7 @@ fn drained_node_redirects_clients() {
     assert!(n0.http("/healthz").starts_with("HTTP/1.1 200"), "it lives");
     // a client that has connected before the balancer noticed the drain can log in
     drop(log_in(n0, "romeo", "early"));
-    assert_eq!(said(n0, &["drain"]).0, 0, "it may be said twice");
+    assert_eq!(run_command(n0, &["drain"]).0, 0, "it may be said twice");
     wait_for("new clients are turned away", || {
         let heard = greet(Raw::direct(n0));
         assert!(heard.contains("</stream:features>") || heard.contains(&place), "{heard}");
@@ -195,23 +195,25 @@ fn drained_node_redirects_clients() {
     let mut plain = Raw::plain(n0);
     plain.say(HEADER.as_bytes());
     assert!(plain.hear("</stream:features>").contains("<starttls"));
-    wait_for("all see it", || said(n2, &["status"]).1.contains("draining, 1 left"));
+    wait_for("all see it", || run_command(n2, &["status"]).1.contains("draining, 1 left"));
     // connected clients stay and receive messages
     romeo.say(chat("romeo", "here").as_bytes());
     assert!(romeo.hear("</message>").contains("id='here'"));
-    let (code, words) = said(n0, &["drain", "--deadline", "0s"]);
+    let (code, words) = run_command(n0, &["drain", "--deadline", "0s"]);
     assert_eq!((code, words.as_str()), (0, "n0 is drained: 1 session moved, 0 left\n"));
     assert!(romeo.hear("</stream:stream>").contains(&place));
-    assert_eq!(said(n0, &["undrain"]), (0, "n0 serves again\n".into()));
-    assert_eq!(said(n0, &["undrain"]), (0, "n0 serves: it did not drain\n".into()));
+    assert_eq!(run_command(n0, &["undrain"]), (0, "n0 serves again\n".into()));
+    assert_eq!(run_command(n0, &["undrain"]), (0, "n0 serves: it did not drain\n".into()));
     assert!(n0.http("/readyz").starts_with("HTTP/1.1 200"));
     drop(log_in(n0, "romeo", "late"));
     // no other node has a public address, so clients are only told to connect again
     nodes.list[1].stop();
     let [n0, n2] = [&nodes.list[0], &nodes.list[2]];
     let mut romeo = available(n0, "romeo", "orchard");
-    wait_for("the others are two", || n0.verdict().is_some_and(|said| said.contains("2 nodes")));
-    let (code, words) = said(n0, &["drain", "--deadline", "1ms"]);
+    wait_for("the others are two", || {
+        n0.verdict().is_some_and(|printed| printed.contains("2 nodes"))
+    });
+    let (code, words) = run_command(n0, &["drain", "--deadline", "1ms"]);
     assert_eq!(code, 0, "{words}");
     assert!(romeo.hear("</stream:stream>").contains("<reset"));
     drop(log_in(n2, "romeo", "orchard"));
@@ -224,29 +226,30 @@ fn draining_all_nodes_keeps_the_service_available() {
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     let mut romeo = available(n0, "romeo", "orchard");
     thread::scope(|scope| {
-        let both = [n0, n1].map(|node| scope.spawn(|| said(node, &["drain"])));
+        let both = [n0, n1].map(|node| scope.spawn(|| run_command(node, &["drain"])));
         for (code, words) in both.map(|one| one.join().expect("it ends")) {
             assert_eq!(code, 0, "{words}");
         }
     });
-    let is_draining = |node: &Node| said(node, &["status"]).1.matches("draining").count() == 2;
+    let is_draining =
+        |node: &Node| run_command(node, &["status"]).1.matches("draining").count() == 2;
     wait_for("both drain", || is_draining(n0) && is_draining(n1));
-    let (code, words) = said(n0, &["drain", "--deadline", "0s"]);
+    let (code, words) = run_command(n0, &["drain", "--deadline", "0s"]);
     assert_eq!(code, 1, "{words}");
     assert!(words.contains("no other node serves: 1 session stays here"), "{words}");
-    let (_, words) = said(n0, &["drain"]);
+    let (_, words) = run_command(n0, &["drain"]);
     assert!(words.contains("but no other node serves"), "{words}");
     drop(log_in(n1, "romeo", "balcony"));
     romeo.say(chat("romeo", "here").as_bytes());
     assert!(romeo.hear("</message>").contains("id='here'"));
-    assert_eq!(said(n1, &["undrain"]).0, 0);
-    wait_for("one serves", || said(n0, &["status"]).1.contains("serving"));
-    let (code, words) = said(n0, &["drain", "--deadline", "0s"]);
+    assert_eq!(run_command(n1, &["undrain"]).0, 0);
+    wait_for("one serves", || run_command(n0, &["status"]).1.contains("serving"));
+    let (code, words) = run_command(n0, &["drain", "--deadline", "0s"]);
     assert_eq!(code, 0, "{words}");
     // the other node has no configured address: a refused client tries it at once
     let is_open = || TcpStream::connect(("127.0.0.1", n0.ports.direct)).is_ok();
     wait_for("the port is closed", || !is_open());
-    assert_eq!(said(n1, &["drain"]).0, 0);
+    assert_eq!(run_command(n1, &["drain"]).0, 0);
     wait_for("the port is open again", is_open);
     wait_for("they are let in again", || greet(Raw::direct(n0)).contains("<stream:features"));
 }
@@ -257,12 +260,12 @@ fn later_drain_command_replaces_the_earlier_one() {
     nodes.account("romeo", "secret");
     let node = &nodes.list[0];
     let mut romeo = available(node, "romeo", "orchard");
-    let mut first = Typed::begin(node, &["drain", "--deadline", "1h"]);
-    wait_for("it drains", || said(node, &["status"]).1.contains("59m"));
-    let mut second = Typed::begin(node, &["drain", "--deadline", "2h"]);
+    let mut first = RunningCommand::begin(node, &["drain", "--deadline", "1h"]);
+    wait_for("it drains", || run_command(node, &["status"]).1.contains("59m"));
+    let mut second = RunningCommand::begin(node, &["drain", "--deadline", "2h"]);
     wait_for("the first is told", || first.has_ended_with(1));
-    wait_for("it is the later one", || said(node, &["status"]).1.contains("1h 59m"));
-    assert_eq!(said(node, &["undrain"]).0, 0);
+    wait_for("it is the later one", || run_command(node, &["status"]).1.contains("1h 59m"));
+    assert_eq!(run_command(node, &["undrain"]).0, 0);
     wait_for("the second is told", || second.has_ended_with(1));
     romeo.say(chat("romeo", "here").as_bytes());
     assert!(romeo.hear("</message>").contains("id='here'"), "nobody was asked to go");

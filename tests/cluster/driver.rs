@@ -18,7 +18,7 @@ use jabiru::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequestError};
 
 use crate::support::SOON;
 
-struct One {
+struct TestNode {
     cluster: Arc<Cluster>,
     events: ClusterEvents,
     running: ClusterThread,
@@ -39,7 +39,7 @@ pub(crate) fn start_at_free_port(
     started.expect("a free port").expect("it starts")
 }
 
-fn start(name: &str, seeds: &[&One], cookie: &str) -> One {
+fn start(name: &str, seeds: &[&TestNode], cookie: &str) -> TestNode {
     let config = Config {
         listen: "127.0.0.1:0".parse().expect("an address"),
         seeds: seeds.iter().map(|seed| seed.cluster.address().to_string()).collect(),
@@ -53,7 +53,7 @@ fn start(name: &str, seeds: &[&One], cookie: &str) -> One {
     let node = ClusterNode { id, name: name.parse().expect("a name") };
     let cookie = Keyring::new(cookie).expect("long enough");
     let (cluster, events, running) = start_at_free_port(&config, &cookie, &node);
-    One { cluster, events, running }
+    TestNode { cluster, events, running }
 }
 
 async fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
@@ -64,7 +64,7 @@ async fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-async fn wait_for_count(nodes: &[&One], count: usize) {
+async fn wait_for_count(nodes: &[&TestNode], count: usize) {
     wait_for("all see as many nodes", || {
         nodes.iter().all(|one| one.cluster.members().count() == count)
     })
@@ -84,7 +84,7 @@ async fn nodes_find_each_other_and_share_rows() {
     let c = start("c", &[&b], COOKIE);
     wait_for_count(&[&a, &b, &c], 3).await;
     b.cluster.put_row(7, row("juliet@im/balcony"));
-    let knows = |one: &One| {
+    let knows = |one: &TestNode| {
         let found = one.cluster.tables().sessions.find("juliet@im");
         found.first().map(|entry| (entry.owner, entry.number)) == Some((b.cluster.me().id, 7))
     };

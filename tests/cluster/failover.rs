@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::support::client::{Door, One, address};
+use crate::support::client::{TlsMode, XmppClient, address};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes, wait_for};
 
@@ -13,8 +13,10 @@ async fn clients_on_two_nodes_chat() {
     let nodes = Nodes::start(3);
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "jul13t");
-    let mut romeo = One::online(&nodes.list[0], Door::StartTls, "romeo", "garden", "r0m30").await;
-    let mut juliet = One::online(&nodes.list[1], Door::Direct, "juliet", "balcony", "jul13t").await;
+    let mut romeo =
+        XmppClient::online(&nodes.list[0], TlsMode::StartTls, "romeo", "garden", "r0m30").await;
+    let mut juliet =
+        XmppClient::online(&nodes.list[1], TlsMode::Direct, "juliet", "balcony", "jul13t").await;
     romeo.say(&juliet.jid, "Wherefore?").await;
     let (from, text) = juliet.hear().await;
     assert_eq!((from, text.as_str()), (romeo.jid.clone(), "Wherefore?"));
@@ -169,7 +171,7 @@ async fn accounts_survive_a_restart_of_all_nodes() {
     }
     nodes.list[2].start();
     assert_eq!(nodes.list[2].jabiru(&["user", "list"], ""), format!("late@{DOMAIN}\n"));
-    One::online(&nodes.list[2], Door::StartTls, "late", "x", "two").await;
+    XmppClient::online(&nodes.list[2], TlsMode::StartTls, "late", "x", "two").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,8 +179,10 @@ async fn frozen_node_returns_with_its_sessions() {
     let nodes = Nodes::start(3);
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "jul13t");
-    let mut romeo = One::online(&nodes.list[0], Door::StartTls, "romeo", "garden", "r0m30").await;
-    let mut juliet = One::online(&nodes.list[1], Door::Direct, "juliet", "balcony", "jul13t").await;
+    let mut romeo =
+        XmppClient::online(&nodes.list[0], TlsMode::StartTls, "romeo", "garden", "r0m30").await;
+    let mut juliet =
+        XmppClient::online(&nodes.list[1], TlsMode::Direct, "juliet", "balcony", "jul13t").await;
     let seen = |count: usize| {
         let verdict = format!("{count} nodes, all agree");
         [0, 2].iter().all(|at| nodes.list[*at].verdict().as_deref() == Some(&*verdict))

@@ -8,7 +8,7 @@ use crate::crowd::{Crowd, name};
 use crate::support::balancer::Behind;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{self, Nodes, SOON, wait_for};
-use crate::util::drain::{make_accounts, said};
+use crate::util::drain::{make_accounts, run_command};
 
 /// By default the addresses of this machine are exempt from limits.
 const LIMITED: &str = "[c2s.per_address]\nexempt = []\n";
@@ -101,7 +101,7 @@ fn rolling_restart_behind_haproxy_loses_no_message() {
     let mut moved = 0;
     for at in 0..3 {
         let node = &behind.nodes.list[at];
-        let (code, words) = said(node, &["drain", "--deadline", "3s"]);
+        let (code, words) = run_command(node, &["drain", "--deadline", "3s"]);
         assert_eq!(code, 0, "{words}");
         let count = words.split(": ").nth(1).and_then(|rest| rest.split(' ').next());
         moved += count.and_then(|count| count.parse::<usize>().ok()).expect("a number");
@@ -159,7 +159,7 @@ fn draining_all_nodes_behind_haproxy_is_no_outage() {
     behind.nodes.account("romeo", "secret");
     let haproxy = behind.haproxy();
     for node in &behind.nodes.list {
-        assert_eq!(said(node, &["drain"]).0, 0);
+        assert_eq!(run_command(node, &["drain"]).0, 0);
     }
     // no node is ready on the two ports for clients and the two for servers
     wait_for("the balancer has seen it", || {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::support::raw::Raw;
 use crate::support::{self, Nodes, run, succeed, wait_for};
-use crate::util::drain::said;
+use crate::util::drain::run_command;
 
 /// Nodes that do not know each other.
 fn strangers(count: usize) -> Nodes {
@@ -133,8 +133,11 @@ fn node_leaves_and_joins_again() {
         for at in [0, 1] {
             let nodes = &nodes;
             scope.spawn(move || {
-                let said = nodes.list[at].jabiru(&["leave", "n2"], "");
-                assert!(said.contains("n2 has left") || said.contains("n2 had left"), "{said}");
+                let printed = nodes.list[at].jabiru(&["leave", "n2"], "");
+                assert!(
+                    printed.contains("n2 has left") || printed.contains("n2 had left"),
+                    "{printed}"
+                );
             });
         }
     });
@@ -151,13 +154,13 @@ fn node_leaves_and_joins_again() {
     nodes.list[2].spawn();
     wait_for("it says that it was removed", || {
         let socket = format!("--socket={}", nodes.list[2].socket());
-        let said = run(&["status", &socket], "");
-        String::from_utf8_lossy(&said.stderr).contains("n2 was removed from the cluster")
+        let printed = run(&["status", &socket], "");
+        String::from_utf8_lossy(&printed.stderr).contains("n2 was removed from the cluster")
     });
     nodes.wait_until_those_agree(&[0, 1]);
     let by = seed(&nodes, 0);
-    let said = nodes.list[2].jabiru(&["join", &by], "");
-    assert!(said.contains("n2 is together with n0"), "{said}");
+    let printed = nodes.list[2].jabiru(&["join", &by], "");
+    assert!(printed.contains("n2 is together with n0"), "{printed}");
     nodes.wait_until_all_agree();
     assert_eq!(nodes.list[2].accounts(), ["romeo@localhost"]);
     // this time the node itself leaves
@@ -244,8 +247,8 @@ fn new_node_serves_only_after_join_or_bootstrap() {
     for (at, place, why) in [(1, &*first, "cookie"), (2, &*second, "")] {
         let node = &nodes.list[at];
         wait_for("it says what is in its way", || obstacle(node).is_some());
-        let said = obstacle(node).expect("it still is");
-        assert!(said.contains(place) && said.contains(why), "{said}");
+        let printed = obstacle(node).expect("it still is");
+        assert!(printed.contains(place) && printed.contains(why), "{printed}");
         wait_for("it refuses clients", || refuses_clients(node));
         let status = refused_status(node);
         assert!(status.contains("does not serve yet") && status.contains(place), "{status}");
@@ -290,11 +293,11 @@ fn lost_node_is_reported_until_it_returns_or_is_removed() {
     nodes.list[2].start();
     nodes.wait_until_all_agree();
     wait_for("none is counted", || counted(&nodes, 0));
-    wait_for("all is well", || said(&nodes.list[0], &["status"]).0 == 0);
+    wait_for("all is well", || run_command(&nodes.list[0], &["status"]).0 == 0);
     nodes.list[2].kill();
     wait_for("it is counted", || counted(&nodes, 1));
     nodes.list[0].jabiru(&["leave", "n2"], "");
-    wait_for("all is well", || said(&nodes.list[0], &["status"]).0 == 0);
+    wait_for("all is well", || run_command(&nodes.list[0], &["status"]).0 == 0);
 }
 
 #[test]
@@ -303,8 +306,8 @@ fn removed_dead_node_cannot_return_by_itself() {
     nodes.list[2].kill();
     wait_for("it is gone", || states(&nodes, 0) == ["n0 serving", "n1 serving", "n2 gone"]);
     assert!(refused(&nodes, 0, &["leave", "n9"]).contains("no node n9 is known; there are n0"));
-    let said = nodes.list[1].jabiru(&["leave", "n2"], "");
-    assert!(said.contains("n2 was gone, and is removed"), "{said}");
+    let printed = nodes.list[1].jabiru(&["leave", "n2"], "");
+    assert!(printed.contains("n2 was gone, and is removed"), "{printed}");
     // it starts while the others are down, so it learns of its removal later
     let mut others: Vec<_> = nodes.list.drain(..2).collect();
     others.iter_mut().for_each(support::Node::kill);
@@ -345,10 +348,13 @@ fn second_node_with_the_same_name_is_refused() {
     let config = copy.join("jabiru.toml");
     let begin = Instant::now();
     let refused = run(&["serve", "-c", config.to_str().expect("text")], "");
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(1), "{said}");
-    assert!(said.contains("another node of the cluster has this name, and runs"), "{said}");
-    assert!(said.contains("if its data directory is a copy, it needs an empty one"), "{said}");
+    let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("another node of the cluster has this name, and runs"), "{printed}");
+    assert!(
+        printed.contains("if its data directory is a copy, it needs an empty one"),
+        "{printed}"
+    );
     println!("refused after {:?}", begin.elapsed());
     let after = nodes.list[0].status().expect("it runs")["nodes"].clone();
     let ids = |nodes: &serde_json::Value| {
@@ -473,7 +479,7 @@ fn silent_seed_is_reported() {
     };
     wait_for("it is counted", || counted(&nodes, 1));
     wait_for("the other node shows it", || {
-        let status = said(&nodes.list[1], &["status"]).1;
+        let status = run_command(&nodes.list[1], &["status"]).1;
         status.contains(&seed) && status.contains("a seed of n0")
     });
     wait_for("it is in the log", || {

@@ -19,13 +19,13 @@ use crate::support::raw::{Raw, greet};
 use crate::support::{DOMAIN, Nodes, SOON, wait_for};
 
 /// The simulated node. It has no clients and no store, and does not answer requests.
-struct StandIn {
+struct SimulatedPeer {
     cluster: Arc<Cluster>,
     events: ClusterEvents,
     _running: ClusterThread,
 }
 
-impl StandIn {
+impl SimulatedPeer {
     /// Starts it, and waits until it and the real node see each other.
     fn beside(nodes: &Nodes) -> Self {
         let real = &nodes.list[0];
@@ -83,10 +83,10 @@ fn log_in(nodes: &Nodes, user: &str, resource: &str) -> Raw {
 }
 
 /// A node at which the phone of juliet is online, and the simulated one beside it.
-fn with_phone_online() -> (Nodes, StandIn, Raw) {
+fn with_phone_online() -> (Nodes, SimulatedPeer, Raw) {
     let nodes = Nodes::start(1);
     nodes.account("juliet", "secret");
-    let stand_in = StandIn::beside(&nodes);
+    let stand_in = SimulatedPeer::beside(&nodes);
     let mut phone = log_in(&nodes, "juliet", "phone");
     phone.say(b"<presence/>");
     // the phone gets its own presence after all sessions that the node knows
@@ -137,7 +137,7 @@ async fn node_whose_rows_never_arrive_delays_one_login_only() {
     }
     romeo.say(b"</stream:stream>");
     romeo.rest();
-    let _stand_in = StandIn::beside(&nodes);
+    let _stand_in = SimulatedPeer::beside(&nodes);
     let fetch = |user| {
         let mut raw = log_in(&nodes, user, "r");
         let begin = Instant::now();
@@ -158,7 +158,7 @@ async fn clients_of_a_node_that_joins_slowly_go_to_another() {
     nodes.list[0].start();
     nodes.wait_until_those_agree(&[0]);
     // the new node waits for its rows
-    let _stand_in = StandIn::beside(&nodes);
+    let _stand_in = SimulatedPeer::beside(&nodes);
     nodes.list[1].start();
     let heard = greet(Raw::direct(&nodes.list[1]));
     assert!(heard.contains(&format!(">{address}</see-other-host>")), "{heard}");

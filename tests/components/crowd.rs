@@ -197,8 +197,8 @@ pub struct Person {
 }
 
 impl Person {
-    pub fn online(door: SocketAddr, name: &str, password: &str) -> Person {
-        let mut raw = Raw::direct_at(door);
+    pub fn online(address: SocketAddr, name: &str, password: &str) -> Person {
+        let mut raw = Raw::direct_at(address);
         raw.bind(name, password, "r");
         raw.patience(Duration::from_millis(20));
         let (name, heard) = (name.to_owned(), String::new());

@@ -46,8 +46,8 @@ fn requests_are_answered_once_while_instances_and_a_node_are_killed() {
     let mut people: Vec<Person> = (0..CLIENTS)
         .map(|number| {
             let node = &nodes.list[number % 3];
-            let door = (node.place.host, node.ports.direct).into();
-            Person::online(door, &format!("user{number}"), "s3cret")
+            let address = (node.place.host, node.ports.direct).into();
+            Person::online(address, &format!("user{number}"), "s3cret")
         })
         .collect();
     crowd::all(&mut people, &plan, |_| {});

@@ -20,17 +20,17 @@ fn component_exchanges_messages_with_users_on_all_nodes() {
         let (name, jid) = (format!("r{at}"), format!("romeo@{DOMAIN}/r{at}"));
         slix.connect(&name, node, "starttls", &jid, "r0m30", "-");
         slix.wait_for(&format!("{name} online"));
-        slix.tell(&format!("say {name} bot@gw.localhost Art thou there?"));
+        slix.send_command(&format!("say {name} bot@gw.localhost Art thou there?"));
         assert_eq!(slix.wait_for("g heard"), format!("g heard {jid} Art thou there?"));
         let heard = slix.wait_for(&format!("{name} heard"));
         assert_eq!(heard, format!("{name} heard bot@gw.localhost g Art thou there?"));
-        slix.tell(&format!("ping {name} gw.localhost"));
+        slix.send_command(&format!("ping {name} gw.localhost"));
         slix.wait_for(&format!("{name} pong"));
     }
-    slix.tell("close g");
+    slix.send_command("close g");
     slix.wait_for("g offline");
     support::wait_for("the component is gone everywhere", || {
-        slix.tell("say r2 bot@gw.localhost Still?");
+        slix.send_command("say r2 bot@gw.localhost Still?");
         slix.wait_for("r2 error") == "r2 error bot@gw.localhost service-unavailable"
     });
 }
@@ -45,14 +45,14 @@ fn component_takes_part_in_rosters_and_presence() {
     let jid = format!("romeo@{DOMAIN}/orchard");
     slix.connect("r", &nodes.list[1], "starttls", &jid, "r0m30", "-");
     slix.wait_for("r online");
-    slix.tell("subscribe r gw.localhost");
+    slix.send_command("subscribe r gw.localhost");
     assert_eq!(slix.wait_for("g asked"), format!("g asked romeo@{DOMAIN}"));
     slix.wait_for("r sees gw.localhost");
-    slix.tell("presence r room@gw.localhost/romeo");
+    slix.send_command("presence r room@gw.localhost/romeo");
     assert_eq!(slix.wait_for("g sees"), format!("g sees {jid}"));
-    slix.tell("roster r");
+    slix.send_command("roster r");
     assert_eq!(slix.wait_for("r has"), "r has gw.localhost to");
-    slix.tell("close r");
+    slix.send_command("close r");
     assert_eq!(slix.wait_for("g loses"), format!("g loses {jid}"));
 }
 

@@ -17,10 +17,10 @@ fn sasl_mechanisms_over_starttls_and_direct_tls() {
     // tls-exporter
     let mechanisms = ["SCRAM-SHA-256", "SCRAM-SHA-1", "PLAIN"];
     for (at, mechanism) in mechanisms.into_iter().enumerate() {
-        for (door, node) in [("starttls", &nodes.list[0]), ("direct", &nodes.list[1])] {
-            let name = format!("{door}{at}");
+        for (tls_mode, node) in [("starttls", &nodes.list[0]), ("direct", &nodes.list[1])] {
+            let name = format!("{tls_mode}{at}");
             let full = jid("romeo", &name);
-            slix.connect(&name, node, door, &full, "r0m30", mechanism);
+            slix.connect(&name, node, tls_mode, &full, "r0m30", mechanism);
             assert_eq!(
                 slix.wait_for(&format!("{name} mechanism")),
                 format!("{name} mechanism {mechanism}")
@@ -41,14 +41,14 @@ fn chat_across_nodes() {
     slix.connect("j", &nodes.list[2], "direct", &juliet, "jul13t", "-");
     slix.wait_for("r online");
     slix.wait_for("j online");
-    slix.tell(&format!("say r {juliet} But soft, what light"));
+    slix.send_command(&format!("say r {juliet} But soft, what light"));
     assert_eq!(slix.wait_for("j heard"), format!("j heard {romeo} But soft, what light"));
-    slix.tell(&format!("say j {romeo} Ay me"));
+    slix.send_command(&format!("say j {romeo} Ay me"));
     assert_eq!(slix.wait_for("r heard"), format!("r heard {juliet} Ay me"));
     // a message to an unknown account is returned
-    slix.tell("say r nobody@localhost Anyone?");
+    slix.send_command("say r nobody@localhost Anyone?");
     assert_eq!(slix.wait_for("r error"), "r error nobody@localhost service-unavailable");
-    slix.tell("say r nobody@elsewhere.example Anyone?");
+    slix.send_command("say r nobody@elsewhere.example Anyone?");
     assert_eq!(
         slix.wait_for("r error"),
         "r error nobody@elsewhere.example remote-server-not-found"
@@ -65,16 +65,16 @@ fn http_upload_across_nodes() {
     slix.connect("j", &nodes.list[1], "direct", &jid("juliet", "balcony"), "jul13t", "-");
     slix.wait_for("r online");
     slix.wait_for("j online");
-    slix.tell("put r letter.txt With love's light wings");
+    slix.send_command("put r letter.txt With love's light wings");
     let put = slix.wait_for("r put");
     let url = put.strip_prefix("r put ").expect("a URL");
-    slix.tell(&format!("say r {} {url}", jid("juliet", "balcony")));
+    slix.send_command(&format!("say r {} {url}", jid("juliet", "balcony")));
     let heard = slix.wait_for("j heard");
     let (_, url) = heard.rsplit_once(' ').expect("a URL");
     assert!(url.ends_with("/letter.txt"), "{url}");
     // from the node that juliet is connected to
     let [there, here] = [0, 1].map(|at| format!(":{}/", nodes.list[at].ports.web));
-    slix.tell(&format!("get j {}", url.replace(&there, &here)));
+    slix.send_command(&format!("get j {}", url.replace(&there, &here)));
     assert_eq!(slix.wait_for("j got"), "j got text/plain With love's light wings");
 }
 
@@ -107,7 +107,7 @@ fn resource_conflict_on_another_node() {
     slix.wait_for("first offline");
     slix.connect("j", &nodes.list[0], "direct", &jid("juliet", "balcony"), "jul13t", "-");
     slix.wait_for("j online");
-    slix.tell(&format!("say j {romeo} Who is it?"));
+    slix.send_command(&format!("say j {romeo} Who is it?"));
     assert_eq!(
         slix.wait_for("second heard"),
         format!("second heard {} Who is it?", jid("juliet", "balcony"))
@@ -143,26 +143,26 @@ fn presence_and_offline_messages_across_nodes() {
     slix.connect("j", &nodes.list[1], "direct", &juliet, "jul13t", "-");
     for name in ["r", "j"] {
         slix.wait_for(&format!("{name} online"));
-        slix.tell(&format!("roster {name}"));
+        slix.send_command(&format!("roster {name}"));
         slix.wait_for(&format!("{name} has all"));
     }
     // juliet's client accepts the request, and sends one of its own
-    slix.tell("subscribe r juliet@localhost");
+    slix.send_command("subscribe r juliet@localhost");
     assert_eq!(slix.wait_for("r sees"), format!("r sees {juliet}"));
     assert_eq!(slix.wait_for("j sees"), format!("j sees {romeo}"));
     support::wait_for("both see each other", || {
-        slix.tell("roster j");
+        slix.send_command("roster j");
         slix.wait_for("j has romeo") == "j has romeo@localhost both"
     });
     // a node is killed, so its sessions end without unavailable presence
     nodes.list[1].kill();
     assert_eq!(slix.wait_for("r loses"), format!("r loses {juliet}"));
-    slix.tell("say r juliet@localhost Romeo, doff thy name");
+    slix.send_command("say r juliet@localhost Romeo, doff thy name");
     slix.connect("again", &nodes.list[2], "direct", &juliet, "jul13t", "-");
     assert_eq!(slix.wait_for("again heard"), format!("again heard {romeo} Romeo, doff thy name"));
     assert_eq!(slix.wait_for("again sees"), format!("again sees {romeo}"));
     assert_eq!(slix.wait_for("r sees"), format!("r sees {juliet}"));
-    slix.tell("close again");
+    slix.send_command("close again");
     assert_eq!(slix.wait_for("r loses"), format!("r loses {juliet}"));
 }
 
@@ -191,7 +191,7 @@ fn killed_node_loses_no_message() {
     slix.wait_for("romeo online");
     support::wait_for("all are seen", || nodes.list[0].sessions().len() == COUNT + 1);
     for number in 0..COUNT {
-        slix.tell(&format!("say romeo {} m{number}", address(number)));
+        slix.send_command(&format!("say romeo {} m{number}", address(number)));
         if number == COUNT / 3 {
             // now some messages have arrived, some are in transit, and some are not sent yet
             slix.wait_for("c0 heard");
@@ -238,25 +238,25 @@ fn registration_and_ad_hoc_commands() {
     nodes.account("romeo", "r0m30");
     let mut slix = Slix::start();
     let port = nodes.list[0].ports.direct;
-    slix.tell(&format!("register j {} balcony1 {port}", jid("juliet", "x")));
+    slix.send_command(&format!("register j {} balcony1 {port}", jid("juliet", "x")));
     slix.wait_for("j registered");
     slix.wait_for("j online");
-    slix.tell("password j balcony2");
+    slix.send_command("password j balcony2");
     slix.wait_for("j did password");
     slix.connect("r", &nodes.list[1], "starttls", &jid("romeo", "x"), "r0m30", "-");
     slix.wait_for("r online");
-    slix.tell("command r add-user accountjid=nurse@localhost password=n password-verify=n");
+    slix.send_command("command r add-user accountjid=nurse@localhost password=n password-verify=n");
     assert_eq!(slix.wait_for("r command"), "r command completed nurse@localhost added");
-    slix.tell("command r add-user accountjid=nurse@localhost password=n password-verify=n");
+    slix.send_command("command r add-user accountjid=nurse@localhost password=n password-verify=n");
     let twice = "r command completed nurse@localhost: there is one already";
     assert_eq!(slix.wait_for("r command"), twice);
-    slix.tell("command j add-user accountjid=x@localhost password=n password-verify=n");
+    slix.send_command("command j add-user accountjid=x@localhost password=n password-verify=n");
     assert_eq!(slix.wait_for("j failed"), "j failed forbidden");
-    slix.tell("command r disable-user accountjids=nurse@localhost");
+    slix.send_command("command r disable-user accountjids=nurse@localhost");
     assert_eq!(slix.wait_for("r command"), "r command completed 1 user disabled");
     slix.connect("n", &nodes.list[0], "direct", &jid("nurse", "x"), "n", "SCRAM-SHA-256");
     assert_eq!(slix.wait_for("n refused"), "n refused account-disabled");
-    slix.tell("cancel j");
+    slix.send_command("cancel j");
     slix.wait_for("j did cancel");
     assert_eq!(slix.wait_for("j stream-error"), "j stream-error not-authorized");
     let juliet = jid("juliet", "x");
@@ -272,21 +272,21 @@ fn stream_management_resumes_on_another_node() {
     let mut slix = Slix::start();
     let (romeo, juliet) = (jid("romeo", "garden"), jid("juliet", "balcony"));
     let [here, there] = [nodes.list[0].ports.direct, nodes.list[1].ports.direct];
-    slix.tell(&format!("manage r {romeo} r0m30 {here}"));
+    slix.send_command(&format!("manage r {romeo} r0m30 {here}"));
     slix.connect("j", &nodes.list[0], "direct", &juliet, "jul13t", "-");
     slix.wait_for("r managed");
     slix.wait_for("r online");
     slix.wait_for("j online");
     for (round, port) in [there, here, there].into_iter().enumerate() {
-        slix.tell(&format!("say j {romeo} before {round}"));
-        slix.tell(&format!("break r {port}"));
-        slix.tell(&format!("say j {romeo} after {round}"));
+        slix.send_command(&format!("say j {romeo} before {round}"));
+        slix.send_command(&format!("break r {port}"));
+        slix.send_command(&format!("say j {romeo} after {round}"));
         slix.wait_for("r resumed");
         for word in ["before", "after"] {
             let heard = slix.wait_for("r heard");
             assert_eq!(heard, format!("r heard {juliet} {word} {round}"));
         }
-        slix.tell(&format!("say r {juliet} still here"));
+        slix.send_command(&format!("say r {juliet} still here"));
         assert_eq!(slix.wait_for("j heard"), format!("j heard {romeo} still here"));
     }
     slix.gather();
@@ -308,37 +308,37 @@ fn pep_avatars_and_keys_across_nodes() {
     for name in ["r", "j", "n"] {
         slix.wait_for(&format!("{name} online"));
     }
-    slix.tell("subscribe r juliet@localhost");
+    slix.send_command("subscribe r juliet@localhost");
     slix.wait_for("j sees");
-    slix.tell("avatar r 100000");
+    slix.send_command("avatar r 100000");
     slix.wait_for("r did avatar");
     let heard = slix.wait_for("j avatar");
     let name = heard.strip_prefix("j avatar romeo@localhost ").expect("from the account");
     // the account's own clients are notified as well
     assert_eq!(slix.wait_for("r avatar"), format!("r avatar romeo@localhost {name}"));
-    slix.tell(&format!("picture j romeo@localhost {name}"));
+    slix.send_command(&format!("picture j romeo@localhost {name}"));
     assert_eq!(slix.wait_for("j picture"), format!("j picture 100000 {name}"));
     // a client that resumes its session at another node gets the same events, without a new request
     // for its features
     slix.wait_for("j managed");
-    slix.tell(&format!("break j {}", nodes.list[0].ports.direct));
+    slix.send_command(&format!("break j {}", nodes.list[0].ports.direct));
     slix.wait_for("j resumed");
-    slix.tell("avatar r 5");
+    slix.send_command("avatar r 5");
     slix.wait_for("j avatar romeo@localhost 1cf251472d59f8fadeb3ab258e90999d8491be19");
     // accounts that are not contacts get nothing
-    slix.tell(&format!("picture n romeo@localhost {name}"));
+    slix.send_command(&format!("picture n romeo@localhost {name}"));
     assert_eq!(slix.wait_for("n failed"), "n failed not-authorized");
     slix.connect("later", &nodes.list[0], "direct", &jid("juliet", "x"), "jul13t", "publishing");
     slix.wait_for("later avatar romeo@localhost 1cf251472d59f8fadeb3ab258e90999d8491be19");
     // the owner changes the access model from contacts to everyone
-    slix.tell("open r urn:example:keys one");
+    slix.send_command("open r urn:example:keys one");
     slix.wait_for("r did open");
-    slix.tell("read n romeo@localhost urn:example:keys");
+    slix.send_command("read n romeo@localhost urn:example:keys");
     assert_eq!(slix.wait_for("n read"), "n read one");
-    slix.tell("open r urn:xmpp:avatar:metadata two");
+    slix.send_command("open r urn:xmpp:avatar:metadata two");
     assert_eq!(slix.wait_for("r failed"), "r failed conflict");
     slix.wait_for("r did open");
-    slix.tell("read n romeo@localhost urn:xmpp:avatar:metadata");
+    slix.send_command("read n romeo@localhost urn:xmpp:avatar:metadata");
     assert_eq!(slix.wait_for("n read"), "n read two");
     assert!(!slix.heard.iter().any(|line| line.starts_with("n avatar")), "she is no contact");
 }
@@ -356,16 +356,16 @@ fn archive_is_read_in_both_directions() {
     slix.wait_for("j online");
     let mut said = Vec::new();
     for number in 0..4 {
-        slix.tell(&format!("say r {juliet} light {number}"));
+        slix.send_command(&format!("say r {juliet} light {number}"));
         slix.wait_for("j heard");
-        slix.tell(&format!("say j {romeo} ay {number}"));
+        slix.send_command(&format!("say j {romeo} ay {number}"));
         slix.wait_for("r heard");
         said.extend([format!("{romeo} light {number}"), format!("{juliet} ay {number}")]);
     }
     slix.connect("new", &nodes.list[0], "direct", &jid("juliet", "new"), "jul13t", "-");
     slix.wait_for("new online");
     for (direction, is_back) in [("forward", false), ("back", true)] {
-        slix.tell(&format!("archive new {direction}"));
+        slix.send_command(&format!("archive new {direction}"));
         let mut read = Vec::new();
         while let line = slix.wait_for("new archived ")
             && line != "new archived all"
@@ -389,42 +389,42 @@ fn rooms_across_nodes() {
         slix.wait_for(&format!("{user} online"));
     }
     let room = "hall@conference.localhost";
-    slix.tell(&format!("enter romeo {room} Romeo"));
+    slix.send_command(&format!("enter romeo {room} Romeo"));
     assert_eq!(slix.wait_for("romeo entered"), format!("romeo entered {room} with Romeo about "));
-    slix.tell(&format!("enter juliet {room} Juliet"));
+    slix.send_command(&format!("enter juliet {room} Juliet"));
     assert_eq!(slix.wait_for("juliet failed"), "juliet failed item-not-found", "it is not made");
-    slix.tell(&format!("persist romeo {room}"));
+    slix.send_command(&format!("persist romeo {room}"));
     slix.wait_for("romeo did persist");
-    slix.tell(&format!("subject romeo {room} The ball"));
+    slix.send_command(&format!("subject romeo {room} The ball"));
     slix.wait_for("romeo about The ball");
-    slix.tell(&format!("enter juliet {room} Romeo"));
+    slix.send_command(&format!("enter juliet {room} Romeo"));
     assert_eq!(slix.wait_for("juliet failed"), "juliet failed conflict");
-    slix.tell(&format!("enter juliet {room} Juliet"));
+    slix.send_command(&format!("enter juliet {room} Juliet"));
     let entered = format!("juliet entered {room} with Juliet Romeo about The ball");
     assert_eq!(slix.wait_for("juliet entered"), entered);
-    slix.tell(&format!("shout juliet {room} Ay me"));
+    slix.send_command(&format!("shout juliet {room} Ay me"));
     for user in ["romeo", "juliet"] {
         let heard = slix.wait_for(&format!("{user} room"));
         assert_eq!(heard, format!("{user} room {room}/Juliet Ay me"));
     }
-    slix.tell(&format!("invite juliet {room} {}", jid("nurse", "x")));
+    slix.send_command(&format!("invite juliet {room} {}", jid("nurse", "x")));
     assert_eq!(slix.wait_for("nurse invited"), format!("nurse invited {room}"));
-    slix.tell(&format!("enter nurse {room} Nurse"));
+    slix.send_command(&format!("enter nurse {room} Nurse"));
     slix.wait_for("nurse entered");
-    slix.tell(&format!("nick nurse {room} Angelica"));
+    slix.send_command(&format!("nick nurse {room} Angelica"));
     slix.wait_for("nurse did nick");
-    slix.tell(&format!("kick juliet {room} Angelica"));
+    slix.send_command(&format!("kick juliet {room} Angelica"));
     assert_eq!(slix.wait_for("juliet failed"), "juliet failed forbidden");
-    slix.tell(&format!("kick romeo {room} Angelica"));
+    slix.send_command(&format!("kick romeo {room} Angelica"));
     slix.wait_for("romeo did kick");
     assert_eq!(slix.wait_for("juliet misses"), format!("juliet misses {room}/Nurse"));
     assert_eq!(slix.wait_for("juliet misses"), format!("juliet misses {room}/Angelica"));
     // she may enter again, and reads earlier messages in the archive
     for number in 0..4 {
-        slix.tell(&format!("shout romeo {room} {number}"));
+        slix.send_command(&format!("shout romeo {room} {number}"));
     }
     slix.wait_for(&format!("juliet room {room}/Romeo 3"));
-    slix.tell(&format!("archive nurse forward {room}"));
+    slix.send_command(&format!("archive nurse forward {room}"));
     for said in ["Romeo ", "Juliet Ay me", "Romeo 0", "Romeo 1", "Romeo 2", "Romeo 3"] {
         let read = slix.wait_for("nurse archived ");
         assert_eq!(read.trim_end(), format!("nurse archived {room}/{said}").trim_end());
@@ -439,31 +439,31 @@ fn resumed_client_stays_in_its_room() {
     nodes.account("juliet", "jul13t");
     let mut slix = Slix::start();
     let [here, there] = [nodes.list[0].ports.direct, nodes.list[1].ports.direct];
-    slix.tell(&format!("manage r {} r0m30 {here}", jid("romeo", "garden")));
+    slix.send_command(&format!("manage r {} r0m30 {here}", jid("romeo", "garden")));
     slix.connect("j", &nodes.list[1], "direct", &jid("juliet", "balcony"), "jul13t", "-");
     slix.wait_for("r managed");
     slix.wait_for("r online");
     slix.wait_for("j online");
     let room = "hall@conference.localhost";
-    slix.tell(&format!("enter j {room} Juliet"));
+    slix.send_command(&format!("enter j {room} Juliet"));
     slix.wait_for("j entered");
-    slix.tell(&format!("persist j {room}"));
+    slix.send_command(&format!("persist j {room}"));
     slix.wait_for("j did persist");
-    slix.tell(&format!("enter r {room} Romeo"));
+    slix.send_command(&format!("enter r {room} Romeo"));
     slix.wait_for("r entered");
     for (round, port) in [there, here].into_iter().enumerate() {
-        slix.tell(&format!("shout j {room} before {round}"));
-        slix.tell(&format!("break r {port}"));
-        slix.tell(&format!("shout j {room} after {round}"));
+        slix.send_command(&format!("shout j {room} before {round}"));
+        slix.send_command(&format!("break r {port}"));
+        slix.send_command(&format!("shout j {room} after {round}"));
         slix.wait_for("r resumed");
         for word in ["before", "after"] {
             assert_eq!(slix.wait_for("r room"), format!("r room {room}/Juliet {word} {round}"));
         }
-        slix.tell(&format!("shout r {room} still here"));
+        slix.send_command(&format!("shout r {room} still here"));
         assert_eq!(slix.wait_for("r room"), format!("r room {room}/Romeo still here"));
     }
     slix.gather();
     assert!(!slix.heard.iter().any(|line| line.starts_with("j misses")), "{:?}", slix.heard);
-    slix.tell("close r");
+    slix.send_command("close r");
     assert_eq!(slix.wait_for("j misses"), format!("j misses {room}/Romeo"));
 }

@@ -3,8 +3,8 @@
 
 use crate::servers::authority::Shown;
 use crate::servers::person::Person;
+use crate::servers::proxy::Proxy;
 use crate::servers::service::{Plan, Service, prepare, start};
-use crate::servers::way::Way;
 use crate::services::{A, B, they_talk};
 use crate::support;
 
@@ -100,8 +100,8 @@ fn disabled_bidirectional_streams_mean_one_for_each_direction() {
 #[test]
 fn broken_stream_loses_nothing() {
     let theirs = Plan::new(B).in_dns();
-    let way = Way::to(theirs.ports()[0].starttls);
-    let services = start(vec![Plan::new(A).peer(B, way.port), theirs]);
+    let proxy = Proxy::to(theirs.ports()[0].starttls);
+    let services = start(vec![Plan::new(A).peer(B, proxy.port), theirs]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
     they_talk(&mut juliet, &mut romeo);
@@ -114,7 +114,7 @@ fn broken_stream_loses_nothing() {
             ));
         }
         if number == total / 2 {
-            way.cut();
+            proxy.cut();
         }
     }
     // a link that breaks soon after it was opened is not opened again at once, so messages may be
@@ -135,19 +135,19 @@ fn broken_stream_loses_nothing() {
 fn broken_stream_resumes_without_loss_or_duplicates() {
     for rules in ["", "bidirectional = false"] {
         let theirs = Plan::new(B).in_dns().rules(rules);
-        let way = Way::to(theirs.ports()[0].starttls);
-        let services = start(vec![Plan::new(A).peer(B, way.port), theirs]);
+        let proxy = Proxy::to(theirs.ports()[0].starttls);
+        let services = start(vec![Plan::new(A).peer(B, proxy.port), theirs]);
         let mut juliet = Person::online(&services[0], 0, "juliet");
         let mut romeo = Person::online(&services[1], 0, "romeo");
         they_talk(&mut juliet, &mut romeo);
         // messages arrive, but their senders get no acknowledgements
-        way.deafen();
+        proxy.deafen();
         for number in 0..100 {
             juliet.say_to(&romeo, &format!("{number}."));
             romeo.say_to(&juliet, &format!("{number}."));
         }
         let heard = romeo.hears("<body>99.</body>");
-        way.cut();
+        proxy.cut();
         juliet.say_to(&romeo, "end");
         romeo.say_to(&juliet, "end");
         let all: Vec<String> =
@@ -160,7 +160,7 @@ fn broken_stream_resumes_without_loss_or_duplicates() {
             let said = said.map(|(text, _)| text).skip_while(|text| *text != "0.");
             assert_eq!(said.collect::<Vec<_>>(), all);
         }
-        assert_eq!(way.connections(), 2);
+        assert_eq!(proxy.connections(), 2);
         services[0].logged("stream to a server resumed");
     }
 }

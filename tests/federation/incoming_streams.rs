@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use crate::servers::authority::{Authority, Shown, write_long};
+use crate::servers::initiator::{Initiator, SASL, TLS, header};
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};
-use crate::servers::stranger::{SASL, Stranger, TLS, header};
 use crate::{servers, support};
 
 const A: &str = "a.example";
@@ -14,7 +14,7 @@ const B: &str = "b.example";
 const DIALBACK: &str = "urn:xmpp:features:dialback";
 
 /// A service, and the other server that connects to it.
-struct Ground {
+struct Fixture {
     service: Service,
     /// The folder with a valid certificate of `b.example`; `forged` has one that the service does
     /// not trust.
@@ -23,7 +23,7 @@ struct Ground {
     port: u16,
 }
 
-fn ground(rules: &str) -> Ground {
+fn fixture(rules: &str) -> Fixture {
     let mut services = start(vec![Plan::new(A).rules(rules).peer(B, support::free_port())]);
     let service = services.pop().expect("one");
     let folder = service.nodes.folder.path().to_owned();
@@ -31,12 +31,12 @@ fn ground(rules: &str) -> Ground {
     let theirs = authority.write(&folder.join("theirs"), B, &Shown::Valid);
     let forged = authority.write(&folder.join("forged"), B, &Shown::SelfSigned);
     let port = service.ports[0].starttls;
-    Ground { service, theirs, forged, port }
+    Fixture { service, theirs, forged, port }
 }
 
 #[test]
 fn invalid_headers_are_refused() {
-    let ground = ground("");
+    let fixture = fixture("");
     for (words, condition) in [
         (header(B, "c.example"), "host-unknown"),
         (header(B, ""), "improper-addressing"),
@@ -47,17 +47,17 @@ fn invalid_headers_are_refused() {
         ("<!DOCTYPE a>".to_owned(), "restricted-xml"),
         (header(B, A).replace("version='1.0'>", "to='x'>"), "not-well-formed"),
     ] {
-        let mut stranger = Stranger::plain(ground.port);
-        stranger.say(&words);
-        stranger.ended(condition);
+        let mut initiator = Initiator::plain(fixture.port);
+        initiator.say(&words);
+        initiator.ended(condition);
     }
 }
 
 #[test]
 fn unauthenticated_servers_deliver_nothing() {
-    let ground = ground("");
+    let fixture = fixture("");
     let message = "<message from='x@b.example' to='juliet@a.example'><body>x</body></message>";
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     for (words, condition) in [
         (message, "not-authorized"),
         // an answer to a request that was never sent (CVE-2012-3525)
@@ -70,24 +70,25 @@ fn unauthenticated_servers_deliver_nothing() {
         ("<what xmlns='is:this'/>", "unsupported-stanza-type"),
         ("<a><b><c></a>", "not-well-formed"),
     ] {
-        let (mut stranger, features) = Stranger::secured(ground.port, Some(&ground.theirs), B, A);
+        let (mut initiator, features) =
+            Initiator::secured(fixture.port, Some(&fixture.theirs), B, A);
         assert!(features.contains("EXTERNAL"), "{features}");
-        stranger.say(words);
+        initiator.say(words);
         // a message that would be accepted after authentication
-        stranger.say(message);
-        stranger.ended(condition);
+        initiator.say(message);
+        initiator.ended(condition);
     }
     let large = "x".repeat(20_000);
-    let (mut stranger, _) = Stranger::secured(ground.port, None, B, A);
-    stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>{large}</auth>"));
-    stranger.ended("policy-violation");
+    let (mut initiator, _) = Initiator::secured(fixture.port, None, B, A);
+    initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>{large}</auth>"));
+    initiator.ended("policy-violation");
     assert!(!juliet.heard_till_now().contains("<body>x</body>"));
 }
 
 #[test]
 fn authenticated_servers_speak_for_their_domain_only() {
-    let ground = ground("");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let fixture = fixture("");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     for (words, condition) in [
         ("<message from='x@c.example' to='juliet@a.example'/>", "invalid-from"),
         ("<message from='romeo@a.example' to='juliet@a.example'/>", "invalid-from"),
@@ -104,12 +105,12 @@ fn authenticated_servers_speak_for_their_domain_only() {
             "invalid-namespace",
         ),
     ] {
-        let mut stranger = Stranger::proved(ground.port, &ground.theirs, B, A);
-        stranger.say(words);
-        stranger.ended(condition);
+        let mut initiator = Initiator::proved(fixture.port, &fixture.theirs, B, A);
+        initiator.say(words);
+        initiator.ended(condition);
     }
-    let mut stranger = Stranger::proved(ground.port, &ground.theirs, B, A);
-    stranger.say(
+    let mut initiator = Initiator::proved(fixture.port, &fixture.theirs, B, A);
+    initiator.say(
         "<message from='x@b.example' to='juliet@a.example' id='1'>\
          <body xmlns='jabber:server'>in</body>\
          <f xmlns='u'><message xmlns='jabber:client'/></f></message>",
@@ -119,16 +120,16 @@ fn authenticated_servers_speak_for_their_domain_only() {
 
 #[test]
 fn untrusted_certificates_do_not_authenticate() {
-    let ground = ground("");
-    let (mut stranger, features) = Stranger::secured(ground.port, Some(&ground.forged), B, A);
+    let fixture = fixture("");
+    let (mut initiator, features) = Initiator::secured(fixture.port, Some(&fixture.forged), B, A);
     assert!(!features.contains("EXTERNAL") && !features.contains(DIALBACK), "{features}");
-    stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
-    stranger.hear("<not-authorized/></failure>");
-    stranger.say("<db:result from='b.example' to='a.example'>k</db:result>");
-    stranger.ended("policy-violation");
+    initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
+    initiator.hear("<not-authorized/></failure>");
+    initiator.say("<db:result from='b.example' to='a.example'>k</db:result>");
+    initiator.ended("policy-violation");
     // the certificate is not for the domain in the stream header
-    let (mut stranger, features) =
-        Stranger::secured(ground.port, Some(&ground.theirs), "c.example", A);
+    let (mut initiator, features) =
+        Initiator::secured(fixture.port, Some(&fixture.theirs), "c.example", A);
     assert!(!features.contains("EXTERNAL"), "{features}");
     for (words, condition) in [
         // b.example in Base64
@@ -136,89 +137,89 @@ fn untrusted_certificates_do_not_authenticate() {
         ("*", "incorrect-encoding"),
         ("=", "not-authorized"),
     ] {
-        stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>{words}</auth>"));
-        stranger.hear(&format!("<{condition}/></failure>"));
+        initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>{words}</auth>"));
+        initiator.hear(&format!("<{condition}/></failure>"));
     }
-    stranger.say(&format!("<auth xmlns='{SASL}' mechanism='PLAIN'>=</auth>"));
-    stranger.hear("<invalid-mechanism/></failure>");
+    initiator.say(&format!("<auth xmlns='{SASL}' mechanism='PLAIN'>=</auth>"));
+    initiator.hear("<invalid-mechanism/></failure>");
     // without an initial response, the server sends a challenge
-    let (mut stranger, _) = Stranger::secured(ground.port, Some(&ground.theirs), B, A);
-    stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'/>"));
-    stranger.hear("<challenge");
-    stranger.say(&format!("<response xmlns='{SASL}'>Yi5leGFtcGxl</response>"));
-    stranger.hear("<success");
-    stranger.say(&header("c.example", A));
-    stranger.ended("invalid-from");
+    let (mut initiator, _) = Initiator::secured(fixture.port, Some(&fixture.theirs), B, A);
+    initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'/>"));
+    initiator.hear("<challenge");
+    initiator.say(&format!("<response xmlns='{SASL}'>Yi5leGFtcGxl</response>"));
+    initiator.hear("<success");
+    initiator.say(&header("c.example", A));
+    initiator.ended("invalid-from");
 }
 
 #[test]
 fn overlong_certificate_chain_is_refused() {
-    let ground = ground("");
-    let folder = ground.service.nodes.folder.path();
+    let fixture = fixture("");
+    let folder = fixture.service.nodes.folder.path();
     let authority = Authority::read(&folder.join("tls"));
     for (length, is_believed) in [(2, true), (100, false)] {
         let theirs = write_long(&authority, &folder.join(format!("long{length}")), B, length);
-        let (mut stranger, features) = Stranger::secured(ground.port, Some(&theirs), B, A);
+        let (mut initiator, features) = Initiator::secured(fixture.port, Some(&theirs), B, A);
         assert_eq!(features.contains("EXTERNAL"), is_believed, "{features}");
-        stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
+        initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
         match is_believed {
-            true => stranger.hear("<success"),
-            false => stranger.hear("<not-authorized/></failure>"),
+            true => initiator.hear("<success"),
+            false => initiator.hear("<not-authorized/></failure>"),
         };
     }
 }
 
 #[test]
 fn foreign_dialback_keys_are_invalid() {
-    let ground = ground("dialback = true");
-    let (mut stranger, _) = Stranger::secured(ground.port, None, B, A);
+    let fixture = fixture("dialback = true");
+    let (mut initiator, _) = Initiator::secured(fixture.port, None, B, A);
     for key in ["", "0", "37c69b1cf07a3f67c04a5ef5902fa5114f2c76fe4a2686482ba5b89323075643"] {
         let verify = format!("<db:verify id='7' from='{B}' to='{A}'>{key}</db:verify>");
-        stranger.say(&verify);
-        stranger
+        initiator.say(&verify);
+        initiator
             .hear(&format!("<db:verify from='{A}' to='{B}' id='7' type='invalid'></db:verify>"));
     }
-    stranger.say(&format!("<db:verify id='7' from='{B}' to='c.example'>k</db:verify>"));
-    stranger.hear("<item-not-found");
+    initiator.say(&format!("<db:verify id='7' from='{B}' to='c.example'>k</db:verify>"));
+    initiator.hear("<item-not-found");
     // the server of the domain cannot be reached, so the key cannot be checked
-    stranger.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
-    stranger.hear(&format!("<db:result from='{A}' to='{B}' type='error'>"));
+    initiator.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
+    initiator.hear(&format!("<db:result from='{A}' to='{B}' type='error'>"));
 }
 
 #[test]
 fn domains_per_stream_are_limited() {
-    let ground = ground("dialback = true");
-    let (mut stranger, _) = Stranger::secured(ground.port, None, B, A);
+    let fixture = fixture("dialback = true");
+    let (mut initiator, _) = Initiator::secured(fixture.port, None, B, A);
     for number in 0..51 {
-        stranger.say(&format!("<db:result from='c{number}.example' to='{A}'>k</db:result>"));
+        initiator.say(&format!("<db:result from='c{number}.example' to='{A}'>k</db:result>"));
     }
-    let heard = stranger.hear("<resource-constraint");
+    let heard = initiator.hear("<resource-constraint");
     assert!(heard.contains("to='c50.example' type='error'"), "{heard}");
 }
 
 #[test]
 fn starttls_discards_data_sent_before_tls() {
-    let ground = ground("");
-    let mut stranger = Stranger::plain(ground.port);
-    stranger.say(&header(B, A));
-    let features = stranger.hear("</stream:features>");
+    let fixture = fixture("");
+    let mut initiator = Initiator::plain(fixture.port);
+    initiator.say(&header(B, A));
+    let features = initiator.hear("</stream:features>");
     assert!(features.contains("<required/>") && !features.contains(DIALBACK), "{features}");
-    stranger.say(&format!(
+    initiator.say(&format!(
         "<starttls xmlns='{TLS}'/><db:verify id='7' from='{B}' to='{A}'>k</db:verify>"
     ));
-    stranger.hear("<proceed");
-    let mut stranger = stranger.over(None, &[]);
-    stranger.say(&header(B, A));
-    let heard = stranger.hear("</stream:features>");
+    initiator.hear("<proceed");
+    let mut initiator = initiator.over(None, &[]);
+    initiator.say(&header(B, A));
+    let heard = initiator.hear("</stream:features>");
     assert!(!heard.contains("db:verify"), "{heard}");
     // before TLS, a server that requires it accepts no authentication
-    let mut stranger = Stranger::plain(ground.port);
-    stranger.say(&header(B, A));
-    stranger.hear("</stream:features>");
-    stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
-    stranger.hear("<encryption-required/></failure>");
-    stranger.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
-    stranger.ended("policy-violation");
+    let mut initiator = Initiator::plain(fixture.port);
+    initiator.say(&header(B, A));
+    initiator.hear("</stream:features>");
+    initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
+    initiator.hear("<encryption-required/></failure>");
+    initiator.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
+    initiator.ended("policy-violation");
 }
 
 #[test]
@@ -228,28 +229,28 @@ fn negotiation_timeout_ends_the_stream() {
     service.nodes.list[0].configure("[s2s]", "[s2s]\nnegotiation_timeout = '2s'");
     let service = service.started();
     let port = service.ports[0].starttls;
-    let mut silent = Stranger::plain(port);
-    let (mut idle, _) = Stranger::secured(port, None, B, A);
+    let mut silent = Initiator::plain(port);
+    let (mut idle, _) = Initiator::secured(port, None, B, A);
     silent.ended("connection-timeout");
     idle.ended("connection-timeout");
     // a client that connects for direct TLS, and sends nothing
-    let mut stuck = Stranger::plain(service.ports[0].direct);
+    let mut stuck = Initiator::plain(service.ports[0].direct);
     assert_eq!(stuck.hear(""), "");
 }
 
 #[test]
 fn direct_tls_is_supported() {
-    let ground = ground("");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
-    let mut stranger = Stranger::direct(ground.service.ports[0].direct, &ground.theirs);
-    stranger.say(&header(B, A));
-    let features = stranger.hear("</stream:features>");
+    let fixture = fixture("");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
+    let mut initiator = Initiator::direct(fixture.service.ports[0].direct, &fixture.theirs);
+    initiator.say(&header(B, A));
+    let features = initiator.hear("</stream:features>");
     assert!(features.contains("EXTERNAL"), "{features}");
-    stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>Yi5leGFtcGxl</auth>"));
-    stranger.hear("<success");
-    stranger.say(&header(B, A));
-    stranger.hear("</stream:features>");
-    stranger.say("<message from='x@b.example' to='juliet@a.example'><body>in</body></message>");
+    initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>Yi5leGFtcGxl</auth>"));
+    initiator.hear("<success");
+    initiator.say(&header(B, A));
+    initiator.hear("</stream:features>");
+    initiator.say("<message from='x@b.example' to='juliet@a.example'><body>in</body></message>");
     juliet.hears("<body>in</body>");
 }
 
@@ -265,17 +266,17 @@ fn proxy_protocol_gives_the_server_address() {
     service.nodes.list[0].configure("[s2s_manager]\n", &format!("{section}\n"));
     let service = service.started();
     let proxied = |from: &str| {
-        let mut stranger = Stranger::plain(behind);
-        stranger.say(&format!("PROXY TCP4 {from} 192.0.2.9 4000 5269\r\n"));
-        stranger.say(&header(B, A));
-        stranger
+        let mut initiator = Initiator::plain(behind);
+        initiator.say(&format!("PROXY TCP4 {from} 192.0.2.9 4000 5269\r\n"));
+        initiator.say(&header(B, A));
+        initiator
     };
     let mut first = proxied("198.51.100.1");
     first.hear("</stream:features>");
     // this address has reached its limit, and another one has not
     assert_eq!(proxied("198.51.100.1").hear(""), "");
     proxied("198.51.100.2").hear("</stream:features>");
-    let mut unsaid = Stranger::plain(behind);
+    let mut unsaid = Initiator::plain(behind);
     unsaid.say(&header(B, A));
     assert_eq!(unsaid.hear(""), "");
     let metrics = service.nodes.list[0].http("/metrics");
@@ -284,36 +285,37 @@ fn proxy_protocol_gives_the_server_address() {
 
 #[test]
 fn stream_management_acknowledges_stanzas() {
-    let ground = ground("");
+    let fixture = fixture("");
     let sm = "urn:xmpp:sm:3";
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
-    let (mut early, _) = Stranger::secured(ground.port, Some(&ground.theirs), B, A);
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
+    let (mut early, _) = Initiator::secured(fixture.port, Some(&fixture.theirs), B, A);
     early.say(&format!("<enable xmlns='{sm}'/>"));
     early.hear("<failed xmlns='urn:xmpp:sm:3'><unexpected-request");
-    let mut stranger = Stranger::proved(ground.port, &ground.theirs, B, A);
-    stranger.say(&format!("<enable xmlns='{sm}'/>"));
-    stranger.hear(&format!("<enabled xmlns='{sm}'/>"));
+    let mut initiator = Initiator::proved(fixture.port, &fixture.theirs, B, A);
+    initiator.say(&format!("<enable xmlns='{sm}'/>"));
+    initiator.hear(&format!("<enabled xmlns='{sm}'/>"));
     for _ in 0..3 {
-        stranger.say("<message from='x@b.example' to='juliet@a.example'><body>in</body></message>");
+        initiator
+            .say("<message from='x@b.example' to='juliet@a.example'><body>in</body></message>");
     }
     // an invalid stanza counts as handled as well
-    stranger.say("<iq from='x@b.example' to='juliet@a.example' type='get' id='1'/>");
-    stranger.say(&format!("<r xmlns='{sm}'/>"));
-    stranger.hear(&format!("<a xmlns='{sm}' h='4'/>"));
-    stranger.say(&format!("<resume xmlns='{sm}' previd='1' h='0'/>"));
-    stranger.hear("<item-not-found");
+    initiator.say("<iq from='x@b.example' to='juliet@a.example' type='get' id='1'/>");
+    initiator.say(&format!("<r xmlns='{sm}'/>"));
+    initiator.hear(&format!("<a xmlns='{sm}' h='4'/>"));
+    initiator.say(&format!("<resume xmlns='{sm}' previd='1' h='0'/>"));
+    initiator.hear("<item-not-found");
     juliet.hears("<body>in</body>");
     // an acknowledgement of more stanzas than were sent
-    stranger.say(&format!("<a xmlns='{sm}' h='7'/>"));
-    stranger.hear(&format!("<handled-count-too-high xmlns='{sm}' h='7' send-count='0'/>"));
+    initiator.say(&format!("<a xmlns='{sm}' h='7'/>"));
+    initiator.hear(&format!("<handled-count-too-high xmlns='{sm}' h='7' send-count='0'/>"));
 }
 
 #[test]
 fn stream_management_resumes() {
-    let ground = ground("");
+    let fixture = fixture("");
     let sm = "urn:xmpp:sm:3";
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
-    let proved = || Stranger::proved(ground.port, &ground.theirs, B, A);
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
+    let proved = || Initiator::proved(fixture.port, &fixture.theirs, B, A);
     let message = |text: &str| {
         format!("<message from='x@b.example' to='juliet@a.example'><body>{text}</body></message>")
     };
@@ -326,15 +328,15 @@ fn stream_management_resumes() {
     first.say(&message("two"));
     juliet.hears("<body>two</body>");
     let go_on = |h: u32| {
-        let mut stranger = proved();
-        stranger.say(&format!("<resume xmlns='{sm}' previd='nobody' h='0'/>"));
-        stranger.hear("<item-not-found");
-        stranger.say(&format!("<resume xmlns='{sm}' previd='{id}' h='0'/>"));
-        stranger.hear(&format!("<resumed xmlns='{sm}' h='{h}' previd='{id}'/>"));
-        stranger.say(&message("more"));
-        stranger.say(&format!("<r xmlns='{sm}'/>"));
-        stranger.hear(&format!("<a xmlns='{sm}' h='{}'/>", h + 1));
-        stranger
+        let mut initiator = proved();
+        initiator.say(&format!("<resume xmlns='{sm}' previd='nobody' h='0'/>"));
+        initiator.hear("<item-not-found");
+        initiator.say(&format!("<resume xmlns='{sm}' previd='{id}' h='0'/>"));
+        initiator.hear(&format!("<resumed xmlns='{sm}' h='{h}' previd='{id}'/>"));
+        initiator.say(&message("more"));
+        initiator.say(&format!("<r xmlns='{sm}'/>"));
+        initiator.hear(&format!("<a xmlns='{sm}' h='{}'/>", h + 1));
+        initiator
     };
     drop(first);
     let second = go_on(2);

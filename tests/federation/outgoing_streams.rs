@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use crate::servers::acceptor::{Accepted, accept, secured};
 use crate::servers::authority::{Authority, Shown};
+use crate::servers::initiator::Initiator;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};
-use crate::servers::stranger::Stranger;
 use crate::support;
 
 const A: &str = "a.example";
@@ -16,13 +16,13 @@ const B: &str = "b.example";
 const SM: &str = "<sm xmlns='urn:xmpp:sm:3'/>";
 
 /// A service, and the socket at which it finds the other server.
-struct Ground {
+struct Fixture {
     service: Service,
     listener: TcpListener,
     theirs: PathBuf,
 }
 
-fn ground(rules: &str) -> Ground {
+fn fixture(rules: &str) -> Fixture {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port();
     let mut services = start(vec![Plan::new(A).rules(rules).peer(B, port)]);
@@ -30,10 +30,10 @@ fn ground(rules: &str) -> Ground {
     let folder = service.nodes.folder.path().to_owned();
     let authority = Authority::read(&folder.join("tls"));
     let theirs = authority.write(&folder.join("theirs"), B, &Shown::Valid);
-    Ground { service, listener, theirs }
+    Fixture { service, listener, theirs }
 }
 
-impl Ground {
+impl Fixture {
     /// Accepts a stream; `before` and `features` are offered before and after authentication.
     fn accept_after(&self, before: &str, features: &str) -> Accepted {
         accept(&self.listener, &self.theirs, (B, A), (before, features))
@@ -56,10 +56,10 @@ fn message(number: u32) -> String {
 
 #[test]
 fn unacknowledged_stanza_is_returned_after_a_broken_connection() {
-    let ground = ground("retry_after_min = '10ms'\nretry_after_max = '10ms'");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let fixture = fixture("retry_after_min = '10ms'\nretry_after_max = '10ms'");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
-    let mut first = ground.accept(SM);
+    let mut first = fixture.accept(SM);
     first.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
     first.say("<enabled xmlns='urn:xmpp:sm:3'/>");
     first.hear("<body>0.</body></message>");
@@ -80,17 +80,17 @@ fn unacknowledged_stanza_is_returned_after_a_broken_connection() {
         juliet.send("<message to='romeo@b.example' id='again'><body>again</body></message>");
         !juliet.heard_till_now().contains("id='again' type='error'")
     });
-    let mut second = ground.accept(SM);
+    let mut second = fixture.accept(SM);
     second.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
     second.hear("<body>again</body></message>");
 }
 
 /// Sends the messages `0` to `3`. The other server acknowledges two of them, then the connection
 /// breaks. Returns the next stream, on which the service has requested resumption.
-fn broken(ground: &Ground) -> (Person, Accepted) {
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+fn broken(fixture: &Fixture) -> (Person, Accepted) {
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
-    let mut first = ground.accept(SM);
+    let mut first = fixture.accept(SM);
     first.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
     first.say("<enabled xmlns='urn:xmpp:sm:3' id='x&lt;1' resume='true'/>");
     for number in 1..4 {
@@ -100,15 +100,15 @@ fn broken(ground: &Ground) -> (Person, Accepted) {
     first.say("<a xmlns='urn:xmpp:sm:3' h='2'/>");
     first.hear("<r xmlns='urn:xmpp:sm:3'/>");
     drop(first);
-    let mut second = ground.accept(SM);
+    let mut second = fixture.accept(SM);
     second.hear("<resume xmlns='urn:xmpp:sm:3' h='0' previd='x&lt;1'/>");
     (juliet, second)
 }
 
 #[test]
 fn resumed_stream_sends_only_missing_stanzas() {
-    let ground = ground("");
-    let (mut juliet, mut second) = broken(&ground);
+    let fixture = fixture("");
+    let (mut juliet, mut second) = broken(&fixture);
     second.say("<resumed xmlns='urn:xmpp:sm:3' previd='x&lt;1' h='3'/>");
     let heard = second.hear("<body>3.</body></message>");
     assert!(!heard.contains("<body>2."), "{heard}");
@@ -121,10 +121,10 @@ fn resumed_stream_sends_only_missing_stanzas() {
 
 #[test]
 fn too_high_acknowledgement_is_reported() {
-    let ground = ground("");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let fixture = fixture("");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
-    let mut first = ground.accept(SM);
+    let mut first = fixture.accept(SM);
     first.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
     first.say("<enabled xmlns='urn:xmpp:sm:3'/>");
     first.hear("<r xmlns='urn:xmpp:sm:3'/>");
@@ -134,8 +134,8 @@ fn too_high_acknowledgement_is_reported() {
 
 #[test]
 fn failed_resumption_starts_a_new_session() {
-    let ground = ground("");
-    let (mut juliet, mut second) = broken(&ground);
+    let fixture = fixture("");
+    let (mut juliet, mut second) = broken(&fixture);
     second.say("<failed xmlns='urn:xmpp:sm:3'/>");
     second.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
     let heard = second.hear("<body>3.</body></message>");
@@ -145,14 +145,14 @@ fn failed_resumption_starts_a_new_session() {
 
 #[test]
 fn stop_waits_for_acknowledgements() {
-    let mut ground = ground("");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let mut fixture = fixture("");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
-    let mut peer = ground.accept(SM);
+    let mut peer = fixture.accept(SM);
     peer.hear("<body>0.</body></message>");
     peer.hear("<r xmlns='urn:xmpp:sm:3'/>");
     std::thread::scope(|scope| {
-        let stopping = scope.spawn(|| ground.service.nodes.list[0].stop());
+        let stopping = scope.spawn(|| fixture.service.nodes.list[0].stop());
         // the service stops only when its message is acknowledged
         peer.say("<a xmlns='urn:xmpp:sm:3' h='1'/>");
         peer.hear("</stream:stream>");
@@ -170,10 +170,10 @@ fn forbidden_stanzas_end_the_stream() {
         "<a xmlns='urn:xmpp:sm:3'/>",
         "<a><b></a>",
     ] {
-        let ground = ground("");
-        let mut juliet = Person::online(&ground.service, 0, "juliet");
+        let fixture = fixture("");
+        let mut juliet = Person::online(&fixture.service, 0, "juliet");
         juliet.send(&message(0));
-        let mut peer = ground.accept(SM);
+        let mut peer = fixture.accept(SM);
         peer.hear("<body>0.</body></message>");
         peer.say(words);
         peer.hear("</stream:error></stream:stream>");
@@ -185,8 +185,8 @@ fn forbidden_stanzas_end_the_stream() {
 
 #[test]
 fn stanza_that_is_too_large_for_the_other_server_is_returned() {
-    let ground = ground("");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let fixture = fixture("");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     let sized = |id: &str, bytes| {
         let body = "x".repeat(bytes);
         format!("<message to='romeo@b.example' id='{id}'><body>{body}</body></message>")
@@ -195,7 +195,7 @@ fn stanza_that_is_too_large_for_the_other_server_is_returned() {
     juliet.send(&sized("too-large-0", 40_000));
     juliet.send(&message(0));
     let limits = "<limits xmlns='urn:xmpp:stream-limits:0'><max-bytes>30000</max-bytes></limits>";
-    let mut peer = ground.accept(limits);
+    let mut peer = fixture.accept(limits);
     let heard = peer.hear("<body>0.</body></message>");
     assert!(!heard.contains("too-large"), "{heard}");
     juliet.hears("id='too-large-0' type='error'");
@@ -209,10 +209,10 @@ fn stanza_that_is_too_large_for_the_other_server_is_returned() {
 
 #[test]
 fn server_that_does_not_read_fills_only_its_queue() {
-    let ground = ground("queue_bytes_max = '64KiB'\nwrite_timeout = '5s'");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let fixture = fixture("queue_bytes_max = '64KiB'\nwrite_timeout = '5s'");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
-    let mut peer = ground.accept(SM);
+    let mut peer = fixture.accept(SM);
     peer.hear("<body>0.</body></message>");
     // 4 MB, far more than the sockets can buffer: what exceeds the queue is returned at once
     let large = "x".repeat(40_000);
@@ -225,7 +225,7 @@ fn server_that_does_not_read_fills_only_its_queue() {
     juliet.hears("<resource-constraint");
     // the queued messages are returned when the link has timed out
     juliet.hears("<remote-server-timeout");
-    let node = &ground.service.nodes.list[0];
+    let node = &fixture.service.nodes.list[0];
     support::wait_for("the link is given up", || node.jabiru(&["s2s"], "").contains("failed"));
     drop(peer);
 }
@@ -239,10 +239,10 @@ fn bidirectional_peer_speaks_for_its_domain_only() {
         ("romeo@b.example", "juliet@c.example", "invalid-from"),
         ("", "juliet@a.example", "improper-addressing"),
     ] {
-        let ground = ground("");
-        let mut juliet = Person::online(&ground.service, 0, "juliet");
+        let fixture = fixture("");
+        let mut juliet = Person::online(&fixture.service, 0, "juliet");
         juliet.send(&message(0));
-        let mut peer = ground.accept_after("<bidi xmlns='urn:xmpp:features:bidi'/>", "");
+        let mut peer = fixture.accept_after("<bidi xmlns='urn:xmpp:features:bidi'/>", "");
         peer.hear("<body>0.</body></message>");
         let message = |from: &str, text: &str| {
             let from = if from.is_empty() { String::new() } else { format!(" from='{from}'") };
@@ -262,7 +262,7 @@ fn bidirectional_peer_speaks_for_its_domain_only() {
 
 #[test]
 fn unrelated_dialback_answers_are_ignored() {
-    let ground = ground("dialback = true\nbidirectional = false");
+    let fixture = fixture("dialback = true\nbidirectional = false");
     let verify = |id: &str, from: &str, to: &str| {
         format!("<db:verify from='{from}' to='{to}' id='{id}' type='valid'/>")
     };
@@ -276,43 +276,43 @@ fn unrelated_dialback_answers_are_ignored() {
         // the correct answer
         &|id| verify(id, B, A),
     ] {
-        let port = ground.service.ports[0].starttls;
-        let (mut stranger, _) = Stranger::secured(port, None, B, A);
-        stranger.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
-        let mut theirs = secured(&ground.listener, &ground.theirs, (B, A), "");
+        let port = fixture.service.ports[0].starttls;
+        let (mut initiator, _) = Initiator::secured(port, None, B, A);
+        initiator.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
+        let mut theirs = secured(&fixture.listener, &fixture.theirs, (B, A), "");
         let asked = theirs.hear("</db:verify>");
         let id = asked.split_once(" id='").and_then(|(_, rest)| rest.split_once('\''));
         let words = answer(id.expect("an id").0);
         theirs.say(&words);
-        let heard = stranger.hear("<db:result");
+        let heard = initiator.hear("<db:result");
         let is_right = words == verify(id.expect("an id").0, B, A);
         assert_eq!(heard.contains("type='valid'"), is_right, "{words}: {heard}");
     }
     let failed = "jabiru_s2s_proof_failed_total 5";
-    assert!(ground.metrics().contains(failed), "{}", ground.metrics());
+    assert!(fixture.metrics().contains(failed), "{}", fixture.metrics());
 }
 
 #[test]
 fn idle_connection_is_closed() {
-    let ground = ground("idle_timeout = '1s'");
-    let mut juliet = Person::online(&ground.service, 0, "juliet");
+    let fixture = fixture("idle_timeout = '1s'");
+    let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
-    let mut peer = ground.accept("");
+    let mut peer = fixture.accept("");
     peer.hear("<body>0.</body></message>");
     peer.hear("</stream:stream>");
     drop(peer);
-    let node = &ground.service.nodes.list[0];
+    let node = &fixture.service.nodes.list[0];
     support::wait_for("there is none", || node.jabiru(&["s2s", "--json"], "").trim() == "[]");
     // the next message opens another one
     juliet.send(&message(1));
-    ground.accept("").hear("<body>1.</body></message>");
+    fixture.accept("").hear("<body>1.</body></message>");
     assert!(!juliet.heard_till_now().contains("type='error'"));
 }
 
 #[test]
 fn queued_stanzas_are_returned_after_a_timeout() {
     // the server accepts the connection, and sends nothing
-    let late = ground("queue_time_max = '1s'");
+    let late = fixture("queue_time_max = '1s'");
     let mut juliet = Person::online(&late.service, 0, "juliet");
     juliet.send(&message(0));
     juliet.hears("id='m0' type='error'");
@@ -323,7 +323,7 @@ fn queued_stanzas_are_returned_after_a_timeout() {
     let metrics = late.metrics();
     assert!(metrics.contains("links_failed_total{reason=\"unreachable\"} 1"), "{metrics}");
     assert!(metrics.contains("s2s_manager_returned_total{reason=\"unreachable\"} 2"), "{metrics}");
-    let unwanted = ground("block = ['b.example']");
+    let unwanted = fixture("block = ['b.example']");
     let mut juliet = Person::online(&unwanted.service, 0, "juliet");
     juliet.send(&message(0));
     juliet.hears("id='m0' type='error'");

@@ -9,11 +9,11 @@ use crate::support::raw::{HEADER, Raw};
 use crate::support::{DOMAIN, Node, Nodes, run, wait_for};
 
 /// Runs a command on a node. Returns its exit code and its output.
-pub(crate) fn said(node: &Node, args: &[&str]) -> (i32, String) {
-    said_with(node, args, "")
+pub(crate) fn run_command(node: &Node, args: &[&str]) -> (i32, String) {
+    run_command_with(node, args, "")
 }
 
-fn said_with(node: &Node, args: &[&str], input: &str) -> (i32, String) {
+fn run_command_with(node: &Node, args: &[&str], input: &str) -> (i32, String) {
     let socket = format!("--socket={}", node.socket());
     let (command, rest) = args.split_first().expect("a command");
     let output = run(&[&[*command, socket.as_str()], rest].concat(), input);
@@ -23,7 +23,7 @@ fn said_with(node: &Node, args: &[&str], input: &str) -> (i32, String) {
 
 #[track_caller]
 pub(crate) fn check(node: &Node, args: &[&str], code: i32, words: &str) {
-    let (exit, text) = said(node, args);
+    let (exit, text) = run_command(node, args);
     assert_eq!(exit, code, "{args:?}: {text}");
     assert!(text.contains(words), "{args:?}: no {words:?} in {text}");
 }
@@ -73,7 +73,7 @@ fn removed_account_leaves_nothing_behind() {
     check(n1, &["roster", "romeo@localhost"], 0, "juliet@localhost  Julia  both");
     check(n0, &["send", "nurse@localhost", "romeo@localhost", "hush"], 0, "sent");
     wait_for("it is stored", || {
-        said(n1, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
+        run_command(n1, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
     });
     let vcard = nodes.folder.path().join("vcard");
     fs::write(&vcard, "<vCard xmlns='vcard-temp'><FN>Romeo</FN></vCard>\n").expect("writable");
@@ -117,7 +117,7 @@ fn interrupted_removal_is_completed() {
     check(node, &[&["roster", "romeo@localhost"][..], &both].concat(), 0, "in its roster");
     check(node, &["send", "juliet@localhost", "romeo@localhost", "hush"], 0, "sent");
     wait_for("it is stored", || {
-        said(node, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
+        run_command(node, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
     });
     nodes.list[0].stop();
     {
@@ -139,7 +139,7 @@ fn interrupted_removal_is_completed() {
     let node = &nodes.list[0];
     wait_for("it is removed", || node.log().contains("account removed"));
     check(node, &["user", "list"], 0, "juliet@localhost\n");
-    let roster = || said(node, &["roster", "juliet@localhost", "list"]).1;
+    let roster = || run_command(node, &["roster", "juliet@localhost", "list"]).1;
     wait_for("juliet knows", || roster().contains("none"));
     nodes.account("romeo", "secret");
     check(node, &["roster", "romeo@localhost"], 0, "0 contacts");
@@ -164,17 +164,17 @@ fn banned_account_cannot_log_in() {
         assert!(wrong.contains("<not-authorized/>"), "nobody learns it without the password");
     }
     check(n1, &["ban"], 0, "romeo@localhost");
-    let (_, list) = said(n1, &["ban", "--json"]);
+    let (_, list) = run_command(n1, &["ban", "--json"]);
     let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
     assert_eq!(list[0]["account"], "romeo@localhost");
     assert_eq!(list[0]["reason"], "spam");
     // a new password does not lift the ban, and messages are stored as for other offline accounts
-    let (exit, text) = said_with(n0, &["user", "password", "romeo@localhost"], "secret\n");
+    let (exit, text) = run_command_with(n0, &["user", "password", "romeo@localhost"], "secret\n");
     assert_eq!(exit, 0, "{text}");
     assert!(answer_to_plain(n0, "romeo", "secret").contains("<account-disabled/>"));
     check(n0, &["send", "juliet@localhost", "romeo@localhost", "hello"], 0, "sent");
     wait_for("it is stored", || {
-        said(n0, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
+        run_command(n0, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
     });
     check(n1, &["unban", "romeo@localhost"], 0, "may be used again (on 2 nodes)");
     check(n0, &["unban", "romeo@localhost"], 0, "romeo@localhost was not banned");
@@ -213,7 +213,7 @@ fn roster_commands_change_both_sides() {
     });
     assert!(!heard.contains("<presence from='romeo@localhost/here'"), "she does not see him");
     add("to");
-    let (_, list) = said(n0, &["roster", "juliet@localhost", "list", "--json"]);
+    let (_, list) = run_command(n0, &["roster", "juliet@localhost", "list", "--json"]);
     let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
     assert_eq!(list[0]["jid"], "romeo@localhost");
     assert_eq!(list[0]["subscription"], "from");
@@ -225,7 +225,7 @@ fn roster_commands_change_both_sides() {
     check(n0, &remove, 0, "has juliet@localhost no longer in its roster");
     check(n0, &remove, 1, "romeo@localhost: there is no such contact");
     wait_for("she shows herself no more", || {
-        said(n1, &["roster", "juliet@localhost"]).1.contains("none")
+        run_command(n1, &["roster", "juliet@localhost"]).1.contains("none")
     });
     let long = "x".repeat(1_024);
     for (args, words) in [
@@ -252,9 +252,9 @@ fn offline_messages_are_counted_and_deleted() {
         check(n0, &["send", "juliet@localhost/a", "romeo@localhost", text], 0, "sent");
     }
     wait_for("they are stored", || {
-        said(n1, &["offline", "romeo@localhost", "count"]) == (0, "2\n".into())
+        run_command(n1, &["offline", "romeo@localhost", "count"]) == (0, "2\n".into())
     });
-    let (_, list) = said(n1, &["offline", "romeo@localhost", "list", "--json"]);
+    let (_, list) = run_command(n1, &["offline", "romeo@localhost", "list", "--json"]);
     assert!(!list.contains("one"), "{list}");
     let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
     assert_eq!(list[0]["from"], "juliet@localhost/a");
@@ -303,14 +303,14 @@ fn send_and_announce_reach_other_nodes() {
     assert!(romeo.hear("</message>").contains("type='headline'"));
     let stanza = "<iq type='get' id='v' from='juliet@localhost/here' to='localhost'>\
                   <query xmlns='jabber:iq:version'/></iq>\n";
-    let (exit, text) = said_with(n0, &["send", "--stanza", "-"], stanza);
+    let (exit, text) = run_command_with(n0, &["send", "--stanza", "-"], stanza);
     assert_eq!(exit, 0, "{text}");
     assert!(juliet.hear("</iq>").contains("Jabiru"), "the answer goes to whoever seemed to ask");
     let info = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
     let stanza = format!(
         "<iq type='get' id='u' from='juliet@localhost/here' to='upload.localhost'>{info}</iq>"
     );
-    let (exit, text) = said_with(n0, &["send", "--stanza", "-"], &stanza);
+    let (exit, text) = run_command_with(n0, &["send", "--stanza", "-"], &stanza);
     assert_eq!(exit, 0, "{text}");
     assert!(juliet.hear("</iq>").contains("category='store'"), "it is a service of the server");
 
@@ -336,10 +336,11 @@ fn send_and_announce_reach_other_nodes() {
     }
     check(n0, &["send", "romeo@localhost"], 2, "required");
     for stanza in ["", "<x/>", "<message>", "<message/><message/>"] {
-        let (exit, text) = said_with(n0, &["send", "--stanza", "-"], stanza);
+        let (exit, text) = run_command_with(n0, &["send", "--stanza", "-"], stanza);
         assert!(exit == 1 && text.contains("not one stanza"), "{stanza}: {text}");
     }
-    let (exit, text) = said_with(n0, &["send", "--stanza", "-"], "<message to='a@localhost'/>");
+    let (exit, text) =
+        run_command_with(n0, &["send", "--stanza", "-"], "<message to='a@localhost'/>");
     assert!(exit == 1 && text.contains("`from`"), "{text}");
 }
 
@@ -351,7 +352,7 @@ fn ban_reaches_a_node_that_was_frozen() {
     let mut romeo = online(n1, "romeo");
     n1.signal("-STOP");
     wait_for("the others give it up", || n0.verdict().as_deref() == Some("1 node, alone"));
-    let banned = said(n0, &["ban", "romeo@localhost"]);
+    let banned = run_command(n0, &["ban", "romeo@localhost"]);
     n1.signal("-CONT");
     assert_eq!(banned, (0, "romeo@localhost is banned (on 1 node)\n".into()));
     let last = romeo.rest();
@@ -373,7 +374,7 @@ fn scram_sha_512_is_prepared_only_if_configured() {
             node.start();
         }
         assert!(Raw::direct(node).is_admitted("romeo", "secret"));
-        let listed = said(node, &["user", "list", "--without-scram-sha-512"]);
+        let listed = run_command(node, &["user", "list", "--without-scram-sha-512"]);
         assert_eq!(listed, (0, lacking.into()), "{setting:?}");
     }
 }
@@ -384,14 +385,14 @@ fn scram_sha_512_works_once_the_account_has_keys() {
     let mechanisms = "mechanisms = [\"SCRAM-SHA-512\", \"SCRAM-SHA-256\", \"PLAIN\"]";
     let nodes = Nodes::start_with(2, mechanisms);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
-    let lacking = |node: &Node| said(node, &["user", "list", "--without-scram-sha-512"]);
+    let lacking = |node: &Node| run_command(node, &["user", "list", "--without-scram-sha-512"]);
     let strong = |node: &Node, user: &str, password: &str| {
         let mechanism = (HashFunction::Sha512, "SCRAM-SHA-512");
         Raw::direct(node).scram_by(mechanism, DOMAIN, (user, password), "here");
     };
     nodes.account("romeo", "secret");
     strong(n1, "romeo", "secret");
-    let (exit, text) = said_with(n1, &["user", "password", "romeo@localhost"], "other");
+    let (exit, text) = run_command_with(n1, &["user", "password", "romeo@localhost"], "other");
     assert_eq!(exit, 0, "{text}");
     strong(n0, "romeo", "other");
 
@@ -424,7 +425,7 @@ fn scram_sha_512_works_once_the_account_has_keys() {
     fs::write(&file, moved).expect("writable");
     check(n0, &["import", file.to_str().expect("text")], 0, "2 accounts");
     strong(n0, "friar", "secret");
-    let exported = said(n0, &["export", "friar@localhost"]).1;
+    let exported = run_command(n0, &["export", "friar@localhost"]).1;
     assert!(exported.contains("r9z/nZUq8fze2w1B"), "{exported}");
     wait_for("it is there", || lacking(n1) == (0, "nurse@localhost\n".into()));
     assert!(Raw::direct(n1).is_admitted("nurse", "secret"));

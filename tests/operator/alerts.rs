@@ -67,9 +67,9 @@ impl Prometheus {
     fn ask(&self, query: &str) -> Option<String> {
         let server = format!("http://127.0.0.1:{}", self.1);
         let mut promtool = Command::new("promtool");
-        let said = deadline::output(promtool.args(["query", "instant", &server, query]), "");
-        let text = String::from_utf8_lossy(&said.stdout).trim().to_owned();
-        (said.status.success() && !text.is_empty()).then_some(text)
+        let printed = deadline::output(promtool.args(["query", "instant", &server, query]), "");
+        let text = String::from_utf8_lossy(&printed.stdout).trim().to_owned();
+        (printed.status.success() && !text.is_empty()).then_some(text)
     }
 }
 

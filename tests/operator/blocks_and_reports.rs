@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
-use crate::said;
+use crate::run_command;
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, wait_for};
 
@@ -47,7 +47,7 @@ fn blocked_address_loses_its_sessions_on_all_nodes() {
     n1.jabiru(&["unblock", "127.0.0.7"], "");
     wait_for("it may come again", || {
         let socket = n0.socket();
-        said(&["block", "--socket", &socket], "").1.lines().count() == 1
+        run_command(&["block", "--socket", &socket], "").1.lines().count() == 1
     });
     let mut again = from(n1, "127.0.0.7");
     again.bind("romeo", "secret", "again");
@@ -57,7 +57,8 @@ fn blocked_address_loses_its_sessions_on_all_nodes() {
 fn blocks_expire_and_cannot_target_the_service() {
     let nodes = Nodes::start(1);
     let socket = nodes.list[0].socket();
-    let block = |words: &[&str]| said(&[&["block", "--socket", &socket], words].concat(), "");
+    let block =
+        |words: &[&str]| run_command(&[&["block", "--socket", &socket], words].concat(), "");
     for (target, why) in [
         ("localhost", "is served by this cluster itself"),
         ("conference.localhost", "is served by this cluster itself"),
@@ -72,7 +73,8 @@ fn blocks_expire_and_cannot_target_the_service() {
     assert_eq!(block(&["x.example", "--for", "0s"]).0, 1);
     assert_eq!(block(&["x.example", "--for", "1s"]), (0, "x.example is blocked for 1s\n".into()));
     assert_eq!(block(&["a@x.example", "--for", "1s"]).0, 0);
-    let (_, text) = said(&["s2s", "block", "y.example", "--for", "1d", "--socket", &socket], "");
+    let (_, text) =
+        run_command(&["s2s", "block", "y.example", "--for", "1d", "--socket", &socket], "");
     assert_eq!(text, "y.example is blocked for 1d\n");
     wait_for("two have ended", || block(&[]).1.lines().count() == 2);
     assert!(block(&[]).1.contains("y.example"));

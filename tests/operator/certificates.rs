@@ -6,7 +6,7 @@ use std::fs;
 use rcgen::{CertificateParams, KeyPair};
 use time::{Duration, OffsetDateTime};
 
-use crate::said;
+use crate::run_command;
 use crate::support::{Nodes, wait_for};
 
 #[test]
@@ -27,12 +27,12 @@ fn expired_certificate_is_reported() {
 
     let config = node.folder.join("jabiru.toml");
     let config = config.to_str().expect("text");
-    let (exit, text) = said(&["check", "-c", config], "");
+    let (exit, text) = run_command(&["check", "-c", config], "");
     assert_eq!(exit, 0, "the node can start: {text}");
     assert!(text.contains("cert.pem ended on") && text.contains("not all is well"), "{text}");
 
     node.start();
-    let (exit, text) = said(&["status", "--socket", &node.socket()], "");
+    let (exit, text) = run_command(&["status", "--socket", &node.socket()], "");
     assert_eq!(exit, 1, "{text}");
     assert!(text.contains("n0: the certificate ") && text.contains("renew it"), "{text}");
     let left = || {
@@ -48,7 +48,7 @@ fn expired_certificate_is_reported() {
     for file in ["cert.pem", "key.pem"] {
         fs::copy(tls.join(file), node.folder.join(file)).expect("ours");
     }
-    wait_for("it is read", || said(&["status", "--socket", &node.socket()], "").0 == 0);
+    wait_for("it is read", || run_command(&["status", "--socket", &node.socket()], "").0 == 0);
     assert!(left() > 86_400.0);
 }
 
@@ -57,7 +57,7 @@ fn missing_certificate_for_chat_rooms_is_reported() {
     let nodes = Nodes::prepare(1, "");
     let config = nodes.list[0].folder.join("jabiru.toml");
     let config = config.to_str().expect("text");
-    let (exit, text) = said(
+    let (exit, text) = run_command(
         &[
             "check",
             "-c",

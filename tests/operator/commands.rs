@@ -9,7 +9,7 @@ use jabiru::session_manager::auth::config as auth;
 
 use crate::support::raw::Raw;
 use crate::support::{self, JABIRU, Nodes, SOON, succeed, wait_for};
-use crate::{check, said};
+use crate::{check, run_command};
 
 #[test]
 fn invalid_commands_are_explained() {
@@ -54,7 +54,8 @@ fn cookie_file_is_private_and_never_overwritten() {
 fn user_commands_add_change_list_and_remove() {
     let nodes = Nodes::start(2);
     let socket = format!("--socket={}", nodes.list[0].socket());
-    let user = |words: &[&str], input: &str| said(&[&["user", &socket], words].concat(), input);
+    let user =
+        |words: &[&str], input: &str| run_command(&[&["user", &socket], words].concat(), input);
     assert_eq!(
         user(&["add", "romeo@localhost"], "r0m30\n"),
         (0, "romeo@localhost added (on 2 nodes)\n".into())
@@ -90,7 +91,7 @@ fn status_lists_nodes() {
     let mut text = String::new();
     // the tables of new nodes may differ for a moment
     wait_for("all agree", || {
-        text = said(&["status", "--socket", &nodes.list[1].socket()], "").1;
+        text = run_command(&["status", "--socket", &nodes.list[1].socket()], "").1;
         text.contains("all agree")
     });
     let lines: Vec<_> = text.lines().collect();

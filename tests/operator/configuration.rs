@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::said;
+use crate::run_command;
 use crate::support::{JABIRU, Nodes, deadline, succeed};
 
 /// A folder with all files that a configuration needs.
@@ -23,7 +23,7 @@ const TLS: &str = "[[tls]]\ncertificate = 'tls/cert.pem'\nkey = 'tls/key.pem'\n"
 fn checked(folder: &Path, text: &[u8]) -> (i32, String) {
     let file = folder.join("jabiru.toml");
     fs::write(&file, text).expect("writable");
-    let (exit, text) = said(&["check", "-c", file.to_str().expect("text")], "");
+    let (exit, text) = run_command(&["check", "-c", file.to_str().expect("text")], "");
     (exit, text.replace(&format!("{}/", folder.display()), ""))
 }
 
@@ -98,9 +98,9 @@ fn socket_option_in_any_position_and_closed_pipes() {
     nodes.account("romeo", "secret");
     let socket = nodes.list[0].socket();
     for words in [["user", "--socket", &socket, "list"], ["user", "list", "--socket", &socket]] {
-        assert_eq!(said(&words, ""), (0, "romeo@localhost\n".into()));
+        assert_eq!(run_command(&words, ""), (0, "romeo@localhost\n".into()));
     }
-    assert_eq!(said(&["ban", "--socket", &socket], "").0, 0);
+    assert_eq!(run_command(&["ban", "--socket", &socket], "").0, 0);
     for words in [&["user", "list", "--socket", &socket][..], &["completions", "bash"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         // as `| head` when it has seen enough

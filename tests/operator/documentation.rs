@@ -20,7 +20,7 @@ fn protocols_page_lists_the_announced_features() {
         &jabiru::config::Config::default(),
         &room,
     );
-    let said: BTreeSet<String> = im
+    let printed: BTreeSet<String> = im
         .iter()
         .chain(&xep)
         .chain(&own)
@@ -31,5 +31,5 @@ fn protocols_page_lists_the_announced_features() {
     let cells = table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next());
     let written: BTreeSet<String> =
         cells.filter(|cell| !UNSAID.contains(cell)).map(Into::into).collect();
-    assert_eq!(written, said);
+    assert_eq!(written, printed);
 }

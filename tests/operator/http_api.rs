@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::said;
+use crate::run_command;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes, SOON, deadline, free_port, wait_for};
 
@@ -323,19 +323,22 @@ fn tokens_are_limited_by_scope_and_time() {
     check(ports[1], "GET /accounts", other, None, 200);
 
     let socket = format!("--socket={}", nodes.list[1].socket());
-    let listed = said(&["api", &socket, "token", "list", "--json"], "").1;
+    let listed = run_command(&["api", &socket, "token", "list", "--json"], "").1;
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let id = other.split('_').nth(1).expect("an id");
     let listed = listed.as_array().expect("a list");
     let of = listed.iter().find(|one| one["id"] == id).expect("it is there");
     assert_eq!((&of["name"], &of["scopes"]), (&json!("other"), &json!(["accounts:read"])));
-    assert!(said(&["api", &socket, "token", "list"], "").1.contains("over"), "one has ended");
-    let (exit, text) = said(&["api", &socket, "token", "remove", id], "");
+    assert!(
+        run_command(&["api", &socket, "token", "list"], "").1.contains("over"),
+        "one has ended"
+    );
+    let (exit, text) = run_command(&["api", &socket, "token", "remove", id], "");
     assert_eq!(exit, 0, "{text}");
     check(ports[0], "GET /accounts", other, None, 401);
-    let (exit, text) = said(&["api", &socket, "token", "remove", id], "");
+    let (exit, text) = run_command(&["api", &socket, "token", "remove", id], "");
     assert!(exit == 1 && text.contains("there is no token"), "{text}");
-    assert_eq!(said(&["api", &socket, "token", "add", "x", "--scope", "all"], "").0, 2);
+    assert_eq!(run_command(&["api", &socket, "token", "add", "x", "--scope", "all"], "").0, 2);
     let secret = other.rsplit('_').next().expect("a secret");
     assert!(!nodes.list.iter().any(|node| node.log().contains(secret)));
 }

@@ -15,7 +15,7 @@ use crate::support::disk::SmallDisk;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
 use crate::support::{DOMAIN, Node, Nodes, SOON, wait_for};
-use crate::{check, said};
+use crate::{check, run_command};
 
 /// Archives that keep messages of any age: those in the files have a fixed date.
 const ARCHIVE: &str = "[archive]\nenabled = true\nkeep = \"36500d\"";
@@ -50,7 +50,7 @@ fn moved(what: &str) -> TempDir {
 
 pub(crate) fn import(nodes: &Nodes, args: &[&str]) -> (i32, String) {
     let socket = format!("--socket={}", nodes.list[0].socket());
-    said(&[&["import", &socket][..], args].concat(), "")
+    run_command(&[&["import", &socket][..], args].concat(), "")
 }
 
 /// Users log in with their old passwords, and have their old data.
@@ -99,7 +99,7 @@ fn accounts_from_prosody_and_ejabberd() {
         let args = [&[path][..], more].concat();
         let dry = import(&nodes, &[&args[..], &["--dry-run"]].concat());
         assert!(dry.0 == 0 && dry.1.contains("would be taken over"), "{dry:?}");
-        assert_eq!(said(&["user", "--socket", &nodes.list[0].socket(), "list"], "").1, "");
+        assert_eq!(run_command(&["user", "--socket", &nodes.list[0].socket(), "list"], "").1, "");
         let (exit, text) = import(&nodes, &args);
         assert_eq!(exit, 0, "{what} {file}: {text}");
         all_is_there(&nodes);
@@ -119,10 +119,10 @@ fn accounts_from_prosody_and_ejabberd() {
         let socket = format!("--socket={}", nodes.list[0].socket());
         let remove =
             ["roster", &socket, &format!("romeo@{DOMAIN}"), "remove", "tybalt@elsewhere.example"];
-        assert_eq!(said(&remove, "").0, 0);
+        assert_eq!(run_command(&remove, "").0, 0);
         let (exit, text) = import(&nodes, &args);
         assert!(exit == 0 && text.contains("were here already"), "{text}");
-        let roster = said(&["roster", &socket, &format!("romeo@{DOMAIN}")], "").1;
+        let roster = run_command(&["roster", &socket, &format!("romeo@{DOMAIN}")], "").1;
         assert!(!roster.contains("tybalt"), "{roster}");
     }
 }
@@ -170,7 +170,7 @@ fn archives_of_rooms_are_imported() {
         let file = folder.path().join("export.xml");
         let file = file.to_str().expect("text");
         let export = ["export", "--socket", &nodes.list[1].socket(), "--output", file];
-        assert_eq!(said(&export, ""), (0, String::new()));
+        assert_eq!(run_command(&export, ""), (0, String::new()));
         let other = Nodes::start_with(1, ARCHIVE);
         assert_eq!(import(&other, &[file]).0, 0);
         let found = archive_of_hall(&other.list[0], "romeo", "r0m30 ünd");
@@ -307,10 +307,10 @@ fn skipped_data_is_reported_with_its_place() {
         ("text", "SELECT 1;\n", "text: no accounts, chat rooms or data of them\n"),
         ("none", &no_users, "none: no accounts, chat rooms or data of them\n"),
     ] {
-        let (exit, said) = import(&nodes, &[&write(name, text)]);
-        assert!(exit == 1 && said.contains(words), "{said}");
+        let (exit, printed) = import(&nodes, &[&write(name, text)]);
+        assert!(exit == 1 && printed.contains(words), "{printed}");
     }
-    let list = said(&["user", "--socket", &nodes.list[0].socket(), "list"], "").1;
+    let list = run_command(&["user", "--socket", &nodes.list[0].socket(), "list"], "").1;
     assert_eq!(list, format!("new@{DOMAIN}\nromeo@{DOMAIN}\n"));
 }
 
@@ -322,7 +322,7 @@ fn list_with_accounts_that_are_left_out_fails() {
     let add = |lines: &str| {
         fs::write(&path, lines.replace("DOMAIN", DOMAIN)).expect("writable");
         let (socket, path) = (nodes.list[0].socket(), path.to_str().expect("text"));
-        said(&["user", "--socket", &socket, "add", "--list", path], "")
+        run_command(&["user", "--socket", &socket, "add", "--list", path], "")
     };
     let (exit, text) = add("account,password\njuliet@DOMAIN,x\nnurse@DOMAIN,\nromeo,x\n");
     assert!(exit == 1 && text.contains("1 account taken over, 2 left out\n"), "{text}");
@@ -365,7 +365,7 @@ fn messages_of_one_second_keep_their_order() {
     let (exit, text) = import(&nodes, &[path.to_str().expect("text")]);
     assert_eq!(exit, 0, "{text}");
     let socket = nodes.list[0].socket();
-    let exported = said(&["export", "--socket", &socket, &format!("nurse@{DOMAIN}")], "").1;
+    let exported = run_command(&["export", "--socket", &socket, &format!("nurse@{DOMAIN}")], "").1;
     for text in ["waiting", "archived"] {
         let place = |number| exported.find(&format!("<body>{text} {number} "));
         let places: Vec<Option<usize>> = (0..count).map(place).collect();
@@ -382,7 +382,8 @@ fn export_can_be_imported() {
     let file = folder.path().join("export.xml");
     let file = file.to_str().expect("text");
     let socket = first.list[0].socket();
-    let export = |args: &[&str]| said(&[&["export", "--socket", &socket][..], args].concat(), "");
+    let export =
+        |args: &[&str]| run_command(&[&["export", "--socket", &socket][..], args].concat(), "");
     // an existing file loses its read permissions, as the export contains password keys
     fs::write(file, "old").expect("writable");
     fs::set_permissions(file, fs::Permissions::from_mode(0o644)).expect("ours");
@@ -396,8 +397,10 @@ fn export_can_be_imported() {
     assert_eq!(import(&second, &[file]).0, 0);
     all_is_there(&second);
     let socket = second.list[1].socket();
-    let rooms =
-        said(&["export", "--socket", &socket, "--domain", &format!("conference.{DOMAIN}")], "");
+    let rooms = run_command(
+        &["export", "--socket", &socket, "--domain", &format!("conference.{DOMAIN}")],
+        "",
+    );
     assert!(rooms.1.contains("The Hall") && rooms.1.contains("affiliation='owner'"), "{rooms:?}");
 }
 
@@ -441,7 +444,7 @@ fn archive_preferences_are_imported() {
     check_preferences(&nodes.list[1]);
     let exported = path("export.xml");
     let export = ["export", "--socket", &nodes.list[0].socket(), "--output", &exported];
-    assert_eq!(said(&export, ""), (0, String::new()));
+    assert_eq!(run_command(&export, ""), (0, String::new()));
     let other = Nodes::start_with(1, ARCHIVE);
     assert_eq!(import(&other, &[&exported]).0, 0);
     check_preferences(&other.list[0]);
@@ -469,8 +472,9 @@ fn refused_account_changes_nothing_of_an_existing_one() {
     let (exit, text) = import(&nodes, &[&files[0], &files[1], "--domain", DOMAIN]);
     assert!(exit == 1 && text.contains("1 account taken over, 1 left out"), "{text}");
     let socket = nodes.list[0].socket();
-    let all =
-        |name: &str| said(&["export", "--socket", &socket, &format!("{name}@{DOMAIN}")], "").1;
+    let all = |name: &str| {
+        run_command(&["export", "--socket", &socket, &format!("{name}@{DOMAIN}")], "").1
+    };
     assert!(!all("nurse").contains("to romeo"), "{}", all("nurse"));
     assert!(all("juliet").contains("to romeo"), "{}", all("juliet"));
     // with the right password, everything is imported
@@ -490,7 +494,7 @@ fn archive_is_imported_again_after_its_account_was_removed() {
     for _ in 0..2 {
         let (exit, text) = import(&nodes, &[&file, "--domain", DOMAIN]);
         assert!(exit == 0 && text.contains("1 account taken over"), "{text}");
-        let exported = said(&["export", "--socket", &socket, &nurse], "").1;
+        let exported = run_command(&["export", "--socket", &socket, &nurse], "").1;
         assert!(exported.contains("to romeo"), "{exported}");
         check(&["user", "--socket", &socket, "remove", &nurse], 0, "removed");
     }
@@ -523,8 +527,10 @@ fn parts_of_an_account_need_its_ticket() {
     assert_eq!(taken[0]["outcome"], why, "{taken}");
     let taken = ask(serde_json::json!([part(Some("x"), "B", &none), part(None, "C", &none)]));
     assert_eq!((&taken[1]["outcome"], &taken[0]["ticket"]), (&why, &none), "{taken}");
-    let vcard =
-        || said(&["vcard", "--socket", &nodes.list[0].socket(), &format!("nurse@{DOMAIN}")], "").1;
+    let vcard = || {
+        run_command(&["vcard", "--socket", &nodes.list[0].socket(), &format!("nurse@{DOMAIN}")], "")
+            .1
+    };
     assert!(vcard().contains("has no vCard"), "{}", vcard());
     let password = serde_json::json!([{
         "account": format!("nurse@{DOMAIN}"), "password": "another", "elements": [],
@@ -608,7 +614,8 @@ fn closed_room_is_not_exported() {
     let folder = moved("prosody");
     assert_eq!(import(&nodes, &[folder.path().to_str().expect("text")]).0, 0);
     let (socket, room) = (nodes.list[0].socket(), format!("hall@conference.{DOMAIN}"));
-    let export = |args: &[&str]| said(&[&["export", "--socket", &socket][..], args].concat(), "");
+    let export =
+        |args: &[&str]| run_command(&[&["export", "--socket", &socket][..], args].concat(), "");
     assert!(export(&[]).1.contains("The Hall"));
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "r0m30 ünd", "new");
@@ -646,7 +653,7 @@ fn accounts_with_vcards(folder: &TempDir, count: usize, vcard_bytes: usize) -> S
 
 /// Number of accounts that have their vCard.
 fn count_vcards(node: &Node) -> usize {
-    said(&["export", "--socket", &node.socket()], "").1.matches("<NOTE>").count()
+    run_command(&["export", "--socket", &node.socket()], "").1.matches("<NOTE>").count()
 }
 
 #[test]
@@ -675,7 +682,7 @@ fn import_goes_on_when_a_node_is_killed() {
     let file = accounts_with_vcards(&folder, 200, 1_000);
     let socket = nodes.list[0].socket();
     let (exit, text) = std::thread::scope(|scope| {
-        let importing = scope.spawn(|| said(&["import", "--socket", &socket, &file], ""));
+        let importing = scope.spawn(|| run_command(&["import", "--socket", &socket, &file], ""));
         wait_for("some accounts are there", || !nodes.list[1].accounts().is_empty());
         nodes.list[2].kill();
         importing.join().expect("no panic")
@@ -725,6 +732,6 @@ fn accounts_without_passwords_keep_their_data() {
     let nodes = Nodes::start_with(1, service);
     let (exit, text) = import(&nodes, &args);
     assert!(exit == 0 && text.contains("2 accounts taken over\n"), "{text}");
-    let exported = said(&["export", "--socket", &nodes.list[0].socket()], "").1;
+    let exported = run_command(&["export", "--socket", &nodes.list[0].socket()], "").1;
     assert_eq!(exported.matches("nurse@localhost").count(), 2, "{exported}");
 }

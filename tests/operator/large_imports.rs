@@ -8,7 +8,7 @@ use std::time::Instant;
 use crate::old_servers::{OldServer, ROOMS, for_each, password};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes};
-use crate::{import, said};
+use crate::{import, run_command};
 
 /// Default number of accounts.
 const ACCOUNTS: usize = 100;
@@ -63,10 +63,10 @@ fn log_in(nodes: &Nodes, number: usize) {
     if number.is_multiple_of(ROOMS) {
         let room = format!("room{number}@conference.{DOMAIN}");
         let query = "<query xmlns='urn:xmpp:mam:2'/>";
-        let said = ask(&format!("<iq type='set' id='a' to='{room}'>{query}</iq>"), "id='a'");
+        let printed = ask(&format!("<iq type='set' id='a' to='{room}'>{query}</iq>"), "id='a'");
         for (nick, text) in [("host", "welcome"), ("guest", "thank you")] {
-            assert!(said.contains(&format!("from='{room}/{nick}'")), "{room}: {said}");
-            assert!(said.contains(&format!("<body>{text}</body>")), "{room}: {said}");
+            assert!(printed.contains(&format!("from='{room}/{nick}'")), "{room}: {printed}");
+            assert!(printed.contains(&format!("<body>{text}</body>")), "{room}: {printed}");
         }
         let join = "<x xmlns='http://jabber.org/protocol/muc'/>";
         let entered = ask(&format!("<presence to='{room}/me'>{join}</presence>"), "code='110'");
@@ -139,7 +139,7 @@ fn large_list_of_accounts_is_imported() {
     let nodes = Nodes::start(3);
     let socket = nodes.list[0].socket();
     let path = path.to_str().expect("text");
-    let add = || said(&["user", "--socket", &socket, "add", "--list", path], "");
+    let add = || run_command(&["user", "--socket", &socket, "add", "--list", path], "");
     let threads = || {
         let status = fs::read_to_string(format!("/proc/{}/status", nodes.list[0].id()));
         let status = status.expect("it runs");

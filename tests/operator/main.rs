@@ -31,7 +31,7 @@ mod top;
 use self::support::run;
 
 /// Runs a command. Returns its exit code and its output.
-fn said(args: &[&str], input: &str) -> (i32, String) {
+fn run_command(args: &[&str], input: &str) -> (i32, String) {
     let output = run(args, input);
     let text = [output.stdout, output.stderr].concat();
     (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&text).into_owned())
@@ -39,7 +39,7 @@ fn said(args: &[&str], input: &str) -> (i32, String) {
 
 #[track_caller]
 fn check(args: &[&str], code: i32, words: &str) {
-    let (exit, text) = said(args, "");
+    let (exit, text) = run_command(args, "");
     assert_eq!(exit, code, "{args:?}: {text}");
     assert!(text.contains(words), "{args:?}: no {words:?} in {text}");
 }

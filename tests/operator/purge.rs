@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::http_api::{ALL, check as ask, nodes, token};
-use crate::said;
+use crate::run_command;
 use crate::support::raw::Raw;
 use crate::support::wait_for;
 
@@ -20,7 +20,7 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
         romeo.say(b"<message to='juliet@localhost' type='chat'><body>x</body></message>");
     }
     let socket = format!("--socket={}", nodes.list[1].socket());
-    let run = |words: &[&str]| said(&[&[words[0], &socket], &words[1..]].concat(), "");
+    let run = |words: &[&str]| run_command(&[&[words[0], &socket], &words[1..]].concat(), "");
     // each message is in two archives
     let dry = ["purge", "archives", "--older-than", "0s", "--dry-run"];
     wait_for("they are archived", || run(&dry).1.contains("6 messages would be deleted"));
@@ -46,7 +46,7 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     assert!(run(&["user", "show", "romeo@localhost"]).1.contains("online"));
     let check = |password: &str| {
         let words = ["user", &socket, "check", "romeo@localhost"];
-        said(&words, password).0
+        run_command(&words, password).0
     };
     assert_eq!((check("secret"), check("wrong")), (0, 1));
     let old = json!({ "inactive_days": 0, "is_dry_run": true }).to_string();

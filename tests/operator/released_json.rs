@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::accounts::{check, online, said};
+use crate::accounts::{check, online, run_command};
 use crate::support::Nodes;
 
 /// A command, the place of the objects in its output, and the fields of each object: a name and the
@@ -53,12 +53,12 @@ fn released_json_fields_remain() {
     check(node, &["roster", "romeo@localhost", "add", "juliet@localhost"], 0, "in its roster");
     check(node, &["send", "romeo@localhost", "juliet@localhost", "wait"], 0, "sent");
     crate::support::wait_for("the message is stored", || {
-        said(node, &["offline", "juliet@localhost", "count"]) == (0, "1\n".into())
+        run_command(node, &["offline", "juliet@localhost", "count"]) == (0, "1\n".into())
     });
     // until then, `jabiru status` fails
     nodes.wait_until_all_agree();
     for (command, place, fields) in RELEASED {
-        let (exit, text) = said(node, &[command, &["--json"]].concat());
+        let (exit, text) = run_command(node, &[command, &["--json"]].concat());
         assert_eq!(exit, 0, "{command:?}: {text}");
         let json: Value = serde_json::from_str(&text).expect("JSON");
         let found = json.pointer(place).unwrap_or(&json);

@@ -1,6 +1,6 @@
 //! The node reads its configuration again while it runs.
 
-use crate::said;
+use crate::run_command;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, wait_for};
 
@@ -13,7 +13,7 @@ fn is_verbose(node: &Node) -> bool {
 }
 
 fn reload(node: &Node) -> (i32, String) {
-    said(&["reload", "--socket", &node.socket()], "")
+    run_command(&["reload", "--socket", &node.socket()], "")
 }
 
 #[test]
@@ -67,7 +67,8 @@ fn server_is_blocked_without_a_restart() {
     let node = &nodes.list[0];
     nodes.account("romeo", "secret");
     let socket = node.socket();
-    let send = || said(&["send", "romeo@localhost", "x@spam.test", "hi", "--socket", &socket], "");
+    let send =
+        || run_command(&["send", "romeo@localhost", "x@spam.test", "hi", "--socket", &socket], "");
     assert_eq!(send().0, 0);
     node.configure("block = []", "block = ['*.net', 'spam.test']");
     let (exit, text) = reload(node);

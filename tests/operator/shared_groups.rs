@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::http_api::{ALL, check as ask, nodes, token};
 use crate::large_imports::accounts;
-use crate::said;
+use crate::run_command;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes};
 
@@ -49,7 +49,7 @@ fn groups_from_commands_and_the_api_survive_nodes() {
     // until then, the answer counts the killed node as late
     nodes.wait_until_those_agree(&[1, 2]);
     let socket = format!("--socket={}", nodes.list[2].socket());
-    let group = |words: &[&str]| said(&[&["group", &socket], words].concat(), "");
+    let group = |words: &[&str]| run_command(&[&["group", &socket], words].concat(), "");
     let (exit, text) = group(&["leave", "A/B", "juliet@localhost"]);
     assert_eq!((exit, &*text), (0, "A/B has lost members (on 2 nodes)\n"));
     let (exit, text) = group(&["leave", "A/B", "juliet@localhost"]);
@@ -80,10 +80,10 @@ fn groups_from_the_configuration() {
     nodes.account("juliet", "secret");
     assert!(romeo.hear("</iq>").contains("juliet@localhost"), "he is told of her");
     let socket = format!("--socket={}", nodes.list[0].socket());
-    let (exit, text) = said(&["group", &socket, "remove", "Staff"], "");
+    let (exit, text) = run_command(&["group", &socket, "remove", "Staff"], "");
     assert!(exit == 1 && text.contains("is defined in the configuration"), "{text}");
     nodes.list[0].configure(staff, "");
-    let (exit, text) = said(&["reload", &socket], "");
+    let (exit, text) = run_command(&["reload", &socket], "");
     assert!(exit == 0 && text.contains("changed: group"), "{text}");
     assert!(romeo.hear("</iq>").contains("subscription='remove'"), "she is gone from his roster");
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
 use crate::support::{JABIRU, Node, Nodes, deadline, wait_for};
-use crate::{check, said};
+use crate::{check, run_command};
 
 /// Escape sequences that leave the screen of a program, and that show the cursor.
 const LEFT: &str = "\u{1b}[?1049l";
@@ -124,5 +124,5 @@ fn top_respects_no_color_and_sigterm() {
 #[test]
 fn top_needs_a_terminal() {
     check(&["top", "--socket", "/nowhere"], 2, "needs a terminal");
-    assert_eq!(said(&["top", "--help"], "").0, 0);
+    assert_eq!(run_command(&["top", "--help"], "").0, 0);
 }

@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::servers::stranger::{SASL, TLS};
+use crate::servers::initiator::{SASL, TLS};
 use crate::support::SOON;
 use crate::support::deadline::{self, Deadline};
 use crate::support::web::Wire;

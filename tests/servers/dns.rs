@@ -17,7 +17,7 @@ const DATAGRAM_BYTES_MAX: usize = 1232;
 
 /// The answer to a query.
 #[derive(Clone, Debug)]
-pub enum Said {
+pub enum DnsAnswer {
     Records(Vec<RData>),
     /// Records with a time to live of zero.
     Brief(Vec<RData>),
@@ -29,12 +29,12 @@ pub enum Said {
     Ring,
 }
 
-type Table = Arc<Mutex<Told>>;
+type Table = Arc<Mutex<DnsData>>;
 
 /// All answers.
 #[derive(Default)]
-struct Told {
-    said: HashMap<(String, RecordType), Said>,
+struct DnsData {
+    response: HashMap<(String, RecordType), DnsAnswer>,
     zone: Option<Zone>,
 }
 
@@ -101,16 +101,16 @@ impl Dns {
     }
 
     /// Sets the answer for a name and a record type.
-    pub fn says(&self, text: &str, kind: RecordType, said: Said) {
+    pub fn says(&self, text: &str, kind: RecordType, response: DnsAnswer) {
         let key = (text.to_owned() + ".", kind);
-        self.table.lock().expect("no panic").said.insert(key, said);
+        self.table.lock().expect("no panic").response.insert(key, response);
     }
 
     /// Signs all answers of this zone from then on. Returns the key, as a file of trust anchors has
     /// it.
     pub fn signs(&self, text: &str) -> String {
         let zone = Zone::new(&name(&format!("{text}.")));
-        self.says(text, RecordType::DNSKEY, Said::Records(vec![zone.key()]));
+        self.says(text, RecordType::DNSKEY, DnsAnswer::Records(vec![zone.key()]));
         let anchor = zone.anchor();
         self.table.lock().expect("no panic").zone = Some(zone);
         anchor
@@ -118,12 +118,12 @@ impl Dns {
 
     /// Sets the SRV records of a name.
     pub fn service(&self, text: &str, records: Vec<RData>) {
-        self.says(text, RecordType::SRV, Said::Records(records));
+        self.says(text, RecordType::SRV, DnsAnswer::Records(records));
     }
 
     /// Sets the IPv4 address of a name.
     pub fn address(&self, text: &str, address: [u8; 4]) {
-        self.says(text, RecordType::A, Said::Records(vec![a(address)]));
+        self.says(text, RecordType::A, DnsAnswer::Records(vec![a(address)]));
     }
 }
 
@@ -134,21 +134,21 @@ fn answer(table: &Table, question: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     answer.add_query(query.clone());
     let key = (query.name().to_ascii().to_lowercase(), query.query_type());
     let table = table.lock().expect("no panic");
-    match table.said.get(&key).cloned() {
+    match table.response.get(&key).cloned() {
         None => {
             answer.metadata.response_code = ResponseCode::NXDomain;
             if table.zone.is_none() {
                 answer.add_authorities([nothing()]);
             }
         }
-        Some(Said::Brief(records)) => {
+        Some(DnsAnswer::Brief(records)) => {
             let record = |data| Record::from_rdata(query.name().clone(), 0, data);
             answer.add_answers(records.into_iter().map(record));
         }
-        Some(Said::Broken) => answer.metadata.response_code = ResponseCode::ServFail,
-        Some(Said::Silence) => return None,
-        Some(Said::Ring) => return Some(ring(answer.to_vec().expect("bytes"))),
-        Some(Said::Records(records)) => {
+        Some(DnsAnswer::Broken) => answer.metadata.response_code = ResponseCode::ServFail,
+        Some(DnsAnswer::Silence) => return None,
+        Some(DnsAnswer::Ring) => return Some(ring(answer.to_vec().expect("bytes"))),
+        Some(DnsAnswer::Records(records)) => {
             let record = |data| Record::from_rdata(query.name().clone(), TTL, data);
             let records: Vec<Record> = records.into_iter().map(record).collect();
             let zone = table.zone.as_ref();

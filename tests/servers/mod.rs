@@ -5,8 +5,8 @@
 pub mod acceptor;
 pub mod authority;
 pub mod dns;
+pub mod initiator;
 pub mod person;
+pub mod proxy;
 pub mod service;
-pub mod stranger;
-pub mod way;
 pub mod zone;

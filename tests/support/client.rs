@@ -18,14 +18,14 @@ const QUEUE_DEPTH: usize = 16;
 
 /// A client that is online. It uses the stream of tokio-xmpp, not its `Client`: that one can miss a
 /// stanza that arrives while it sends another one, and then receives nothing more.
-pub struct One {
+pub struct XmppClient {
     stream: StanzaStream,
     pub jid: Jid,
 }
 
 /// How a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum TlsMode {
     StartTls,
     Direct,
 }
@@ -39,15 +39,21 @@ fn timeouts() -> Timeouts {
 }
 
 /// Connects and logs in.
-fn connect(node: &Node, door: Door, user: &str, resource: &str, password: &str) -> StanzaStream {
+fn connect(
+    node: &Node,
+    tls_mode: TlsMode,
+    user: &str,
+    resource: &str,
+    password: &str,
+) -> StanzaStream {
     let (jid, password) = (address(user, resource), password.to_owned());
-    match door {
-        Door::StartTls => {
+    match tls_mode {
+        TlsMode::StartTls => {
             let addr = format!("{}:{}", node.place.host, node.ports.plain);
             let connector = StartTlsServerConnector(DnsConfig::Addr { addr });
             StanzaStream::new_c2s(connector, jid, password, timeouts(), QUEUE_DEPTH)
         }
-        Door::Direct => {
+        TlsMode::Direct => {
             let addr = format!("{}:{}", node.place.host, node.ports.direct);
             let connector = DirectTlsServerConnector(DnsConfig::Addr { addr });
             StanzaStream::new_c2s(connector, jid, password, timeouts(), QUEUE_DEPTH)
@@ -55,16 +61,16 @@ fn connect(node: &Node, door: Door, user: &str, resource: &str, password: &str) 
     }
 }
 
-impl One {
+impl XmppClient {
     /// Logs in and becomes available.
     pub async fn online(
         node: &Node,
-        door: Door,
+        tls_mode: TlsMode,
         user: &str,
         resource: &str,
         password: &str,
-    ) -> One {
-        let mut stream = connect(node, door, user, resource, password);
+    ) -> XmppClient {
+        let mut stream = connect(node, tls_mode, user, resource, password);
         let online = async {
             loop {
                 match stream.next().await {
@@ -75,7 +81,7 @@ impl One {
             }
         };
         let jid = tokio::time::timeout(SOON, online).await.expect("online in time");
-        let mut one = One { stream, jid };
+        let mut one = XmppClient { stream, jid };
         one.send(Presence::new(Type::None).into()).await;
         one
     }

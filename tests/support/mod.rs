@@ -397,8 +397,8 @@ impl Node {
     }
 
     /// Returns the process, so that it can be killed while other threads use the node.
-    pub fn doom(&mut self) -> Doomed {
-        Doomed(self.child.take().expect("it runs"))
+    pub fn doom(&mut self) -> NodeProcess {
+        NodeProcess(self.child.take().expect("it runs"))
     }
 
     /// Stops the node with `jabiru stop`.
@@ -516,9 +516,9 @@ impl Node {
 }
 
 /// The process of a node. It is killed at the latest when this is dropped.
-pub struct Doomed(Child);
+pub struct NodeProcess(Child);
 
-impl Doomed {
+impl NodeProcess {
     /// Kills the process, as a crash would.
     pub fn kill(&mut self) {
         self.0.kill().expect("it is ours");
@@ -526,7 +526,7 @@ impl Doomed {
     }
 }
 
-impl Drop for Doomed {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         // it may have ended already
         let _ = self.0.kill();

@@ -57,7 +57,7 @@ impl Slix {
         Slix { child, input, lines, heard: Vec::new() }
     }
 
-    pub fn tell(&mut self, line: &str) {
+    pub fn send_command(&mut self, line: &str) {
         writeln!(self.input, "{line}").expect("it reads");
     }
 
@@ -65,18 +65,20 @@ impl Slix {
         &mut self,
         name: &str,
         node: &Node,
-        door: &str,
+        tls_mode: &str,
         jid: &str,
         password: &str,
         mechanism: &str,
     ) {
-        let port = if door == "direct" { node.ports.direct } else { node.ports.plain };
-        self.tell(&format!("connect {name} {jid} {password} {port} {door} {mechanism}"));
+        let port = if tls_mode == "direct" { node.ports.direct } else { node.ports.plain };
+        self.send_command(&format!(
+            "connect {name} {jid} {password} {port} {tls_mode} {mechanism}"
+        ));
     }
 
     /// Connects a component to this node.
     pub fn component(&mut self, name: &str, node: &Node, to: &str, secret: &str) {
-        self.tell(&format!("component {name} {to} {secret} {}", node.ports.component));
+        self.send_command(&format!("component {name} {to} {secret} {}", node.ports.component));
     }
 
     /// Takes the lines that the process has printed so far.

@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use self::model::{Deed, Pair};
+use self::model::{Pair, RosterChange};
 use self::person::{Broken, Person};
 use crate::support::{Node, Nodes, SOON, wait_for};
 
@@ -31,7 +31,7 @@ fn number(name: &str, or: usize) -> usize {
 }
 
 /// Two accounts, and their expected state.
-struct Play<'a> {
+struct Scenario<'a> {
     nodes: &'a [Node],
     dead: &'a AtomicUsize,
     /// Number of changes in this round.
@@ -43,7 +43,7 @@ struct Play<'a> {
     is_in_doubt: bool,
 }
 
-impl Play<'_> {
+impl Scenario<'_> {
     /// Connects one of them to a running node.
     fn come_again(&mut self, at: usize) {
         let dead = self.dead.load(Ordering::SeqCst);
@@ -79,7 +79,7 @@ impl Play<'_> {
 
     fn change(&mut self) {
         let actor = self.random.random_range(0..2);
-        let deed = Deed::any(&mut self.random);
+        let deed = RosterChange::any(&mut self.random);
         let after = self.pair.after(actor, &deed);
         let (kind, words) = deed.words(&self.people[1 - actor].jid);
         let said = match kind {
@@ -141,7 +141,7 @@ fn part(two: &mut [Person; 2]) {
     // a stanza of the first may arrive after the second has removed it, so both do it twice
     for _ in 0..2 {
         for at in 0..2 {
-            for deed in [Deed::Set(String::new(), BTreeSet::new()), Deed::Remove] {
+            for deed in [RosterChange::Set(String::new(), BTreeSet::new()), RosterChange::Remove] {
                 let (kind, words) = deed.words(&jids[1 - at]);
                 two[at].ask(kind, &words).expect("its node lives");
             }
@@ -190,7 +190,7 @@ fn random_subscription_changes_follow_rfc_6121() {
                 .chunks(2)
                 .map(|two| {
                     let at = [two[0].min(two[1]), two[0].max(two[1])];
-                    let mut play = Play {
+                    let mut scenario = Scenario {
                         nodes: list,
                         dead: &dead,
                         asked: &asked,
@@ -201,11 +201,11 @@ fn random_subscription_changes_follow_rfc_6121() {
                     };
                     let playing = scope.spawn(move || {
                         for _ in 0..PER_ROUND {
-                            if !play.is_in_doubt {
-                                play.change();
+                            if !scenario.is_in_doubt {
+                                scenario.change();
                             }
                         }
-                        (play.people, play.pair, play.is_in_doubt)
+                        (scenario.people, scenario.pair, scenario.is_in_doubt)
                     });
                     (at, playing)
                 })

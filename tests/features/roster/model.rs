@@ -24,27 +24,27 @@ pub struct Pair {
 
 /// A change that an account makes concerning the other.
 #[derive(Debug, Clone)]
-pub enum Deed {
+pub enum RosterChange {
     Set(String, BTreeSet<String>),
     Remove,
     Ask(SubscriptionStanza),
 }
 
-impl Deed {
-    pub fn any(random: &mut StdRng) -> Deed {
+impl RosterChange {
+    pub fn any(random: &mut StdRng) -> RosterChange {
         match random.random_range(0..10) {
             0..3 => {
                 let name = format!("name {}", random.random_range(0..1_000));
                 let groups = (0..random.random_range(0..3))
                     .map(|_| format!("group {}", random.random_range(0..5)))
                     .collect();
-                Deed::Set(name, groups)
+                RosterChange::Set(name, groups)
             }
-            3 => Deed::Remove,
-            4 | 5 => Deed::Ask(SubscriptionStanza::Subscribe),
-            6 | 7 => Deed::Ask(SubscriptionStanza::Subscribed),
-            8 => Deed::Ask(SubscriptionStanza::Unsubscribe),
-            _ => Deed::Ask(SubscriptionStanza::Unsubscribed),
+            3 => RosterChange::Remove,
+            4 | 5 => RosterChange::Ask(SubscriptionStanza::Subscribe),
+            6 | 7 => RosterChange::Ask(SubscriptionStanza::Subscribed),
+            8 => RosterChange::Ask(SubscriptionStanza::Unsubscribe),
+            _ => RosterChange::Ask(SubscriptionStanza::Unsubscribed),
         }
     }
 
@@ -52,13 +52,15 @@ impl Deed {
     pub fn words(&self, to: &str) -> (&'static str, String) {
         let query = |item: String| format!("<query xmlns='jabber:iq:roster'>{item}</query>");
         match self {
-            Deed::Set(name, groups) => {
+            RosterChange::Set(name, groups) => {
                 let groups: String =
                     groups.iter().map(|group| format!("<group>{group}</group>")).collect();
                 ("set", query(format!("<item jid='{to}' name='{name}'>{groups}</item>")))
             }
-            Deed::Remove => ("set", query(format!("<item jid='{to}' subscription='remove'/>"))),
-            Deed::Ask(request) => {
+            RosterChange::Remove => {
+                ("set", query(format!("<item jid='{to}' subscription='remove'/>")))
+            }
+            RosterChange::Ask(request) => {
                 let word = match request {
                     SubscriptionStanza::Subscribe => "subscribe",
                     SubscriptionStanza::Subscribed => "subscribed",
@@ -73,13 +75,13 @@ impl Deed {
 
 impl Pair {
     /// The pair after `actor` has made this change.
-    pub fn after(&self, actor: usize, deed: &Deed) -> Pair {
+    pub fn after(&self, actor: usize, deed: &RosterChange) -> Pair {
         let mut pair = self.clone();
         let side = &mut pair.sides[actor];
         match deed {
-            Deed::Set(name, groups) => side.item = Some((name.clone(), groups.clone())),
-            Deed::Remove if side.item.is_none() => {}
-            Deed::Remove => {
+            RosterChange::Set(name, groups) => side.item = Some((name.clone(), groups.clone())),
+            RosterChange::Remove if side.item.is_none() => {}
+            RosterChange::Remove => {
                 let state = side.state;
                 *side = Side::default();
                 if state.has_to() || state.is_pending_out() {
@@ -89,7 +91,7 @@ impl Pair {
                     pair.arrive(1 - actor, SubscriptionStanza::Unsubscribed);
                 }
             }
-            Deed::Ask(request) => pair.send(actor, *request),
+            RosterChange::Ask(request) => pair.send(actor, *request),
         }
         pair
     }

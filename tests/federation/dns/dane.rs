@@ -10,13 +10,13 @@ use sha2::{Digest as _, Sha256};
 
 use super::{A, B, PRIVATE, XMPP, reaches};
 use crate::servers::authority::Shown;
-use crate::servers::dns::{Dns, Said, srv};
+use crate::servers::dns::{Dns, DnsAnswer, srv};
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, prepare};
 use crate::support;
 
 /// Two services. The second is found by signed records.
-struct Ground {
+struct Fixture {
     dns: Dns,
     one: Service,
     other: Service,
@@ -24,7 +24,7 @@ struct Ground {
 }
 
 /// `believed`: the domain whose key is trusted.
-fn ground(shown: Shown, rules: &str, believed: &str) -> Ground {
+fn fixture(shown: Shown, rules: &str, believed: &str) -> Fixture {
     let (dns, folder) = (Dns::start(), tempfile::tempdir().expect("a folder"));
     let anchor = dns.signs(B);
     // the key of another zone, if this one is not to be trusted
@@ -38,7 +38,7 @@ fn ground(shown: Shown, rules: &str, believed: &str) -> Ground {
     let one = services.pop().expect("two");
     dns.service(XMPP, vec![srv(0, other.ports[0].starttls, "xmpp.b.example.")]);
     dns.address("xmpp.b.example", [127, 0, 0, 1]);
-    Ground { dns, one, other, _folder: folder }
+    Fixture { dns, one, other, _folder: folder }
 }
 
 fn dns_of_others(domain: &str) -> String {
@@ -46,7 +46,7 @@ fn dns_of_others(domain: &str) -> String {
     anchor.replace(domain, B)
 }
 
-impl Ground {
+impl Fixture {
     /// Publishes a TLSA record with the key of the certificate in this file of the second service.
     fn names(&self, file: &str) {
         let path = self.other.nodes.folder.path().join("tls").join(file);
@@ -55,7 +55,7 @@ impl Ground {
         let hash = Sha256::digest(parsed.public_key().raw).to_vec();
         let record = TLSA::new(3.into(), 1.into(), 1.into(), hash);
         let name = format!("_{}._tcp.xmpp.b.example", self.other.ports[0].starttls);
-        self.dns.says(&name, RecordType::TLSA, Said::Records(vec![RData::TLSA(record)]));
+        self.dns.says(&name, RecordType::TLSA, DnsAnswer::Records(vec![RData::TLSA(record)]));
     }
 
     /// Checks that a message is returned, and the reason in the log.
@@ -76,36 +76,36 @@ impl Ground {
 
 #[test]
 fn tlsa_record_authenticates_a_self_signed_certificate() {
-    let ground = ground(Shown::SelfSigned, "dane = true", B);
-    ground.names("cert.pem");
-    let said = ground.check("dns");
+    let fixture = fixture(Shown::SelfSigned, "dane = true", B);
+    fixture.names("cert.pem");
+    let said = fixture.check("dns");
     assert!(said.contains("TLSA 3 1 1: its certificate, whoever has signed it"), "{said}");
-    let said = ground.check("s2s");
+    let said = fixture.check("s2s");
     assert!(said.contains("a TLSA record names it"), "{said}");
-    reaches(&ground.one, &ground.other);
-    ground.one.logged("is_certain=true");
+    reaches(&fixture.one, &fixture.other);
+    fixture.one.logged("is_certain=true");
 }
 
 #[test]
 fn certificate_without_a_matching_tlsa_record_is_refused() {
-    let ground = ground(Shown::Valid, "dane = true\ndialback = true", B);
-    ground.names("ca.pem");
-    ground.is_refused("none of those that its domain names in DNS");
-    let said = ground.check("s2s");
+    let fixture = fixture(Shown::Valid, "dane = true\ndialback = true", B);
+    fixture.names("ca.pem");
+    fixture.is_refused("none of those that its domain names in DNS");
+    let said = fixture.check("s2s");
     assert!(said.contains("it is not as any of the TLSA records wants it"), "{said}");
 }
 
 #[test]
 fn tlsa_records_need_dane_and_dnssec() {
     // without `dane`, the records are not used
-    let off = ground(Shown::Valid, "", B);
+    let off = fixture(Shown::Valid, "", B);
     off.names("ca.pem");
     reaches(&off.one, &off.other);
-    let off = ground(Shown::SelfSigned, "", B);
+    let off = fixture(Shown::SelfSigned, "", B);
     off.names("cert.pem");
     off.is_refused("its certificate is not valid for its domain");
     // signed with a key that is not trusted
-    let forged = ground(Shown::SelfSigned, "dane = true", "c.example");
+    let forged = fixture(Shown::SelfSigned, "dane = true", "c.example");
     forged.names("cert.pem");
     forged.is_refused("DNS does not answer for b.example");
 }

@@ -8,7 +8,7 @@ use jabiru::s2s::manager::endpoint::S2sEndpoint;
 use jabiru::s2s::manager::resolver::S2sResolver;
 use jabiru::xmpp::jid::Domain;
 
-use crate::servers::dns::{Dns, Said, a, cname, srv};
+use crate::servers::dns::{Dns, DnsAnswer, a, cname, srv};
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};
 use crate::support;
@@ -19,7 +19,7 @@ const XMPP: &str = "_xmpp-server._tcp.b.example";
 const XMPPS: &str = "_xmpps-server._tcp.b.example";
 
 /// Two services. The second is found by DNS.
-fn ground(rules: &str) -> (Dns, Service, Service) {
+fn fixture(rules: &str) -> (Dns, Service, Service) {
     let dns = Dns::start();
     let one = Plan::new(A).asks(&dns).rules(rules);
     let mut services = start(vec![one, Plan::new(B).in_dns()]);
@@ -46,7 +46,7 @@ const PRIVATE: &str = "private_addresses = true";
 
 #[test]
 fn srv_records_are_tried_by_priority() {
-    let (dns, one, other) = ground(PRIVATE);
+    let (dns, one, other) = fixture(PRIVATE);
     let port = other.ports[0];
     // nothing listens at the first two targets
     let nobody = support::free_port();
@@ -62,7 +62,7 @@ fn srv_records_are_tried_by_priority() {
 
 #[test]
 fn xmpps_records_use_direct_tls() {
-    let (dns, one, other) = ground(PRIVATE);
+    let (dns, one, other) = fixture(PRIVATE);
     let port = other.ports[0];
     dns.service(XMPP, vec![srv(20, port.starttls, "xmpp.b.example")]);
     dns.service(XMPPS, vec![srv(5, port.direct, "xmpp.b.example")]);
@@ -130,7 +130,7 @@ async fn addresses_are_checked_at_each_lookup() {
         ([1, 1, 1, 1], true),
         ([10, 0, 0, 5], false),
     ] {
-        dns.says("xmpp.b.example", RecordType::A, Said::Brief(vec![a(address)]));
+        dns.says("xmpp.b.example", RecordType::A, DnsAnswer::Brief(vec![a(address)]));
         // the addresses that were checked are those that are used, and they are looked up for each
         // attempt
         let found = resolve.addresses(&domain, &place).await;
@@ -140,7 +140,7 @@ async fn addresses_are_checked_at_each_lookup() {
 
 #[test]
 fn new_records_are_found_later() {
-    let (dns, one, other) = ground("private_addresses = true\nretry_after_min = '200ms'");
+    let (dns, one, other) = fixture("private_addresses = true\nretry_after_min = '200ms'");
     let mut juliet = Person::online(&one, 0, "juliet");
     let mut romeo = Person::online(&other, 0, "romeo");
     juliet.say_to(&romeo, "early");
@@ -158,18 +158,18 @@ fn new_records_are_found_later() {
 fn failing_name_server_gives_a_timeout() {
     let late = "remote-server-timeout";
     let broken = |dns: &Dns| {
-        dns.says(XMPP, RecordType::SRV, Said::Broken);
-        dns.says(XMPPS, RecordType::SRV, Said::Broken);
+        dns.says(XMPP, RecordType::SRV, DnsAnswer::Broken);
+        dns.says(XMPPS, RecordType::SRV, DnsAnswer::Broken);
     };
     refused("", broken, late);
     let silent = |dns: &Dns| {
-        dns.says(XMPP, RecordType::SRV, Said::Silence);
-        dns.says(XMPPS, RecordType::SRV, Said::Silence);
+        dns.says(XMPP, RecordType::SRV, DnsAnswer::Silence);
+        dns.says(XMPPS, RecordType::SRV, DnsAnswer::Silence);
     };
     refused("", silent, late);
     let ring = |dns: &Dns| {
-        dns.says(XMPP, RecordType::SRV, Said::Ring);
-        dns.says(XMPPS, RecordType::SRV, Said::Ring);
+        dns.says(XMPP, RecordType::SRV, DnsAnswer::Ring);
+        dns.says(XMPPS, RecordType::SRV, DnsAnswer::Ring);
     };
     refused("", ring, late);
 }
@@ -190,15 +190,15 @@ fn many_records_and_cname_loops_are_limited() {
     let ring = |dns: &Dns| {
         dns.service(XMPP, vec![srv(0, 5269, "x.b.example")]);
         for kind in [RecordType::A, RecordType::AAAA] {
-            dns.says("x.b.example", kind, Said::Records(vec![cname("y.b.example")]));
-            dns.says("y.b.example", kind, Said::Records(vec![cname("x.b.example")]));
+            dns.says("x.b.example", kind, DnsAnswer::Records(vec![cname("y.b.example")]));
+            dns.says("y.b.example", kind, DnsAnswer::Records(vec![cname("x.b.example")]));
         }
     };
     refused(PRIVATE, ring, "remote-server-not-found");
     let addresses = |dns: &Dns| {
         let all = (0..60).map(|_| a([127, 0, 0, 1])).collect();
         dns.service(XMPP, vec![srv(0, nobody, "x.b.example")]);
-        dns.says("x.b.example", RecordType::A, Said::Records(all));
+        dns.says("x.b.example", RecordType::A, DnsAnswer::Records(all));
     };
     refused(PRIVATE, addresses, "remote-server-timeout");
 }
@@ -211,7 +211,7 @@ fn connections_to_many_domains_are_limited_per_node() {
     let mut juliet = Person::online(&services[0], 0, "juliet");
     for at in 0..100 {
         for service in ["_xmpp-server", "_xmpps-server"] {
-            dns.says(&format!("{service}._tcp.d{at}.example"), RecordType::SRV, Said::Silence);
+            dns.says(&format!("{service}._tcp.d{at}.example"), RecordType::SRV, DnsAnswer::Silence);
         }
     }
     for at in 0..100 {

@@ -19,7 +19,7 @@ use jabiru::xmpp::jid::{BareJid, Domain};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::json;
 
-use self::service::{HttpService, Mood};
+use self::service::{Behavior, HttpService};
 use self::slapd::Slapd;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
@@ -220,11 +220,11 @@ fn http_service_outage_spares_known_accounts() {
     check(node, "romeo", "r0m30", IN);
     check(node, "romeo", "wrong", WRONG);
     check(node, "nobody", "r0m30", WRONG);
-    for mood in [Mood::Slow, Mood::Nonsense, Mood::Gone] {
-        service.set(mood);
+    for behavior in [Behavior::Slow, Behavior::Nonsense, Behavior::Gone] {
+        service.set(behavior);
         check(node, "juliet", "j0l13t", AWAY);
         check(node, "romeo", "r0m30", IN);
-        service.set(Mood::Well);
+        service.set(Behavior::Well);
         wait_for("it is asked again", || log_in(node, "juliet", "j0l13t") == IN);
         node.jabiru(&["user", "password", "juliet@localhost"], "j0l13t");
     }
@@ -255,7 +255,7 @@ fn http_service_outage_spares_known_accounts() {
     service.state.lock().expect("no panic").accounts.remove("romeo@localhost");
     let refused = redeemed();
     assert!(refused.contains("<not-authorized"), "{refused}");
-    service.set(Mood::Gone);
+    service.set(Behavior::Gone);
     check(node, "romeo", "r0m30", AWAY);
 }
 
@@ -288,12 +288,15 @@ fn external_program_of_ejabberd() {
 
     // slixmpp registers an account and changes its password
     let mut slix = Slix::start();
-    slix.tell(&format!("register juliet juliet@localhost balcony-scene {}", node.ports.direct));
+    slix.send_command(&format!(
+        "register juliet juliet@localhost balcony-scene {}",
+        node.ports.direct
+    ));
     slix.wait_for("juliet registered");
     slix.wait_for("juliet online");
     let stored = || fs::read_to_string(accounts.path().join("juliet")).unwrap_or_default();
     assert_eq!(stored(), "balcony-scene");
-    slix.tell("password juliet another-scene");
+    slix.send_command("password juliet another-scene");
     slix.wait_for("juliet did");
     assert_eq!(stored(), "another-scene");
     node.jabiru(&["user", "remove", "juliet@localhost"], "");

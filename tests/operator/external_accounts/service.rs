@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// How it answers the next requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mood {
+pub(crate) enum Behavior {
     Well,
     /// It reads, and never answers.
     Slow,
@@ -20,7 +20,7 @@ pub(crate) enum Mood {
 }
 
 pub(crate) struct State {
-    pub(crate) mood: Mood,
+    pub(crate) behavior: Behavior,
     pub(crate) accounts: BTreeMap<String, String>,
     /// The requests so far.
     pub(crate) asked: Vec<String>,
@@ -39,7 +39,8 @@ impl HttpService {
         let port = listener.local_addr().expect("an address").port();
         let accounts = accounts.iter().map(|(name, password)| ((*name).into(), (*password).into()));
         let (accounts, asked, waiting) = (accounts.collect(), Vec::new(), Vec::new());
-        let state = Arc::new(Mutex::new(State { mood: Mood::Well, accounts, asked, waiting }));
+        let state =
+            Arc::new(Mutex::new(State { behavior: Behavior::Well, accounts, asked, waiting }));
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for tcp in listener.incoming().map_while(Result::ok) {
@@ -50,8 +51,8 @@ impl HttpService {
         HttpService { port, state }
     }
 
-    pub(crate) fn set(&self, mood: Mood) {
-        self.state.lock().expect("no panic").mood = mood;
+    pub(crate) fn set(&self, behavior: Behavior) {
+        self.state.lock().expect("no panic").behavior = behavior;
     }
 
     /// Number of requests with this text.
@@ -84,15 +85,15 @@ fn serve(tcp: &TcpStream, state: &Mutex<State>) -> Option<()> {
     let mut state = state.lock().expect("no panic");
     let word = |name: &str| asked[name].as_str().unwrap_or_default().to_owned();
     state.asked.push(word("question"));
-    let (status, answer) = match state.mood {
-        Mood::Gone => return None,
-        Mood::Slow => {
+    let (status, answer) = match state.behavior {
+        Behavior::Gone => return None,
+        Behavior::Slow => {
             state.waiting.push(tcp.try_clone().ok()?);
             return None;
         }
-        Mood::Nonsense => ("200 OK", "<html>It works!</html>".to_owned()),
-        Mood::Well if !has_secret => ("401 Unauthorized", String::new()),
-        Mood::Well => {
+        Behavior::Nonsense => ("200 OK", "<html>It works!</html>".to_owned()),
+        Behavior::Well if !has_secret => ("401 Unauthorized", String::new()),
+        Behavior::Well => {
             let answer = state.answer(&word("question"), word("account"), word("password"));
             ("200 OK", json!({"answer": answer}).to_string())
         }

@@ -7,7 +7,7 @@ use jabiru::sasl::scram::ChannelBindings;
 use jabiru::xmpp::jid::{BareJid, Domain};
 
 use super::client::{ABORT, Scram, auth, plain, raw_auth, raw_response, response};
-use super::play::{HEADER, Play, bindings, settings};
+use super::harness::{HEADER, Harness, bindings, settings};
 use super::{opened, romeo, rows, trusting};
 
 #[test]
@@ -21,7 +21,7 @@ fn invalid_auth_requests_are_refused() {
     rows(trusting, &[(&bound, "failure invalid-mechanism")]);
     let malformed = "failure malformed-request";
     rows(
-        Play::secured,
+        Harness::secured,
         &[
             (&auth("DIGEST-MD5", ""), "failure invalid-mechanism"),
             (&auth("scram-sha-256", "n,,n=romeo,r=a"), "failure invalid-mechanism"),
@@ -58,25 +58,25 @@ fn invalid_auth_requests_are_refused() {
 /// then claims that the server has no channel binding, and then sends the password.
 #[test]
 fn looking_for_a_channel_binding_is_no_guess_at_a_password() {
-    let mut play = Play::secured();
+    let mut harness = Harness::secured();
     for first in ["p=tls-unique,,n=romeo,r=a", "y,,n=romeo,r=a"] {
         for mechanism in ["SCRAM-SHA-256", "SCRAM-SHA-1"].repeat(3) {
             let (mechanism, expected) = match first.starts_with("p=") {
                 true => (format!("{mechanism}-PLUS"), "failure malformed-request"),
                 false => (mechanism.to_owned(), "failure not-authorized"),
             };
-            assert_eq!(play.say(auth(&mechanism, first)), expected);
+            assert_eq!(harness.say(auth(&mechanism, first)), expected);
         }
     }
-    assert_eq!(play.say(plain("", "romeo", "pencil")), "success");
+    assert_eq!(harness.say(plain("", "romeo", "pencil")), "success");
 }
 
 #[test]
 fn invalid_responses_are_refused() {
     let challenged = || {
-        let mut play = Play::secured();
-        assert_eq!(play.say(romeo().first()), "challenge");
-        play
+        let mut harness = Harness::secured();
+        assert_eq!(harness.say(romeo().first()), "challenge");
+        harness
     };
     let malformed = "failure malformed-request";
     rows(
@@ -96,13 +96,13 @@ fn invalid_responses_are_refused() {
 
 #[test]
 fn initial_response_may_follow_an_empty_challenge() {
-    let mut play = Play::secured();
-    assert_eq!(play.say(raw_auth("PLAIN", "")), "challenge");
-    assert_eq!(play.message(), "");
-    assert_eq!(play.say(raw_response("AHJvbWVvAHBlbmNpbA==")), "success");
-    let mut play = Play::secured();
-    assert_eq!(play.say(raw_auth("SCRAM-SHA-1", "")), "challenge");
-    assert_eq!(play.say(ABORT), "failure aborted");
+    let mut harness = Harness::secured();
+    assert_eq!(harness.say(raw_auth("PLAIN", "")), "challenge");
+    assert_eq!(harness.message(), "");
+    assert_eq!(harness.say(raw_response("AHJvbWVvAHBlbmNpbA==")), "success");
+    let mut harness = Harness::secured();
+    assert_eq!(harness.say(raw_auth("SCRAM-SHA-1", "")), "challenge");
+    assert_eq!(harness.say(ABORT), "failure aborted");
 }
 
 #[test]
@@ -113,17 +113,17 @@ fn valid_credentials_log_in() {
         let scram = Scram::new(hash, "romeo", "pencil");
         for (flag, data) in [("n", None), exporter(), end_point()] {
             let scram = scram.clone().bound(flag, data);
-            let mut play = Play::secured();
-            assert_eq!(scram.play(&mut play), "challenge, success", "{scram:?}");
-            assert_eq!(play.asked, ["romeo@example.org"]);
+            let mut harness = Harness::secured();
+            assert_eq!(scram.harness(&mut harness), "challenge, success", "{scram:?}");
+            assert_eq!(harness.asked, ["romeo@example.org"]);
         }
-        assert_eq!(scram.play(&mut trusting()), "challenge, success");
+        assert_eq!(scram.harness(&mut trusting()), "challenge, success");
     }
     let own = Scram { authorization: "a=ROMEO@example.org", ..romeo() };
-    assert_eq!(own.play(&mut Play::secured()), "challenge, success");
+    assert_eq!(own.harness(&mut Harness::secured()), "challenge, success");
     for (authorization, name) in [("", "romeo"), ("", "ROMEO"), ("romeo@example.org", "romeo")] {
-        let mut play = Play::secured();
-        assert_eq!(play.say(plain(authorization, name, "pencil")), "success", "{name}");
+        let mut harness = Harness::secured();
+        assert_eq!(harness.say(plain(authorization, name, "pencil")), "success", "{name}");
     }
 }
 
@@ -136,26 +136,26 @@ fn wrong_channel_binding_fails() {
         ("p=tls-server-end-point", bindings().exporter),
     ] {
         let scram = romeo().bound(flag, data);
-        assert_eq!(scram.play(&mut Play::secured()), wrong, "{flag}");
+        assert_eq!(scram.harness(&mut Harness::secured()), wrong, "{flag}");
     }
     let unoffered = romeo().bound("p=tls-server-end-point", bindings().end_point);
     let exporter_only = ChannelBindings { end_point: None, ..bindings() };
-    let mut play = Play::secured_with(settings(), exporter_only);
-    assert_eq!(unoffered.play(&mut play), "failure malformed-request");
+    let mut harness = Harness::secured_with(settings(), exporter_only);
+    assert_eq!(unoffered.harness(&mut harness), "failure malformed-request");
 }
 
 #[test]
 fn channel_binding_downgrade_fails() {
     let deceived = romeo().bound("y", None);
-    assert_eq!(deceived.play(&mut Play::secured()), "failure not-authorized");
+    assert_eq!(deceived.harness(&mut Harness::secured()), "failure not-authorized");
     // if the server has offered no channel binding, the client's flag is right
-    let mut unbindable = Play::secured_with(settings(), ChannelBindings::default());
-    assert_eq!(deceived.play(&mut unbindable), "challenge, success");
-    assert_eq!(deceived.play(&mut trusting()), "challenge, success");
+    let mut unbindable = Harness::secured_with(settings(), ChannelBindings::default());
+    assert_eq!(deceived.harness(&mut unbindable), "challenge, success");
+    assert_eq!(deceived.harness(&mut trusting()), "challenge, success");
     let unbound = Mechanism::DEFAULT.into_iter().filter(|one| !one.is_bound()).collect();
     let settings = ClientStreamSettings { mechanisms: unbound, ..settings() };
-    let mut unconfigured = Play::secured_with(settings, bindings());
-    assert_eq!(deceived.play(&mut unconfigured), "challenge, success");
+    let mut unconfigured = Harness::secured_with(settings, bindings());
+    assert_eq!(deceived.harness(&mut unconfigured), "challenge, success");
 }
 
 /// A certificate names the accounts of its client (XEP-0178 §2).
@@ -177,21 +177,21 @@ fn certificate_logs_in_without_a_password() {
     ] {
         let named = accounts.iter().map(|text| BareJid::parse(text).expect("an address"));
         let bindings = ChannelBindings { certified_accounts: named.collect(), ..bindings() };
-        let mut play = Play::secured_with(settings(), bindings);
-        let is_offered = play.text().contains("<mechanism>EXTERNAL</mechanism>");
+        let mut harness = Harness::secured_with(settings(), bindings);
+        let is_offered = harness.text().contains("<mechanism>EXTERNAL</mechanism>");
         assert_eq!(is_offered, answer != none, "{accounts:?}");
-        assert_eq!(play.say(&words), answer, "{accounts:?}: {words}");
+        assert_eq!(harness.say(&words), answer, "{accounts:?}: {words}");
     }
 }
 
 #[test]
 fn disabled_mechanism_is_refused() {
     let settings = ClientStreamSettings { mechanisms: vec![Mechanism::DEFAULT[2]], ..settings() };
-    let start = || Play::secured_with(settings.clone(), bindings());
+    let start = || Harness::secured_with(settings.clone(), bindings());
     let none = "failure invalid-mechanism";
     assert_eq!(start().say(plain("", "romeo", "pencil")), none);
-    assert_eq!(Scram::new(HashFunction::Sha1, "romeo", "pencil").play(&mut start()), none);
-    assert_eq!(romeo().play(&mut start()), "challenge, success");
+    assert_eq!(Scram::new(HashFunction::Sha1, "romeo", "pencil").harness(&mut start()), none);
+    assert_eq!(romeo().harness(&mut start()), "challenge, success");
 }
 
 #[test]
@@ -203,9 +203,9 @@ fn accounts_without_sha_256_keys_change_the_offer_of_their_domain() {
             mechanisms: mechanisms.to_vec(),
             ..settings()
         };
-        let mut play = Play::new(settings, ClientChannel::Tls(bindings.clone()), bindings);
-        play.say(HEADER.replace("example.org", domain));
-        let text = play.text();
+        let mut harness = Harness::new(settings, ClientChannel::Tls(bindings.clone()), bindings);
+        harness.say(HEADER.replace("example.org", domain));
+        let text = harness.text();
         let text = text.split("</mechanisms>").next().unwrap_or_default();
         let names = text.split("<mechanism>").skip(1).filter_map(|name| name.split('<').next());
         names.collect::<Vec<_>>().join(" ")
@@ -231,20 +231,20 @@ fn external_accounts_use_plain_inside_tls() {
         ClientStreamSettings { external_domains: outside.into(), require_tls: false, ..settings() };
     let header = HEADER.replace("example.org", "example.net");
     let start = |channel: ClientChannel| {
-        let mut play = Play::new(settings.clone(), channel, bindings());
-        assert!(play.say(&header).starts_with("header, features"));
-        play
+        let mut harness = Harness::new(settings.clone(), channel, bindings());
+        assert!(harness.say(&header).starts_with("header, features"));
+        harness
     };
     let mut plain_text = start(ClientChannel::Plain);
     assert!(plain_text.text().contains("<required/>"), "{}", plain_text.text());
     let required = plain_text.say(plain("", "nurse", "pencil"));
     assert_eq!(required, "failure encryption-required");
-    let mut play = start(ClientChannel::Tls(bindings()));
-    let offer = play.text();
+    let mut harness = start(ClientChannel::Tls(bindings()));
+    let offer = harness.text();
     assert!(offer.contains("<mechanism>PLAIN</mechanism>") && !offer.contains("SCRAM"), "{offer}");
-    assert_eq!(play.say(romeo().first()), "failure invalid-mechanism");
-    assert_eq!(play.say(plain("", "nurse", "wrong")), "failure not-authorized");
-    assert_eq!(play.say(plain("", "nurse", "pencil")), "success");
+    assert_eq!(harness.say(romeo().first()), "failure invalid-mechanism");
+    assert_eq!(harness.say(plain("", "nurse", "wrong")), "failure not-authorized");
+    assert_eq!(harness.say(plain("", "nurse", "pencil")), "success");
 
     // a token by OAUTHBEARER; what is refused has to be confirmed first (RFC 7628 §3.2.3)
     assert!(offer.contains("<mechanism>OAUTHBEARER</mechanism>"), "{offer}");
@@ -254,13 +254,13 @@ fn external_accounts_use_plain_inside_tls() {
             format!("n,{account},\x01host=example.net\x01auth=Bearer {token}\x01\x01"),
         )
     };
-    let mut play = start(ClientChannel::Tls(bindings()));
-    assert_eq!(play.say(bearer("a=nurse@example.net", "wrong")), "challenge");
-    assert_eq!(play.message(), r#"{"status":"invalid_token"}"#);
-    assert_eq!(play.say(response("\x01")), "failure not-authorized");
-    assert_eq!(play.say(bearer("", "pencil")), "failure malformed-request");
-    assert_eq!(play.say(bearer("a=nurse@example.org", "pencil")), "failure invalid-authzid");
-    assert_eq!(play.say(bearer("a=nurse@example.net", "pencil")), "success");
+    let mut harness = start(ClientChannel::Tls(bindings()));
+    assert_eq!(harness.say(bearer("a=nurse@example.net", "wrong")), "challenge");
+    assert_eq!(harness.message(), r#"{"status":"invalid_token"}"#);
+    assert_eq!(harness.say(response("\x01")), "failure not-authorized");
+    assert_eq!(harness.say(bearer("", "pencil")), "failure malformed-request");
+    assert_eq!(harness.say(bearer("a=nurse@example.org", "pencil")), "failure invalid-authzid");
+    assert_eq!(harness.say(bearer("a=nurse@example.net", "pencil")), "success");
 
     // a refused token counts as a failed attempt, also if the client does not confirm the refusal
     let wrong = bearer("a=nurse@example.net", "wrong");
@@ -271,28 +271,28 @@ fn external_accounts_use_plain_inside_tls() {
         (ABORT.to_owned(), "failure aborted", format!("failure aborted, {limit}")),
         (wrong.clone(), "challenge", limit.to_owned()),
     ] {
-        let mut play = start(ClientChannel::Tls(bindings()));
+        let mut harness = start(ClientChannel::Tls(bindings()));
         let is_repeated = next == wrong;
         for _ in 0..4 {
             if !is_repeated {
-                assert_eq!(play.say(&wrong), "challenge", "{next}");
+                assert_eq!(harness.say(&wrong), "challenge", "{next}");
             }
-            assert_eq!(play.say(&next), answer, "{next}");
+            assert_eq!(harness.say(&next), answer, "{next}");
         }
-        assert_eq!(play.say(&wrong), "challenge", "{next}");
-        assert_eq!(play.say(&next), last, "{next}");
+        assert_eq!(harness.say(&wrong), "challenge", "{next}");
+        assert_eq!(harness.say(&next), last, "{next}");
     }
 }
 
 #[test]
 fn answers_do_not_reveal_which_accounts_exist() {
     let answers = |name: &'static str| {
-        let mut play = Play::secured();
+        let mut harness = Harness::secured();
         let mut heard = Vec::new();
         for hash in [HashFunction::Sha1, HashFunction::Sha256] {
             let scram = Scram::new(hash, name, "wrong");
-            assert_eq!(play.say(scram.first()), "challenge");
-            let challenge = play.message();
+            assert_eq!(harness.say(scram.first()), "challenge");
+            let challenge = harness.message();
             // the nonce always differs, and the salt depends on the account
             let mut salt = String::new();
             let shape = challenge.split(',').map(|field| match field.split_at(2) {
@@ -304,14 +304,14 @@ fn answers_do_not_reveal_which_accounts_exist() {
                 _ => field.to_owned(),
             });
             heard.push(shape.collect::<Vec<_>>().join(","));
-            heard.push(play.say(scram.last(&challenge).0));
-            heard.push(play.text());
-            assert_eq!(play.say(scram.first()), "challenge");
-            assert!(play.message().contains(&salt), "one salt for {name}");
-            play.say(ABORT);
+            heard.push(harness.say(scram.last(&challenge).0));
+            heard.push(harness.text());
+            assert_eq!(harness.say(scram.first()), "challenge");
+            assert!(harness.message().contains(&salt), "one salt for {name}");
+            harness.say(ABORT);
         }
-        heard.push(play.say(plain("", name, "wrong")));
-        heard.push(play.text());
+        heard.push(harness.say(plain("", name, "wrong")));
+        heard.push(harness.text());
         heard
     };
     let known = answers("romeo");
@@ -319,9 +319,9 @@ fn answers_do_not_reveal_which_accounts_exist() {
         assert_eq!(answers(unknown), known, "{unknown}");
     }
     let salt = |name| {
-        let mut play = Play::secured();
-        play.say(Scram::new(HashFunction::Sha256, name, "").first());
-        play.message().split(',').nth(1).map(str::to_owned)
+        let mut harness = Harness::secured();
+        harness.say(Scram::new(HashFunction::Sha256, name, "").first());
+        harness.message().split(',').nth(1).map(str::to_owned)
     };
     assert_eq!(salt("paris"), salt("PARIS"), "two spellings of one name have one salt");
     assert_ne!(salt("paris"), salt("rosaline"));
@@ -332,15 +332,18 @@ fn answers_do_not_reveal_which_accounts_exist() {
 fn missing_sha_512_keys_do_not_reveal_an_account() {
     let settings = ClientStreamSettings { mechanisms: Mechanism::ALL.to_vec(), ..settings() };
     for name in ["romeo", "paris"] {
-        let mut play = Play::secured_with(settings.clone(), bindings());
-        assert_eq!(play.say(Scram::new(HashFunction::Sha256, name, "pencil").first()), "challenge");
-        let usual = play.message();
+        let mut harness = Harness::secured_with(settings.clone(), bindings());
+        assert_eq!(
+            harness.say(Scram::new(HashFunction::Sha256, name, "pencil").first()),
+            "challenge"
+        );
+        let usual = harness.message();
         let scram = Scram::new(HashFunction::Sha512, name, "pencil");
-        assert_eq!(play.say(scram.first()), "challenge");
-        let challenge = play.message();
+        assert_eq!(harness.say(scram.first()), "challenge");
+        let challenge = harness.message();
         let salt = |challenge: &str| challenge.split_once(",s=").map(|(_, salt)| salt.to_owned());
         assert_eq!(salt(&challenge), salt(&usual), "{name}: the same salt and iterations");
-        assert_eq!(play.say(scram.last(&challenge).0), "failure not-authorized", "{name}");
+        assert_eq!(harness.say(scram.last(&challenge).0), "failure not-authorized", "{name}");
     }
 }
 
@@ -357,15 +360,19 @@ fn scram_proof_must_match_password_and_challenge() {
         ("tybalt", "rapier", "challenge, failure account-disabled"),
         ("mercutio", "any", "failure temporary-auth-failure"),
     ] {
-        assert_eq!(scram(name, password).play(&mut Play::secured()), answer, "{name} {password}");
+        assert_eq!(
+            scram(name, password).harness(&mut Harness::secured()),
+            answer,
+            "{name} {password}"
+        );
     }
     // an answer of one exchange is not valid in the next
-    let mut play = Play::secured();
-    assert_eq!(play.say(romeo().first()), "challenge");
-    let (last, _) = romeo().last(&play.message());
-    assert_eq!(play.say(ABORT), "failure aborted");
-    assert_eq!(play.say(romeo().first()), "challenge");
-    assert_eq!(play.say(last), "failure not-authorized");
+    let mut harness = Harness::secured();
+    assert_eq!(harness.say(romeo().first()), "challenge");
+    let (last, _) = romeo().last(&harness.message());
+    assert_eq!(harness.say(ABORT), "failure aborted");
+    assert_eq!(harness.say(romeo().first()), "challenge");
+    assert_eq!(harness.say(last), "failure not-authorized");
 }
 
 #[test]
@@ -378,31 +385,31 @@ fn the_fifth_failure_ends_the_stream() {
         (raw_auth("PLAIN", "%"), "incorrect-encoding"),
         (response(""), "malformed-request"),
     ] {
-        let mut play = Play::secured();
+        let mut harness = Harness::secured();
         for _ in 0..4 {
-            assert_eq!(play.say(&said), format!("failure {word}"));
+            assert_eq!(harness.say(&said), format!("failure {word}"));
         }
-        assert_eq!(play.say(&said), format!("failure {word}, error policy-violation, end"));
-        assert_eq!(play.say(plain("", "romeo", "pencil")), "", "nothing is heard after the end");
+        assert_eq!(harness.say(&said), format!("failure {word}, error policy-violation, end"));
+        assert_eq!(harness.say(plain("", "romeo", "pencil")), "", "nothing is heard after the end");
     }
-    let mut play = Play::secured();
+    let mut harness = Harness::secured();
     for _ in 0..4 {
-        assert_eq!(play.say(plain("", "romeo", "wrong")), "failure not-authorized");
+        assert_eq!(harness.say(plain("", "romeo", "wrong")), "failure not-authorized");
     }
     for _ in 0..9 {
-        assert_eq!(play.say(ABORT), "failure aborted", "giving up is no guess");
+        assert_eq!(harness.say(ABORT), "failure aborted", "giving up is no guess");
         let away = "failure temporary-auth-failure";
-        assert_eq!(play.say(plain("", "mercutio", "any")), away, "our fault is not theirs");
+        assert_eq!(harness.say(plain("", "mercutio", "any")), away, "our fault is not theirs");
     }
-    assert_eq!(play.say(plain("", "romeo", "pencil")), "success", "the last one may be right");
+    assert_eq!(harness.say(plain("", "romeo", "pencil")), "success", "the last one may be right");
 }
 
 #[test]
 fn sender_of_the_header_must_match_the_account() {
     for (from, answer) in [("romeo", "success"), ("juliet", "error invalid-from, end")] {
         let header = HEADER.replace("version", &format!("from='{from}@example.org' version"));
-        let mut play = Play::new(settings(), ClientChannel::Tls(bindings()), bindings());
-        assert_eq!(play.say(&header), "header, features mechanisms");
-        assert_eq!(play.say(plain("", "romeo", "pencil")), answer);
+        let mut harness = Harness::new(settings(), ClientChannel::Tls(bindings()), bindings());
+        assert_eq!(harness.say(&header), "header, features mechanisms");
+        assert_eq!(harness.say(plain("", "romeo", "pencil")), answer);
     }
 }

@@ -2,7 +2,7 @@
 //! decides which resources are free.
 
 use super::client::plain;
-use super::play::{HEADER, KEPT, Play, START_TLS, TAKEN};
+use super::harness::{HEADER, Harness, KEPT, START_TLS, TAKEN};
 use super::{authenticated, rows};
 
 pub(crate) fn bind(content: &str) -> String {
@@ -19,9 +19,9 @@ fn stream_keeps_its_account_after_authentication() {
         ("example.org", "example.net", "header, error host-unknown, end"),
         ("version='1.0'", "", "header, error unsupported-version, end"),
     ] {
-        let mut play = Play::secured();
-        assert_eq!(play.say(plain("", "romeo", "pencil")), "success");
-        assert_eq!(play.say(HEADER.replace(change, by)), answer, "{by}");
+        let mut harness = Harness::secured();
+        assert_eq!(harness.say(plain("", "romeo", "pencil")), "success");
+        assert_eq!(harness.say(HEADER.replace(change, by)), answer, "{by}");
     }
 }
 
@@ -35,12 +35,12 @@ fn binding_a_resource_creates_a_session() {
         ("<resource>a &amp; b</resource>", "romeo@example.org/a & b"),
         ("<resource xmlns='urn:x'>orchard</resource>", "romeo@example.org/made-1"),
     ] {
-        let mut play = authenticated();
-        assert_eq!(play.say(bind(content)), "iq result bind", "{content}");
-        assert!(play.text().contains("id='b1'"), "{}", play.text());
+        let mut harness = authenticated();
+        assert_eq!(harness.say(bind(content)), "iq result bind", "{content}");
+        assert!(harness.text().contains("id='b1'"), "{}", harness.text());
         let escaped = jid.replace('&', "&amp;");
-        assert!(play.text().contains(&format!("<jid>{escaped}</jid>")), "{}", play.text());
-        let established = play.established.expect("a session");
+        assert!(harness.text().contains(&format!("<jid>{escaped}</jid>")), "{}", harness.text());
+        let established = harness.established.expect("a session");
         assert_eq!(established.jid.as_str(), jid);
         assert_eq!(established.lang, None);
     }
@@ -48,18 +48,18 @@ fn binding_a_resource_creates_a_session() {
 
 #[test]
 fn client_learns_its_address_before_its_first_stanza() {
-    let mut play = authenticated();
-    play.sent = "<message/>".into();
-    assert_eq!(play.say(bind("")), "iq result bind, message");
+    let mut harness = authenticated();
+    harness.sent = "<message/>".into();
+    assert_eq!(harness.say(bind("")), "iq result bind, message");
 }
 
 #[test]
 fn last_header_sets_the_language() {
-    let mut play = Play::secured();
-    play.say(plain("", "romeo", "pencil"));
-    play.say(HEADER.replace("version", "xml:lang='it' version"));
-    play.say(bind(""));
-    assert_eq!(play.established.and_then(|established| established.lang), Some("it".into()));
+    let mut harness = Harness::secured();
+    harness.say(plain("", "romeo", "pencil"));
+    harness.say(HEADER.replace("version", "xml:lang='it' version"));
+    harness.say(bind(""));
+    assert_eq!(harness.established.and_then(|established| established.lang), Some("it".into()));
 }
 
 #[test]
@@ -72,18 +72,18 @@ fn refused_resource_can_be_tried_again() {
         (bind("").replace(" id='b1'", ""), "iq error bad-request"),
     ];
     for (said, answer) in &table {
-        let mut play = authenticated();
-        assert_eq!(play.say(said), *answer, "{said}");
-        assert!(play.established.is_none(), "{said}");
-        assert_eq!(play.say(bind("")), "iq result bind", "{said}");
-        assert!(play.established.is_some(), "{said}");
+        let mut harness = authenticated();
+        assert_eq!(harness.say(said), *answer, "{said}");
+        assert!(harness.established.is_none(), "{said}");
+        assert_eq!(harness.say(bind("")), "iq result bind", "{said}");
+        assert!(harness.established.is_some(), "{said}");
     }
     let (conflict, answer) = &table[0];
-    let mut play = authenticated();
+    let mut harness = authenticated();
     for _ in 0..9 {
-        assert_eq!(play.say(conflict), *answer);
+        assert_eq!(harness.say(conflict), *answer);
     }
-    assert_eq!(play.say(conflict), format!("{answer}, error policy-violation, end"));
+    assert_eq!(harness.say(conflict), format!("{answer}, error policy-violation, end"));
 }
 
 #[test]
@@ -112,14 +112,14 @@ fn no_stanzas_before_a_resource_is_bound() {
 #[test]
 fn resumption_takes_the_place_of_binding() {
     let sm = |rest: &str| format!("<{rest} xmlns='urn:xmpp:sm:3'/>");
-    let mut play = authenticated();
-    play.say(sm("resume previd='other' h='7'"));
-    assert!(play.text().contains("<item-not-found"), "{}", play.text());
+    let mut harness = authenticated();
+    harness.say(sm("resume previd='other' h='7'"));
+    assert!(harness.text().contains("<item-not-found"), "{}", harness.text());
     for early in ["enable", "r", "a h='1'", "resume h='7'", "resume previd='x' h='many'"] {
-        play.say(sm(early));
-        assert!(play.text().contains("<unexpected-request"), "{early}: {}", play.text());
+        harness.say(sm(early));
+        assert!(harness.text().contains("<unexpected-request"), "{early}: {}", harness.text());
     }
-    play.say(sm(&format!("resume previd='{KEPT}' h='7'")));
-    let established = play.established.expect("a session");
+    harness.say(sm(&format!("resume previd='{KEPT}' h='7'")));
+    let established = harness.established.expect("a session");
     assert_eq!(established.jid.as_str(), "romeo@example.org/before");
 }

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru::sasl::hash::HashFunction;
 
-use super::play::Play;
+use super::harness::Harness;
 
 /// The client's side of a SCRAM exchange (RFC 5802 §3).
 #[derive(Debug, Clone)]
@@ -75,15 +75,15 @@ impl Scram {
     /// Runs the exchange to its end. The test fails if the server does not prove that it knows the
     /// keys.
     #[track_caller]
-    pub(crate) fn play(&self, play: &mut Play) -> String {
-        let said = play.say(self.first());
+    pub(crate) fn harness(&self, harness: &mut Harness) -> String {
+        let said = harness.say(self.first());
         if said != "challenge" {
             return said;
         }
-        let (last, theirs) = self.last(&play.message());
-        let said = play.say(last);
+        let (last, theirs) = self.last(&harness.message());
+        let said = harness.say(last);
         if said == "success" {
-            assert_eq!(play.message(), theirs, "the server proves itself");
+            assert_eq!(harness.message(), theirs, "the server proves itself");
         }
         format!("challenge, {said}")
     }

@@ -5,7 +5,7 @@
 mod authentication;
 mod binding;
 mod client;
-mod play;
+mod harness;
 mod random;
 mod registration;
 mod sasl2;
@@ -17,19 +17,19 @@ use jabiru::sasl::hash::HashFunction;
 use jabiru::sasl::scram::ChannelBindings;
 
 use self::client::{ABORT, Scram, plain};
-use self::play::{HEADER, Play, START_TLS, bindings, settings};
+use self::harness::{HEADER, Harness, START_TLS, bindings, settings};
 
 const FEATURES: &str = "header, features starttls";
 
 /// Checks each row on a stream of its own: what the client sends, and what the server answers.
 #[track_caller]
-fn rows(start: impl Fn() -> Play, rows: &[(&str, &str)]) {
+fn rows(start: impl Fn() -> Harness, rows: &[(&str, &str)]) {
     for (said, answer) in rows {
-        let mut play = start();
-        assert_eq!(play.say(said), *answer, "{said}");
+        let mut harness = start();
+        assert_eq!(harness.say(said), *answer, "{said}");
         let is_end = answer.ends_with("end");
-        assert_eq!(play.is_over, is_end, "{said}");
-        assert!(play.established.is_none(), "{said}");
+        assert_eq!(harness.is_over, is_end, "{said}");
+        assert!(harness.established.is_none(), "{said}");
     }
 }
 
@@ -38,35 +38,35 @@ fn romeo() -> Scram {
 }
 
 /// A stream on which Romeo has authenticated, up to the second features.
-fn authenticated() -> Play {
-    let mut play = Play::secured();
-    assert_eq!(romeo().play(&mut play), "challenge, success");
-    assert_eq!(play.say(HEADER), "header, features bind");
-    play
+fn authenticated() -> Harness {
+    let mut harness = Harness::secured();
+    assert_eq!(romeo().harness(&mut harness), "challenge, success");
+    assert_eq!(harness.say(HEADER), "header, features bind");
+    harness
 }
 
 /// A stream without TLS on a server that allows this.
-fn trusting() -> Play {
-    let mut play = Play::new(
+fn trusting() -> Harness {
+    let mut harness = Harness::new(
         ClientStreamSettings { require_tls: false, ..settings() },
         ClientChannel::Plain,
         bindings(),
     );
-    assert_eq!(play.say(HEADER), FEATURES);
-    play
+    assert_eq!(harness.say(HEADER), FEATURES);
+    harness
 }
 
-fn opened() -> Play {
-    let mut play = Play::fresh();
-    assert_eq!(play.say(HEADER), FEATURES);
-    play
+fn opened() -> Harness {
+    let mut harness = Harness::fresh();
+    assert_eq!(harness.say(HEADER), FEATURES);
+    harness
 }
 
 #[track_caller]
 fn opening(change: (&str, &str), answer: &str) {
     assert!(HEADER.contains(change.0), "{} is there to be changed", change.0);
     let header = HEADER.replace(change.0, change.1);
-    rows(Play::fresh, &[(&header, answer)]);
+    rows(Harness::fresh, &[(&header, answer)]);
 }
 
 #[test]
@@ -124,50 +124,50 @@ fn only_tls_and_sasl_before_authentication() {
         ),
         ("</stream:stream>", ""),
     ];
-    for start in [opened, trusting, Play::secured] {
+    for start in [opened, trusting, Harness::secured] {
         for (said, answer) in table {
-            let mut play = start();
-            assert_eq!(play.say(said), answer, "{said}");
-            assert_eq!(play.is_over, answer == refused || answer.is_empty(), "{said}");
+            let mut harness = start();
+            assert_eq!(harness.say(said), answer, "{said}");
+            assert_eq!(harness.is_over, answer == refused || answer.is_empty(), "{said}");
         }
     }
-    let mut during = Play::secured();
+    let mut during = Harness::secured();
     assert_eq!(during.say(romeo().first()), "challenge");
     assert_eq!(during.say("<presence/>"), refused);
 }
 
 #[test]
 fn tls_starts_once_and_resets_the_stream() {
-    let mut play = opened();
+    let mut harness = opened();
     let smuggled = format!("{START_TLS}{HEADER}<presence/>");
-    assert_eq!(play.say(smuggled), "proceed");
-    assert_eq!(play.say(HEADER), "header, features mechanisms");
-    assert_eq!(play.say(START_TLS), "failure, end");
-    assert!(play.is_over);
+    assert_eq!(harness.say(smuggled), "proceed");
+    assert_eq!(harness.say(HEADER), "header, features mechanisms");
+    assert_eq!(harness.say(START_TLS), "failure, end");
+    assert!(harness.is_over);
 }
 
 #[test]
 fn domain_stays_the_same_after_tls() {
-    let mut play = opened();
-    assert_eq!(play.say(START_TLS), "proceed");
+    let mut harness = opened();
+    assert_eq!(harness.say(START_TLS), "proceed");
     let other = HEADER.replace("example.org", "example.net");
-    assert_eq!(play.say(other), "header, error host-unknown, end");
+    assert_eq!(harness.say(other), "header, error host-unknown, end");
     // later headers need not name the domain
     let without = HEADER.replace(" to='example.org'", "");
-    let mut play = opened();
-    assert_eq!(play.say(START_TLS), "proceed");
-    assert_eq!(play.say(&without), "header, features mechanisms");
-    assert_eq!(romeo().play(&mut play), "challenge, success");
-    assert_eq!(play.say(&without), "header, features bind");
+    let mut harness = opened();
+    assert_eq!(harness.say(START_TLS), "proceed");
+    assert_eq!(harness.say(&without), "header, features mechanisms");
+    assert_eq!(romeo().harness(&mut harness), "challenge, success");
+    assert_eq!(harness.say(&without), "header, features bind");
 }
 
 #[test]
 fn features_depend_on_the_channel() {
     let only = |bindings: ChannelBindings| {
-        let mut play =
-            Play::new(settings(), ClientChannel::Tls(bindings), ChannelBindings::default());
-        play.say(HEADER);
-        play.text()
+        let mut harness =
+            Harness::new(settings(), ClientChannel::Tls(bindings), ChannelBindings::default());
+        harness.say(HEADER);
+        harness.text()
     };
     let bound = only(bindings());
     for word in ["SCRAM-SHA-256-PLUS", "PLAIN", "'tls-exporter'", "'tls-server-end-point'"] {
@@ -182,17 +182,17 @@ fn features_depend_on_the_channel() {
 #[test]
 fn each_header_has_its_own_id() {
     let mut ids = BTreeSet::new();
-    let mut play = Play::fresh();
-    let mut open = |play: &mut Play| {
-        play.say(HEADER);
-        let id = play.id().unwrap_or_default().to_owned();
+    let mut harness = Harness::fresh();
+    let mut open = |harness: &mut Harness| {
+        harness.say(HEADER);
+        let id = harness.id().unwrap_or_default().to_owned();
         assert_eq!(id.len(), 32, "{id}");
         assert!(ids.insert(id), "new");
     };
-    open(&mut play);
-    play.say(START_TLS);
-    open(&mut play);
-    play.say(plain("", "romeo", "pencil"));
-    open(&mut play);
+    open(&mut harness);
+    harness.say(START_TLS);
+    open(&mut harness);
+    harness.say(plain("", "romeo", "pencil"));
+    open(&mut harness);
     assert_eq!(ids.len(), 3);
 }

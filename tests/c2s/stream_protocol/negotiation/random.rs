@@ -8,7 +8,7 @@ use proptest::test_runner::Config;
 
 use super::binding::bind;
 use super::client::{ABORT, Scram, plain, raw_auth, raw_response, response};
-use super::play::{HEADER, Play, START_TLS};
+use super::harness::{HEADER, Harness, START_TLS};
 use super::romeo;
 
 /// What a client may send, valid or not.
@@ -98,40 +98,40 @@ fn way_in(attempt: Piece) -> Vec<Piece> {
 /// and returns the address of the session.
 fn disturbed(pieces: &[Piece]) -> Option<String> {
     const SECRETS: [(&str, &str); 2] = [("romeo", "pencil"), ("juliet", "balcony")];
-    let mut play = Play::fresh();
+    let mut harness = Harness::fresh();
     let mut began: Option<&Scram> = None;
     let mut challenge = String::new();
     let mut proved = BTreeSet::new();
     for piece in pieces {
         let said = match piece {
-            Piece::Open => play.say(HEADER),
-            Piece::StartTls => play.say(START_TLS),
-            Piece::Bind => play.say(bind("")),
-            Piece::Text(text) => play.say(text),
-            Piece::Bytes(bytes) => play.say(bytes),
+            Piece::Open => harness.say(HEADER),
+            Piece::StartTls => harness.say(START_TLS),
+            Piece::Bind => harness.say(bind("")),
+            Piece::Text(text) => harness.say(text),
+            Piece::Bytes(bytes) => harness.say(bytes),
             Piece::Scram(scram) => {
                 began = Some(scram);
-                play.say(scram.first())
+                harness.say(scram.first())
             }
             Piece::Plain(wished, name, secret) => {
                 if wished.is_empty() || wished.starts_with(name) {
                     proved.insert((*name, *secret));
                 }
-                play.say(plain(wished, name, secret))
+                harness.say(plain(wished, name, secret))
             }
             Piece::Proof => {
                 let Some(scram) = began else { continue };
                 if scram.authorization.is_empty() || scram.name == "juliet" {
                     proved.insert((scram.name, scram.password));
                 }
-                play.say(scram.last(&challenge).0)
+                harness.say(scram.last(&challenge).0)
             }
         };
         if said == "challenge" {
-            challenge = play.message();
+            challenge = harness.message();
         }
     }
-    let jid = play.established?.jid.as_str().to_owned();
+    let jid = harness.established?.jid.as_str().to_owned();
     let name = jid.split('@').next().unwrap_or_default();
     let secret = SECRETS.into_iter().find(|(known, _)| *known == name);
     let secret = secret.unwrap_or_else(|| panic!("{jid} may not be in"));

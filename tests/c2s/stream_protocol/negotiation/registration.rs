@@ -3,7 +3,7 @@
 use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings};
 use jabiru::features::register::request::{InvitationRequirement, RegistrationRules};
 
-use super::play::{HEADER, Play, bindings, settings};
+use super::harness::{HEADER, Harness, bindings, settings};
 use super::{plain, rows};
 
 const GET: &str = "<iq type='get' id='1'><query xmlns='jabber:iq:register'/></iq>";
@@ -14,8 +14,8 @@ fn open() -> ClientStreamSettings {
     ClientStreamSettings { registration, ..settings() }
 }
 
-fn secured() -> Play {
-    Play::secured_with(open(), bindings())
+fn secured() -> Harness {
+    Harness::secured_with(open(), bindings())
 }
 
 fn set(content: &str) -> String {
@@ -28,15 +28,16 @@ fn account(username: &str, password: &str) -> String {
 
 #[test]
 fn registration_is_offered_where_it_is_possible() {
-    let offers = |play: &Play| play.text().contains("http://jabber.org/features/iq-register");
+    let offers =
+        |harness: &Harness| harness.text().contains("http://jabber.org/features/iq-register");
     assert!(offers(&secured()));
-    assert!(!offers(&Play::secured()), "it is off");
-    let mut plain = Play::new(open(), ClientChannel::Plain, bindings());
+    assert!(!offers(&Harness::secured()), "it is off");
+    let mut plain = Harness::new(open(), ClientChannel::Plain, bindings());
     plain.say(HEADER);
     assert!(!offers(&plain), "TLS comes first");
     assert_eq!(plain.say(GET), "error not-authorized, end");
     let settings = ClientStreamSettings { require_tls: false, ..open() };
-    let mut trusting = Play::new(settings, ClientChannel::Plain, bindings());
+    let mut trusting = Harness::new(settings, ClientChannel::Plain, bindings());
     trusting.say(HEADER);
     assert!(offers(&trusting));
     assert_eq!(trusting.say(GET), "iq result query");
@@ -44,31 +45,31 @@ fn registration_is_offered_where_it_is_possible() {
 
 #[test]
 fn registered_account_logs_in_on_the_same_stream() {
-    let mut play = secured();
-    assert_eq!(play.say(GET), "iq result query");
+    let mut harness = secured();
+    assert_eq!(harness.say(GET), "iq result query");
     for field in ["<instructions>", "<username/>", "<password/>"] {
-        assert!(play.text().contains(field), "{field} in {}", play.text());
+        assert!(harness.text().contains(field), "{field} in {}", harness.text());
     }
-    assert_eq!(play.say(account("Nurse", "angelica1")), "iq result");
-    assert_eq!(play.registered, ["nurse@example.org"], "in its normal form");
-    assert_eq!(play.say(account("nurse", "angelica1")), "iq error conflict");
-    assert_eq!(play.say(plain("", "romeo", "pencil")), "success");
+    assert_eq!(harness.say(account("Nurse", "angelica1")), "iq result");
+    assert_eq!(harness.registered, ["nurse@example.org"], "in its normal form");
+    assert_eq!(harness.say(account("nurse", "angelica1")), "iq error conflict");
+    assert_eq!(harness.say(plain("", "romeo", "pencil")), "success");
 }
 
 /// Some clients use the plain fields and others the data form (§4). Each gets the answer in its
 /// format.
 #[test]
 fn registration_by_data_form() {
-    let mut play = secured();
-    assert_eq!(play.say(GET), "iq result query");
+    let mut harness = secured();
+    assert_eq!(harness.say(GET), "iq result query");
     for part in ["<x xmlns='jabber:x:data' type='form'>", "var='username'", "var='password'"] {
-        assert!(play.text().contains(part), "{part} in {}", play.text());
+        assert!(harness.text().contains(part), "{part} in {}", harness.text());
     }
     let field = |name, value| format!("<field var='{name}'><value>{value}</value></field>");
     let fields = [field("username", "Nurse"), field("password", "angelica1")].concat();
     let form = set(&format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>"));
-    assert_eq!(play.say(form), "iq result");
-    assert_eq!(play.registered, ["nurse@example.org"]);
+    assert_eq!(harness.say(form), "iq result");
+    assert_eq!(harness.registered, ["nurse@example.org"]);
 }
 
 #[test]
@@ -93,10 +94,10 @@ fn invalid_requests_keep_the_stream_open() {
         ("<iq type='set' id='2'><x xmlns='jabber:iq:register'/></iq>".into(), "bad-request"),
     ];
     for (said, condition) in cases {
-        let mut play = secured();
-        assert_eq!(play.say(&said), format!("iq error {condition}"), "{said}");
-        assert!(play.registered.is_empty(), "{said}");
-        assert_eq!(play.say(GET), "iq result query", "after {said}");
+        let mut harness = secured();
+        assert_eq!(harness.say(&said), format!("iq error {condition}"), "{said}");
+        assert!(harness.registered.is_empty(), "{said}");
+        assert_eq!(harness.say(GET), "iq result query", "after {said}");
     }
 }
 
@@ -115,13 +116,13 @@ fn other_requests_are_refused_before_authentication() {
             (&elsewhere, refused),
         ],
     );
-    rows(Play::secured, &[(GET, refused)]);
+    rows(Harness::secured, &[(GET, refused)]);
 }
 
 const INVITED: &str = "<preauth xmlns='urn:xmpp:pars:0' token='for-nurse'/>";
 
-fn invited(invitations: InvitationRequirement) -> Play {
-    Play::secured_with(ClientStreamSettings { invitations, ..open() }, bindings())
+fn invited(invitations: InvitationRequirement) -> Harness {
+    Harness::secured_with(ClientStreamSettings { invitations, ..open() }, bindings())
 }
 
 fn preauth(payload: &str) -> String {
@@ -132,34 +133,34 @@ fn preauth(payload: &str) -> String {
 /// `from`.
 #[test]
 fn invitation_is_redeemed_before_registration() {
-    let mut play = invited(InvitationRequirement::Required);
+    let mut harness = invited(InvitationRequirement::Required);
     for feature in ["urn:xmpp:invite", "urn:xmpp:ibr-token:0"] {
-        assert!(play.text().contains(&format!("<register xmlns='{feature}'/>")), "{feature}");
+        assert!(harness.text().contains(&format!("<register xmlns='{feature}'/>")), "{feature}");
     }
-    assert_eq!(play.say(preauth(INVITED)), "iq result");
-    assert_eq!(play.say(GET), "iq result query");
-    assert!(play.text().contains("<username>nurse</username>"), "{}", play.text());
-    assert!(!play.text().contains("var='invitation'"), "{}", play.text());
+    assert_eq!(harness.say(preauth(INVITED)), "iq result");
+    assert_eq!(harness.say(GET), "iq result query");
+    assert!(harness.text().contains("<username>nurse</username>"), "{}", harness.text());
+    assert!(!harness.text().contains("var='invitation'"), "{}", harness.text());
     let set = account("nurse", "angelica1").replace("id=", "from='nurse@example.org' id=");
-    assert_eq!(play.say(set), "iq result");
-    assert_eq!(play.registered, ["nurse@example.org by for-nurse"]);
+    assert_eq!(harness.say(set), "iq result");
+    assert_eq!(harness.registered, ["nurse@example.org by for-nurse"]);
 }
 
 /// Clients that do not support invitations show the form, and the user types the code.
 #[test]
 fn invitation_in_the_registration_form() {
-    let mut play = invited(InvitationRequirement::Required);
-    play.say(GET);
-    assert!(play.text().contains("var='invitation'"), "{}", play.text());
+    let mut harness = invited(InvitationRequirement::Required);
+    harness.say(GET);
+    assert!(harness.text().contains("var='invitation'"), "{}", harness.text());
     let form = |code: &str| {
         let field = |name, value| format!("<field var='{name}'><value>{value}</value></field>");
         let fields = [field("username", "admin"), field("password", "angelica1")].concat();
         let fields = fields + &field("invitation", code);
         set(&format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>"))
     };
-    assert_eq!(play.say(form(" ")), "iq error not-allowed");
-    assert_eq!(play.say(form("typed")), "iq result");
-    assert_eq!(play.registered, ["admin@example.org by typed?"], "the caller knows who may");
+    assert_eq!(harness.say(form(" ")), "iq error not-allowed");
+    assert_eq!(harness.say(form("typed")), "iq result");
+    assert_eq!(harness.registered, ["admin@example.org by typed?"], "the caller knows who may");
 }
 
 #[test]
@@ -184,9 +185,9 @@ fn registration_without_an_invitation() {
 
 #[test]
 fn too_many_registrations_end_the_stream() {
-    let mut play = secured();
+    let mut harness = secured();
     for _ in 0..10 {
-        assert_eq!(play.say(account("romeo", "angelica1")), "iq error conflict");
+        assert_eq!(harness.say(account("romeo", "angelica1")), "iq error conflict");
     }
-    assert_eq!(play.say(account("romeo", "angelica1")), "error policy-violation, end");
+    assert_eq!(harness.say(account("romeo", "angelica1")), "error policy-violation, end");
 }

@@ -10,7 +10,7 @@ use jabiru::xmpp::jid::BareJid;
 
 use super::binding::bind;
 use super::client::{ABORT, Scram, auth, plain, response};
-use super::play::{HEADER, KEPT, Play, TAKEN, bindings, settings};
+use super::harness::{HEADER, Harness, KEPT, TAKEN, bindings, settings};
 use super::{romeo, trusting};
 
 /// Replaces the SASL namespace by that of SASL2.
@@ -41,28 +41,28 @@ fn resume(id: &str) -> String {
 }
 
 /// The account address in the last answer.
-fn identifier(play: &Play) -> String {
-    let text = play.text();
+fn identifier(harness: &Harness) -> String {
+    let text = harness.text();
     let (_, rest) = text.split_once("<authorization-identifier>").expect("an address");
     rest.split('<').next().expect("its end").to_owned()
 }
 
 #[test]
 fn sasl2_is_offered_beside_sasl() {
-    let mut play = Play::new(settings(), ClientChannel::Tls(bindings()), bindings());
-    assert_eq!(play.say(HEADER), "header, features mechanisms");
-    let text = play.text();
+    let mut harness = Harness::new(settings(), ClientChannel::Tls(bindings()), bindings());
+    assert_eq!(harness.say(HEADER), "header, features mechanisms");
+    let text = harness.text();
     let old = text.find("</mechanisms><sasl-channel-binding").expect("as it was");
     let new = text.find("<authentication xmlns='urn:xmpp:sasl:2'><mechanism>SCRAM-SHA-256-PLUS<");
     assert!(new.is_some_and(|new| new > old), "{text}");
     assert!(text.contains("<bind xmlns='urn:xmpp:bind:0'>"), "{text}");
-    let mut play = Play::fresh();
-    play.say(HEADER);
-    assert!(!play.text().contains("urn:xmpp:sasl:2"), "not before TLS");
+    let mut harness = Harness::fresh();
+    harness.say(HEADER);
+    assert!(!harness.text().contains("urn:xmpp:sasl:2"), "not before TLS");
     // nor without TLS, even if the operator allows that
-    let mut play = trusting();
-    assert!(!play.text().contains("urn:xmpp:sasl:2"), "{}", play.text());
-    assert_eq!(play.say(by_password("")), "failure encryption-required");
+    let mut harness = trusting();
+    assert!(!harness.text().contains("urn:xmpp:sasl:2"), "{}", harness.text());
+    assert_eq!(harness.say(by_password("")), "failure encryption-required");
 }
 
 #[test]
@@ -71,64 +71,72 @@ fn bind2_creates_a_session_with_the_answer() {
         let scram = Scram::new(HashFunction::Sha256, "romeo", "pencil");
         let bound = flag.starts_with('p').then(|| vec![1; 32]);
         let scram = scram.bound(flag, bound);
-        let mut play = Play::secured();
+        let mut harness = Harness::secured();
         let first = authenticate(&scram.first(), &format!("{DEVICE}{NEW}"));
-        assert_eq!(play.say(first), "challenge");
-        let challenge = play.message();
+        assert_eq!(harness.say(first), "challenge");
+        let challenge = harness.message();
         assert!(challenge.contains(",h="), "{challenge}");
         let (last, theirs) = scram.last(&challenge);
-        assert_eq!(play.say(of_sasl2(&last)), "success additional-data, features");
+        assert_eq!(harness.say(of_sasl2(&last)), "success additional-data, features");
         let theirs = STANDARD.encode(theirs);
-        assert!(play.text().contains(&format!("<additional-data>{theirs}<")), "{}", play.text());
-        assert!(play.text().contains("<bound xmlns='urn:xmpp:bind:0'><enabled"), "{}", play.text());
-        let jid = identifier(&play);
+        assert!(
+            harness.text().contains(&format!("<additional-data>{theirs}<")),
+            "{}",
+            harness.text()
+        );
+        assert!(
+            harness.text().contains("<bound xmlns='urn:xmpp:bind:0'><enabled"),
+            "{}",
+            harness.text()
+        );
+        let jid = identifier(&harness);
         assert!(jid.starts_with("romeo@example.org/AwesomeXMPP/"), "{jid}");
-        assert_eq!(play.established.expect("a session").jid.as_str(), jid);
+        assert_eq!(harness.established.expect("a session").jid.as_str(), jid);
         let features = InlineFeatures {
             has_carbons: true,
             stream_management: Some(true),
             ..InlineFeatures::default()
         };
-        assert_eq!(play.features, Some(features));
+        assert_eq!(harness.features, Some(features));
     }
 }
 
 #[test]
 fn sasl2_without_bind2_continues_with_binding() {
-    let mut play = Play::secured();
+    let mut harness = Harness::secured();
     let answer = "success authorization-identifier, features bind";
-    assert_eq!(play.say(by_password("")), answer);
-    assert_eq!(identifier(&play), "romeo@example.org");
-    assert_eq!(play.say(by_password("")), "error unsupported-stanza-type, end", "once only");
-    let mut play = Play::secured();
-    assert_eq!(play.say(by_password("")), answer);
-    assert_eq!(play.say(bind("<resource>orchard</resource>")), "iq result bind");
-    assert!(play.established.is_some());
+    assert_eq!(harness.say(by_password("")), answer);
+    assert_eq!(identifier(&harness), "romeo@example.org");
+    assert_eq!(harness.say(by_password("")), "error unsupported-stanza-type, end", "once only");
+    let mut harness = Harness::secured();
+    assert_eq!(harness.say(by_password("")), answer);
+    assert_eq!(harness.say(bind("<resource>orchard</resource>")), "iq result bind");
+    assert!(harness.established.is_some());
 }
 
 #[test]
 fn resumption_or_else_a_new_session() {
-    let mut play = Play::secured();
-    play.say(by_password(&format!("{}{NEW}", resume(KEPT))));
-    let text = play.text();
+    let mut harness = Harness::secured();
+    harness.say(by_password(&format!("{}{NEW}", resume(KEPT))));
+    let text = harness.text();
     assert!(text.contains("<resumed ") && !text.contains("<bound "), "{text}");
-    assert_eq!(identifier(&play), "romeo@example.org/before");
-    assert!(play.established.is_some());
-    let mut play = Play::secured();
-    play.say(by_password(&format!("{}{NEW}", resume("other"))));
-    let text = play.text();
+    assert_eq!(identifier(&harness), "romeo@example.org/before");
+    assert!(harness.established.is_some());
+    let mut harness = Harness::secured();
+    harness.say(by_password(&format!("{}{NEW}", resume("other"))));
+    let text = harness.text();
     assert!(text.contains("<item-not-found") && text.contains("<bound "), "{text}");
-    assert!(play.established.is_some());
-    let mut play = Play::secured();
-    assert!(play.say(by_password(&resume("other"))).ends_with("features bind"));
+    assert!(harness.established.is_some());
+    let mut harness = Harness::secured();
+    assert!(harness.say(by_password(&resume("other"))).ends_with("features bind"));
 }
 
 #[test]
 fn device_keeps_its_resource() {
     let resource = |inside: &str| {
-        let mut play = Play::secured();
-        play.say(by_password(inside));
-        identifier(&play).split_once('/').expect("a resource").1.to_owned()
+        let mut harness = Harness::secured();
+        harness.say(by_password(inside));
+        identifier(&harness).split_once('/').expect("a resource").1.to_owned()
     };
     let own = resource(&format!("{DEVICE}{NEW}"));
     assert_eq!(own, resource(&format!("{DEVICE}{NEW}")));
@@ -156,11 +164,11 @@ fn invalid_requests_get_sasl2_failures() {
         (of_sasl2(ABORT), failed("aborted")),
         ("<next xmlns='urn:xmpp:sasl:2' task='TOTP'/>".into(), "error not-authorized, end".into()),
     ] {
-        let mut play = Play::secured();
-        assert_eq!(play.say(&said), answer, "{said}");
+        let mut harness = Harness::secured();
+        assert_eq!(harness.say(&said), answer, "{said}");
         if answer.starts_with("failure") {
-            assert!(play.text().starts_with("<failure xmlns='urn:xmpp:sasl:2'>"), "{said}");
-            assert!(play.say(by_password(NEW)).starts_with("success"), "the next may be right");
+            assert!(harness.text().starts_with("<failure xmlns='urn:xmpp:sasl:2'>"), "{said}");
+            assert!(harness.say(by_password(NEW)).starts_with("success"), "the next may be right");
         }
     }
 }
@@ -169,22 +177,22 @@ fn invalid_requests_get_sasl2_failures() {
 fn only_responses_during_an_exchange() {
     let first = authenticate(&romeo().first(), NEW);
     for said in [&first, &romeo().first(), ABORT, "<presence/>", &plain("", "romeo", "pencil")] {
-        let mut play = Play::secured();
-        assert_eq!(play.say(&first), "challenge");
-        assert_eq!(play.say(said), "error not-authorized, end", "{said}");
+        let mut harness = Harness::secured();
+        assert_eq!(harness.say(&first), "challenge");
+        assert_eq!(harness.say(said), "error not-authorized, end", "{said}");
     }
-    let mut play = Play::secured();
-    assert_eq!(play.say(romeo().first()), "challenge");
-    assert_eq!(play.say(by_password(NEW)), "error not-authorized, end");
+    let mut harness = Harness::secured();
+    assert_eq!(harness.say(romeo().first()), "challenge");
+    assert_eq!(harness.say(by_password(NEW)), "error not-authorized, end");
 }
 
 #[test]
 fn account_must_match_the_stream() {
     for (from, answer) in [("romeo", "success"), ("juliet", "failure invalid-authzid")] {
         let header = HEADER.replace("version", &format!("from='{from}@example.org' version"));
-        let mut play = Play::new(settings(), ClientChannel::Tls(bindings()), bindings());
+        let mut harness = Harness::new(settings(), ClientChannel::Tls(bindings()), bindings());
         // the client sends everything at once, before it has read the features
-        let heard = play.say(format!("{header}{}", by_password(NEW)));
+        let heard = harness.say(format!("{header}{}", by_password(NEW)));
         assert!(heard.starts_with(&format!("header, features mechanisms, {answer}")), "{heard}");
     }
 }
@@ -192,9 +200,9 @@ fn account_must_match_the_stream() {
 #[test]
 fn unavailable_resource_is_replaced() {
     let tag = format!("<bind xmlns='urn:xmpp:bind:0'><tag>{TAKEN}</tag></bind>");
-    let mut play = Play::secured();
-    play.say(by_password(&format!("{DEVICE}{tag}")));
-    assert!(play.established.is_some(), "{}", play.text());
+    let mut harness = Harness::secured();
+    harness.say(by_password(&format!("{DEVICE}{tag}")));
+    assert!(harness.established.is_some(), "{}", harness.text());
 }
 
 const UPGRADE: &str = "<upgrade xmlns='urn:xmpp:sasl:upgrade:0'>UPGR-SCRAM-SHA-512</upgrade>";
@@ -217,17 +225,17 @@ fn preparing() -> ClientStreamSettings {
 /// A stream on which Romeo's client has authenticated by SCRAM-SHA-256, and is asked for the
 /// upgrade.
 #[track_caller]
-fn asked_to_upgrade(settings: ClientStreamSettings) -> Play {
-    let mut play = Play::secured_with(settings, bindings());
-    assert!(play.text().contains(&format!("</inline>{UPGRADE}</authentication>")));
-    play.say(authenticate(&romeo().first(), &format!("{UPGRADE}{NEW}")));
-    let (last, theirs) = romeo().last(&play.message());
-    assert_eq!(play.say(of_sasl2(&last)), "continue additional-data");
+fn asked_to_upgrade(settings: ClientStreamSettings) -> Harness {
+    let mut harness = Harness::secured_with(settings, bindings());
+    assert!(harness.text().contains(&format!("</inline>{UPGRADE}</authentication>")));
+    harness.say(authenticate(&romeo().first(), &format!("{UPGRADE}{NEW}")));
+    let (last, theirs) = romeo().last(&harness.message());
+    assert_eq!(harness.say(of_sasl2(&last)), "continue additional-data");
     let theirs = STANDARD.encode(theirs);
     let tasks = "<tasks><task>UPGR-SCRAM-SHA-512</task></tasks>";
     let asked = format!("<additional-data>{theirs}</additional-data>{tasks}");
-    assert!(play.text().contains(&asked), "{}", play.text());
-    play
+    assert!(harness.text().contains(&asked), "{}", harness.text());
+    harness
 }
 
 /// A complete upgrade (XEP-0480 §3), and the logins before and after it.
@@ -236,23 +244,23 @@ fn upgrade_task_makes_scram_sha_512_possible() {
     let all = || ClientStreamSettings { mechanisms: Mechanism::ALL.to_vec(), ..preparing() };
     let strong = Scram::new(HashFunction::Sha512, "romeo", "pencil");
     let strong = strong.bound("p=tls-exporter", bindings().exporter);
-    let mut before = Play::secured_with(all(), bindings());
-    assert_eq!(strong.play(&mut before), "challenge, failure not-authorized");
+    let mut before = Harness::secured_with(all(), bindings());
+    assert_eq!(strong.harness(&mut before), "challenge, failure not-authorized");
 
-    let mut play = asked_to_upgrade(all());
-    assert_eq!(play.say(NEXT), "task-data salt");
+    let mut harness = asked_to_upgrade(all());
+    assert_eq!(harness.say(NEXT), "task-data salt");
     let salt = format!("iterations='4096'>{}</salt>", STANDARD.encode([9; 16]));
-    assert!(play.text().contains(&salt), "{}", play.text());
+    assert!(harness.text().contains(&salt), "{}", harness.text());
     let salted = HashFunction::Sha512.pbkdf2(b"pencil", &[9; 16], 4096);
-    let answer = play.say(task_data(&salted));
+    let answer = harness.say(task_data(&salted));
     assert_eq!(answer, "success authorization-identifier, features");
-    assert!(play.established.is_some());
+    assert!(harness.established.is_some());
 
-    let mut after = Play::secured_with(all(), bindings());
-    after.upgraded = play.upgraded;
-    assert_eq!(strong.play(&mut after), "challenge, success");
+    let mut after = Harness::secured_with(all(), bindings());
+    after.upgraded = harness.upgraded;
+    assert_eq!(strong.harness(&mut after), "challenge, success");
     // the upgrade is not offered again
-    let mut again = Play::secured_with(preparing(), bindings());
+    let mut again = Harness::secured_with(preparing(), bindings());
     again.upgraded = after.upgraded;
     again.say(authenticate(&romeo().first(), UPGRADE));
     let (last, _) = romeo().last(&again.message());
@@ -261,12 +269,12 @@ fn upgrade_task_makes_scram_sha_512_possible() {
 
 #[test]
 fn upgrade_task_is_off_by_default() {
-    let mut play = Play::secured();
-    assert!(!play.text().contains("urn:xmpp:sasl:upgrade:0"), "{}", play.text());
+    let mut harness = Harness::secured();
+    assert!(!harness.text().contains("urn:xmpp:sasl:upgrade:0"), "{}", harness.text());
     // a client that requests it nevertheless is logged in
-    play.say(authenticate(&romeo().first(), UPGRADE));
-    let (last, _) = romeo().last(&play.message());
-    assert_eq!(play.say(of_sasl2(&last)), "success additional-data, features bind");
+    harness.say(authenticate(&romeo().first(), UPGRADE));
+    let (last, _) = romeo().last(&harness.message());
+    assert_eq!(harness.say(of_sasl2(&last)), "success additional-data, features bind");
 }
 
 #[test]
@@ -279,16 +287,16 @@ fn upgrade_task_follows_its_order() {
         ("<presence/>".into(), refused),
         (of_sasl2(ABORT), "failure aborted"),
     ] {
-        let mut play = asked_to_upgrade(preparing());
-        assert_eq!(play.say(&said), answer, "{said}");
-        assert!(play.established.is_none() && play.upgraded.is_none(), "{said}");
+        let mut harness = asked_to_upgrade(preparing());
+        assert_eq!(harness.say(&said), answer, "{said}");
+        assert!(harness.established.is_none() && harness.upgraded.is_none(), "{said}");
     }
     // an invalid answer does not prevent the login
     for data in [task_data(&[1; 32]), task_data(b"").replace("hash", "other")] {
-        let mut play = asked_to_upgrade(preparing());
-        assert_eq!(play.say(NEXT), "task-data salt");
-        assert_eq!(play.say(&data), "success authorization-identifier, features", "{data}");
-        assert!(play.established.is_some() && play.upgraded.is_none(), "{data}");
+        let mut harness = asked_to_upgrade(preparing());
+        assert_eq!(harness.say(NEXT), "task-data salt");
+        assert_eq!(harness.say(&data), "success authorization-identifier, features", "{data}");
+        assert!(harness.established.is_some() && harness.upgraded.is_none(), "{data}");
     }
 }
 
@@ -296,8 +304,8 @@ fn upgrade_task_follows_its_order() {
 #[test]
 fn downgrade_protection_covers_scram_sha_512() {
     let settings = ClientStreamSettings { mechanisms: Mechanism::ALL.to_vec(), ..settings() };
-    let mut play = Play::secured_with(settings, bindings());
-    let text = play.text();
+    let mut harness = Harness::secured_with(settings, bindings());
+    let text = harness.text();
     let offer = text.split("<authentication").nth(1).and_then(|rest| rest.split("<inline>").next());
     let names = offer.expect("SASL2").split("<mechanism>").skip(1);
     let mut names: Vec<&str> = names.filter_map(|name| name.split('<').next()).collect();
@@ -305,9 +313,9 @@ fn downgrade_protection_covers_scram_sha_512() {
     names.sort_unstable();
     let sent = format!("{}\x1ftls-exporter\x1etls-server-end-point", names.join("\x1e"));
     let scram = Scram::new(HashFunction::Sha512, "romeo", "pencil");
-    assert_eq!(play.say(authenticate(&scram.first(), "")), "challenge");
+    assert_eq!(harness.say(authenticate(&scram.first(), "")), "challenge");
     let hash = STANDARD.encode(HashFunction::Sha512.digest(sent.as_bytes()));
-    assert!(play.message().ends_with(&format!(",h={hash}")), "{}", play.message());
+    assert!(harness.message().ends_with(&format!(",h={hash}")), "{}", harness.message());
 }
 
 const FAST: &str = "<fast xmlns='urn:xmpp:fast:0'/>";
@@ -320,10 +328,10 @@ fn by_token(token: &str, inside: &str) -> String {
 
 #[test]
 fn fast_token_replaces_the_password() {
-    let mut play = Play::secured();
+    let mut harness = Harness::secured();
     let said = by_token("given", &format!("{DEVICE}{FAST}{NEW}"));
-    assert_eq!(play.say(&said), "success additional-data, features");
-    assert!(play.established.is_some());
+    assert_eq!(harness.say(&said), "success additional-data, features");
+    assert!(harness.established.is_some());
     let device_and_fast = format!("{DEVICE}{FAST}");
     for (said, answer) in [
         (by_token("old", &device_and_fast), "credentials-expired"),
@@ -336,14 +344,14 @@ fn fast_token_replaces_the_password() {
         (said.replace("-NONE", "-UNIQ"), "invalid-mechanism"),
         (auth("HT-SHA-256-NONE", "romeo\0"), "invalid-mechanism"),
     ] {
-        let mut play = Play::secured();
-        assert_eq!(play.say(&said), format!("failure {answer}"), "{said}");
-        assert!(play.say(by_password(NEW)).starts_with("success"), "by password after {said}");
+        let mut harness = Harness::secured();
+        assert_eq!(harness.say(&said), format!("failure {answer}"), "{said}");
+        assert!(harness.say(by_password(NEW)).starts_with("success"), "by password after {said}");
     }
-    let mut play =
-        Play::secured_with(ClientStreamSettings { has_tokens: false, ..settings() }, bindings());
-    assert!(!play.text().contains("urn:xmpp:fast:0"), "{}", play.text());
-    assert_eq!(play.say(&said), "failure invalid-mechanism");
+    let mut harness =
+        Harness::secured_with(ClientStreamSettings { has_tokens: false, ..settings() }, bindings());
+    assert!(!harness.text().contains("urn:xmpp:fast:0"), "{}", harness.text());
+    assert_eq!(harness.say(&said), "failure invalid-mechanism");
 }
 
 #[test]
@@ -355,9 +363,9 @@ fn fast_token_is_issued_on_request() {
         (wish.into(), false),
         (format!("{DEVICE}{unknown}"), false),
     ] {
-        let mut play = Play::secured();
-        assert!(play.say(by_password(&inside)).starts_with("success"), "{inside}");
-        assert_eq!(play.text().contains("<token xmlns='urn:xmpp:fast:0'"), is_given, "{inside}");
+        let mut harness = Harness::secured();
+        assert!(harness.say(by_password(&inside)).starts_with("success"), "{inside}");
+        assert_eq!(harness.text().contains("<token xmlns='urn:xmpp:fast:0'"), is_given, "{inside}");
     }
 }
 
@@ -366,11 +374,11 @@ fn fast_token_is_issued_on_request() {
 fn certificate_login_gets_no_fast_token() {
     let account = BareJid::parse("romeo@example.org").expect("an address");
     let bindings = ChannelBindings { certified_accounts: vec![account], ..bindings() };
-    let mut play = Play::secured_with(settings(), bindings);
+    let mut harness = Harness::secured_with(settings(), bindings);
     let wish = "<request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-EXPR'/>";
     let said = authenticate(&auth("EXTERNAL", "romeo@example.org"), &format!("{DEVICE}{wish}"));
-    assert!(play.say(&said).starts_with("success"), "{}", play.text());
-    assert!(!play.text().contains("<token "), "{}", play.text());
+    assert!(harness.say(&said).starts_with("success"), "{}", harness.text());
+    assert!(!harness.text().contains("<token "), "{}", harness.text());
 }
 
 #[test]
@@ -378,9 +386,9 @@ fn enabled_features_are_not_offered_again() {
     let others = "<csi xmlns='urn:xmpp:csi:0'/><sm xmlns='urn:xmpp:sm:3'/>";
     let last = |inside: &str| {
         let settings = ClientStreamSettings { features: others.into(), ..settings() };
-        let mut play = Play::secured_with(settings, bindings());
-        play.say(by_password(inside));
-        play.text().split_once("<stream:features>").expect("features").1.to_owned()
+        let mut harness = Harness::secured_with(settings, bindings());
+        harness.say(by_password(inside));
+        harness.text().split_once("<stream:features>").expect("features").1.to_owned()
     };
     let without = "<csi xmlns='urn:xmpp:csi:0'/></stream:features>";
     assert_eq!(last(NEW), without);

@@ -17,7 +17,7 @@ use crate::support::raw::{is_closed, read_tls};
 pub const TLS: &str = "urn:ietf:params:xml:ns:xmpp-tls";
 pub const SASL: &str = "urn:ietf:params:xml:ns:xmpp-sasl";
 
-pub enum Stranger {
+pub enum Initiator {
     Plain(TcpStream),
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
@@ -33,48 +33,48 @@ pub fn header(from: &str, to: &str) -> String {
     )
 }
 
-impl Stranger {
-    pub fn plain(port: u16) -> Stranger {
+impl Initiator {
+    pub fn plain(port: u16) -> Initiator {
         let tcp = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
         // for the TLS handshake, which happens with the first write
         tcp.set_read_timeout(Some(SOON)).expect("a timeout");
-        Stranger::Plain(tcp)
+        Initiator::Plain(tcp)
     }
 
     /// Connects with direct TLS, using the certificate in a folder.
-    pub fn direct(port: u16, folder: &Path) -> Stranger {
-        Stranger::plain(port).over(Some(folder), &[b"xmpp-server"])
+    pub fn direct(port: u16, folder: &Path) -> Initiator {
+        Initiator::plain(port).over(Some(folder), &[b"xmpp-server"])
     }
 
     /// Opens a stream, changes to TLS, and opens the stream again. Also returns the stream
     /// features.
     #[track_caller]
-    pub fn secured(port: u16, folder: Option<&Path>, from: &str, to: &str) -> (Stranger, String) {
-        let mut stranger = Stranger::plain(port);
-        stranger.say(&header(from, to));
-        stranger.hear("</stream:features>");
-        stranger.say(&format!("<starttls xmlns='{TLS}'/>"));
-        stranger.hear("<proceed");
-        let mut stranger = stranger.over(folder, &[]);
-        stranger.say(&header(from, to));
-        let features = stranger.hear("</stream:features>");
-        (stranger, features)
+    pub fn secured(port: u16, folder: Option<&Path>, from: &str, to: &str) -> (Initiator, String) {
+        let mut initiator = Initiator::plain(port);
+        initiator.say(&header(from, to));
+        initiator.hear("</stream:features>");
+        initiator.say(&format!("<starttls xmlns='{TLS}'/>"));
+        initiator.hear("<proceed");
+        let mut initiator = initiator.over(folder, &[]);
+        initiator.say(&header(from, to));
+        let features = initiator.hear("</stream:features>");
+        (initiator, features)
     }
 
-    /// As [`Stranger::secured`], and authenticates by its certificate.
+    /// As [`Initiator::secured`], and authenticates by its certificate.
     #[track_caller]
-    pub fn proved(port: u16, folder: &Path, from: &str, to: &str) -> Stranger {
-        let (mut stranger, features) = Stranger::secured(port, Some(folder), from, to);
+    pub fn proved(port: u16, folder: &Path, from: &str, to: &str) -> Initiator {
+        let (mut initiator, features) = Initiator::secured(port, Some(folder), from, to);
         assert!(features.contains("EXTERNAL"), "{features}");
-        stranger.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
-        stranger.hear("<success");
-        stranger.say(&header(from, to));
-        stranger.hear("</stream:features>");
-        stranger
+        initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
+        initiator.hear("<success");
+        initiator.say(&header(from, to));
+        initiator.hear("</stream:features>");
+        initiator
     }
 
-    pub fn over(self, folder: Option<&Path>, alpn: &[&[u8]]) -> Stranger {
-        let Stranger::Plain(tcp) = self else { panic!("it is TLS already") };
+    pub fn over(self, folder: Option<&Path>, alpn: &[&[u8]]) -> Initiator {
+        let Initiator::Plain(tcp) = self else { panic!("it is TLS already") };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -93,14 +93,14 @@ impl Stranger {
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         let name = ServerName::try_from("a.example").expect("a name");
         let connection = ClientConnection::new(Arc::new(config), name).expect("TLS");
-        Stranger::Tls(Box::new(StreamOwned::new(connection, tcp)))
+        Initiator::Tls(Box::new(StreamOwned::new(connection, tcp)))
     }
 
     pub fn say(&mut self, words: &str) {
         // the server may have closed the connection already
         let _ = match self {
-            Stranger::Plain(tcp) => tcp.write_all(words.as_bytes()),
-            Stranger::Tls(tls) => tls.write_all(words.as_bytes()),
+            Initiator::Plain(tcp) => tcp.write_all(words.as_bytes()),
+            Initiator::Tls(tls) => tls.write_all(words.as_bytes()),
         };
     }
 
@@ -116,12 +116,12 @@ impl Stranger {
                 return text;
             }
             let limited = deadline.limit(match self {
-                Stranger::Plain(tcp) => tcp,
-                Stranger::Tls(tls) => tls.get_ref(),
+                Initiator::Plain(tcp) => tcp,
+                Initiator::Tls(tls) => tls.get_ref(),
             });
             let read = limited.and_then(|()| match self {
-                Stranger::Plain(tcp) => tcp.read(&mut buffer),
-                Stranger::Tls(tls) => read_tls(tls, &mut buffer),
+                Initiator::Plain(tcp) => tcp.read(&mut buffer),
+                Initiator::Tls(tls) => read_tls(tls, &mut buffer),
             });
             match read {
                 Ok(0) if end.is_empty() => return text,

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 /// The proxy. Its threads end with their connections, or with the process.
-pub struct Way {
+pub struct Proxy {
     /// The port on which it listens.
     pub port: u16,
     state: Arc<State>,
@@ -26,9 +26,9 @@ struct Connection {
     is_deaf: Arc<AtomicBool>,
 }
 
-impl Way {
+impl Proxy {
     /// Forwards connections to a port of this machine.
-    pub fn to(port: u16) -> Way {
+    pub fn to(port: u16) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let begin = listener.local_addr().expect("bound").port();
         let state = Arc::new(State::default());
@@ -46,7 +46,7 @@ impl Way {
                 thread::spawn(move || copy(other, one, || !is_deaf.load(Ordering::SeqCst)));
             }
         });
-        Way { port: begin, state }
+        Proxy { port: begin, state }
     }
 
     /// Discards what comes back on the present connections. Neither end is told.

@@ -38,7 +38,7 @@ pub(crate) const TAKEN: &str = "taken";
 /// The id of a session that can be resumed. Its client has received 7 stanzas.
 pub(crate) const KEPT: &str = "kept";
 
-pub(crate) struct Play {
+pub(crate) struct Harness {
     machine: ClientStreamMachine,
     framer: Framer,
     buffer: BytesMut,
@@ -51,7 +51,7 @@ pub(crate) struct Play {
     /// The part of `sent` that the client has not received yet.
     waiting: Bytes,
     /// Parses what the server sends, as a client would.
-    ear: Ear,
+    output_parser: OutputParser,
     /// The accounts that were looked up.
     pub(crate) asked: Vec<String>,
     /// The accounts that were created.
@@ -66,7 +66,7 @@ pub(crate) struct Play {
 
 /// Parses the server's stream.
 #[derive(Default)]
-struct Ear {
+struct OutputParser {
     framer: Option<Framer>,
     buffer: BytesMut,
     heard: Vec<Heard>,
@@ -124,7 +124,7 @@ fn redeem(asked: &FastTokenLogin) -> Result<VerifiedFastToken, SaslFailure> {
     }
 }
 
-impl Play {
+impl Harness {
     /// A new connection, before the client has sent anything.
     pub(crate) fn new(
         settings: ClientStreamSettings,
@@ -141,7 +141,7 @@ impl Play {
             was_refused: false,
             sent: Bytes::new(),
             waiting: Bytes::new(),
-            ear: Ear::default(),
+            output_parser: OutputParser::default(),
             asked: Vec::new(),
             registered: Vec::new(),
             upgraded: None,
@@ -163,14 +163,14 @@ impl Play {
 
     /// As [`Self::secured`], with these settings and channel bindings.
     pub(crate) fn secured_with(settings: ClientStreamSettings, bindings: ChannelBindings) -> Self {
-        let mut play = Self::new(settings, ClientChannel::Tls(bindings.clone()), bindings);
-        play.say(HEADER);
-        play
+        let mut harness = Self::new(settings, ClientChannel::Tls(bindings.clone()), bindings);
+        harness.say(HEADER);
+        harness
     }
 
     /// Sends a text, and returns the answers as words. Returns nothing after the stream has ended.
     pub(crate) fn say(&mut self, text: impl AsRef<[u8]>) -> String {
-        self.ear.heard.clear();
+        self.output_parser.heard.clear();
         self.buffer.extend_from_slice(text.as_ref());
         while !self.is_over && self.established.is_none() {
             match self.framer.next(&mut self.buffer) {
@@ -181,18 +181,20 @@ impl Play {
                 Err(_) => {
                     let error = StreamCondition::NotWellFormed.into();
                     let words = self.machine.fail(error, &mut self.random);
-                    self.ear.hear(&words);
+                    self.output_parser.hear(&words);
                     self.is_over = true;
                 }
             }
         }
-        self.ear.words()
+        self.output_parser.words()
     }
 
     /// The content of the last element that the server has sent, decoded: its message in a SASL
     /// exchange.
     pub(crate) fn message(&self) -> String {
-        let Some(Heard::Element(raw)) = self.ear.heard.last() else { return String::new() };
+        let Some(Heard::Element(raw)) = self.output_parser.heard.last() else {
+            return String::new();
+        };
         let text = String::from_utf8(raw.content().to_vec()).expect("UTF-8");
         match jabiru::sasl::decode(&text) {
             Ok(message) => String::from_utf8(message.unwrap_or_default()).unwrap_or_default(),
@@ -202,7 +204,7 @@ impl Play {
 
     /// The elements of the last answer, as XML.
     pub(crate) fn text(&self) -> String {
-        let texts = self.ear.heard.iter().map(|heard| match heard {
+        let texts = self.output_parser.heard.iter().map(|heard| match heard {
             Heard::Header(id) => format!("id {id}"),
             Heard::Element(raw) => String::from_utf8_lossy(&raw.bytes).into_owned(),
             Heard::End => String::new(),
@@ -212,7 +214,7 @@ impl Play {
 
     /// The id of the stream that the last answer has opened.
     pub(crate) fn id(&self) -> Option<&str> {
-        self.ear.heard.iter().find_map(|heard| match heard {
+        self.output_parser.heard.iter().find_map(|heard| match heard {
             Heard::Header(id) => Some(id.as_str()),
             _ => None,
         })
@@ -225,12 +227,12 @@ impl Play {
         while let Some(wish) = wishes.pop_front() {
             let answer = match wish {
                 ClientStreamAction::Send(bytes) => {
-                    self.ear.hear(&std::mem::take(&mut self.waiting));
-                    self.ear.hear(&bytes);
+                    self.output_parser.hear(&std::mem::take(&mut self.waiting));
+                    self.output_parser.hear(&bytes);
                     continue;
                 }
                 ClientStreamAction::Close(words, _) => {
-                    self.ear.hear(&words);
+                    self.output_parser.hear(&words);
                     self.is_over = true;
                     return;
                 }
@@ -238,24 +240,24 @@ impl Play {
                 | ClientStreamAction::Authenticated
                 | ClientStreamAction::AllowFormTime => continue,
                 ClientStreamAction::SendFirst(pieces) => {
-                    pieces.iter().for_each(|piece| self.ear.hear(piece));
+                    pieces.iter().for_each(|piece| self.output_parser.hear(piece));
                     continue;
                 }
                 ClientStreamAction::Restart => {
                     self.framer.restart();
                     self.framer.set_limits(Limits::client());
-                    self.ear.restart();
+                    self.output_parser.restart();
                     continue;
                 }
                 ClientStreamAction::Established(established) => {
-                    self.ear.hear(&std::mem::take(&mut self.waiting));
+                    self.output_parser.hear(&std::mem::take(&mut self.waiting));
                     self.established = Some(established);
                     return;
                 }
                 ClientStreamAction::StartTls(_) => {
                     self.buffer.clear();
                     self.framer.restart();
-                    self.ear.restart();
+                    self.output_parser.restart();
                     ClientStreamEvent::Secured(self.bindings.clone())
                 }
                 ClientStreamAction::LookUpAccount(account) => {
@@ -354,7 +356,7 @@ impl Play {
     }
 }
 
-impl Ear {
+impl OutputParser {
     /// What the server sends must be a valid stream itself.
     fn hear(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
