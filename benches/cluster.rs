@@ -57,7 +57,7 @@ fn main() {
     }
 }
 
-fn tell(what: &str, mut times: Vec<Duration>) {
+fn print_result(what: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let at = |share| quantile(&times, share);
     println!(
@@ -131,7 +131,7 @@ fn routable() {
         }
         times.push(begin.elapsed());
     }
-    tell("a session is routable on both other nodes", times);
+    print_result("a session is routable on both other nodes", times);
     drop((first.running, first.events));
 }
 
@@ -159,7 +159,7 @@ fn kill(count: usize) {
         }
         times.push(begin.elapsed());
     }
-    tell(&format!("a killed node of {count} is gone"), times);
+    print_result(&format!("a killed node of {count} is gone"), times);
     drop((watcher.running, watcher.events));
 }
 

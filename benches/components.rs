@@ -173,14 +173,14 @@ fn killed() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut ours = ours(3);
     let ports = ours.nodes.list.iter().map(|node| node.ports.component).collect();
-    story(&mut ours, ports, |number| format!("gw.localhost/i{number}"));
+    scenario(&mut ours, ports, |number| format!("gw.localhost/i{number}"));
     drop(ours);
     let mut ejabberd = ejabberd(3, folder.path());
     let ports = ejabberd.component_ports();
-    story(&mut ejabberd, ports, |_| "gw.localhost".into());
+    scenario(&mut ejabberd, ports, |_| "gw.localhost".into());
 }
 
-fn story(service: &mut dyn Service, ports: Vec<u16>, to: impl Fn(usize) -> String) {
+fn scenario(service: &mut dyn Service, ports: Vec<u16>, to: impl Fn(usize) -> String) {
     let stanzas = std::env::var("JABIRU_STANZAS").ok().and_then(|text| text.parse().ok());
     let tally = Arc::new(Tally::default());
     let mut instances: Vec<Instance> = (0..INSTANCES)

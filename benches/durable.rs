@@ -65,7 +65,7 @@ fn main() {
     }
 }
 
-fn tell(what: &str, mut times: Vec<Duration>) {
+fn print_result(what: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize];
     let (count, p50, p99, worst) = (times.len(), at(0.5), at(0.99), at(1.0));
@@ -81,7 +81,7 @@ fn bare() {
         file.sync_data().expect("synced");
         begin.elapsed()
     };
-    tell("a bare write of 4 KiB and its sync", (0..1_000).map(write).collect());
+    print_result("a bare write of 4 KiB and its sync", (0..1_000).map(write).collect());
 }
 
 /// Approximate number of pages that a commit of one change writes: leaf, branches and the tables of
@@ -138,7 +138,7 @@ fn alone(rate: u32) {
         })
         .collect();
     let times = changes.into_iter().map(|change| change.join().expect("it ran")).collect();
-    tell(&format!("the syncs alone of {rate} changes a second"), times);
+    print_result(&format!("the syncs alone of {rate} changes a second"), times);
 }
 
 struct Member {
@@ -255,7 +255,7 @@ async fn many(nodes: &[Member], callers: usize) {
     }
     let rate = times.len() as f64 / begin.elapsed().as_secs_f64();
     println!("{callers} callers: {rate:.0} changes a second on 3 nodes, {late} late");
-    tell("  each", times);
+    print_result("  each", times);
 }
 
 /// Measures `rate` changes a second, regardless of how many are waiting.
@@ -271,7 +271,7 @@ async fn paced(nodes: &[Member], rate: u32) {
     for call in calls {
         times.push(call.await.expect("it ran"));
     }
-    tell(&format!("{rate} changes a second, each on 3 nodes"), times);
+    print_result(&format!("{rate} changes a second, each on 3 nodes"), times);
 }
 
 /// Measures how long a node with a million accounts takes to start, to list them and to back them

@@ -168,7 +168,7 @@ async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
     Seen { gone: gone.unwrap_or_default(), asked: number - first + 1, vanished: open.len() }
 }
 
-fn tell(name: &str, fault: Fault, seen: &[Seen]) {
+fn print_result(name: &str, fault: Fault, seen: &[Seen]) {
     let mut times: Vec<Duration> = seen.iter().map(|one| one.gone).collect();
     times.sort_unstable();
     let (asked, vanished) =
@@ -219,7 +219,7 @@ fn main() {
         }
         let told = clusters.iter().zip(&seen).filter(|(_, seen)| !seen.is_empty());
         for (cluster, seen) in told {
-            tell(cluster.service.name(), fault, seen);
+            print_result(cluster.service.name(), fault, seen);
         }
     }
 }

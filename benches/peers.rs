@@ -70,7 +70,7 @@ const RESOURCES: usize = 20;
 const SOURCES: &str = "4";
 
 /// The settings of a measurement, and the files that it uses.
-struct Stage {
+struct Setup {
     folder: TempDir,
     load: PathBuf,
     /// How often each measurement is repeated.
@@ -81,13 +81,13 @@ struct Stage {
     has_archives: bool,
 }
 
-impl Stage {
-    fn new() -> Stage {
+impl Setup {
+    fn new() -> Setup {
         let here = std::env::current_exe().expect("ourselves");
         let load = here.ancestors().nth(2).expect("a target").join("examples/jabiru-load");
         assert!(load.exists(), "build it first: cargo build --release --example jabiru-load");
         let folder = tempfile::tempdir().expect("a folder");
-        Stage { folder, load, runs: table::runs(), is_free: false, has_archives: false }
+        Setup { folder, load, runs: table::runs(), is_free: false, has_archives: false }
     }
 
     fn papers(&self) -> PathBuf {
@@ -228,39 +228,39 @@ fn run(load: &mut Command, name: &str) -> Value {
     said
 }
 
-fn people(stage: &Stage, services: &[Box<dyn Service>], count: usize, resources: usize) {
+fn people(setup: &Setup, services: &[Box<dyn Service>], count: usize, resources: usize) {
     for service in services {
         let (count, resources) = (count.to_string(), resources.to_string());
         let words = ["--users", &count, "--resources", &resources];
-        stage.load("register", service.as_ref(), false, &words);
+        setup.load("register", service.as_ref(), false, &words);
     }
 }
 
 fn main() {
     let asked: Vec<String> = std::env::args().skip(1).filter(|one| !one.starts_with('-')).collect();
     let wanted = |name: &str| asked.is_empty() || asked.iter().any(|one| one == name);
-    let stage = Stage::new();
+    let setup = Setup::new();
     let mut table = Table::default();
     let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench-peers.json");
     let single: [Part; 6] = [
-        ("chat", |stage, services, table| chat(stage, services, &PLAIN, table)),
-        ("chat-managed", |stage, services, table| chat(stage, services, &MANAGED, table)),
-        ("chat-tls", |stage, services, table| chat(stage, services, &ENCRYPTED, table)),
+        ("chat", |setup, services, table| chat(setup, services, &PLAIN, table)),
+        ("chat-managed", |setup, services, table| chat(setup, services, &MANAGED, table)),
+        ("chat-tls", |setup, services, table| chat(setup, services, &ENCRYPTED, table)),
         ("latency", latency),
         ("login", login),
         ("component", component),
     ];
     if single.iter().any(|(name, _)| wanted(name)) {
-        let services = stage.single();
-        people(&stage, &services, CHATTING, 1);
+        let services = setup.single();
+        people(&setup, &services, CHATTING, 1);
         for (_, part) in single.iter().filter(|(name, _)| wanted(name)) {
-            part(&stage, &services, &mut table);
+            part(&setup, &services, &mut table);
             table.keep(&kept);
         }
     }
     let others: [OwnPart; 10] = [
-        ("memory", |stage, table| memory(stage, false, table)),
-        ("memory-tls", |stage, table| memory(stage, true, table)),
+        ("memory", |setup, table| memory(setup, false, table)),
+        ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
         ("storm", storm),
@@ -271,20 +271,20 @@ fn main() {
         ("quiet", quiet::quiet),
     ];
     for (_, part) in others.iter().filter(|(name, _)| wanted(name)) {
-        part(&stage, &mut table);
+        part(&setup, &mut table);
         table.keep(&kept);
     }
     println!("{table}");
 }
 
 /// The name and the function of a part that uses running servers, one node of each.
-type Part = (&'static str, fn(&Stage, &[Box<dyn Service>], &mut Table));
+type Part = (&'static str, fn(&Setup, &[Box<dyn Service>], &mut Table));
 
 /// The name and the function of a part that starts its servers itself.
-type OwnPart = (&'static str, fn(&Stage, &mut Table));
+type OwnPart = (&'static str, fn(&Setup, &mut Table));
 
 /// A variant of the measurement [`chat`].
-struct Manner {
+struct ChatVariant {
     row: &'static str,
     tls: bool,
     words: &'static [&'static str],
@@ -292,82 +292,86 @@ struct Manner {
     has_relay: bool,
 }
 
-const PLAIN: Manner =
-    Manner { row: "chat, messages a CPU second", tls: false, words: &[], has_relay: true };
+const PLAIN: ChatVariant =
+    ChatVariant { row: "chat, messages a CPU second", tls: false, words: &[], has_relay: true };
 
 /// With stream management (XEP-0198), as current clients use it.
-const MANAGED: Manner = Manner {
+const MANAGED: ChatVariant = ChatVariant {
     row: "chat with stream management, messages a CPU second",
     words: &["--managed"],
     has_relay: false,
     ..PLAIN
 };
 
-const ENCRYPTED: Manner =
-    Manner { row: "chat with TLS, messages a CPU second", tls: true, has_relay: false, ..PLAIN };
+const ENCRYPTED: ChatVariant = ChatVariant {
+    row: "chat with TLS, messages a CPU second",
+    tls: true,
+    has_relay: false,
+    ..PLAIN
+};
 
 /// Measures messages per second of CPU time. The two clients of each pair answer each other, so one
 /// message of each pair is in transit.
-fn chat(stage: &Stage, services: &[Box<dyn Service>], manner: &Manner, table: &mut Table) {
+fn chat(setup: &Setup, services: &[Box<dyn Service>], variant: &ChatVariant, table: &mut Table) {
     let count = CHATTING.to_string();
-    let words = [&["--users", &count, "--seconds", "8"], manner.words].concat();
-    for _ in 0..stage.runs {
+    let words = [&["--users", &count, "--seconds", "8"], variant.words].concat();
+    for _ in 0..setup.runs {
         for service in services {
-            let said = stage.load("chat", service.as_ref(), manner.tls, &words);
-            table.add(manner.row, service.name(), &said["messages_a_cpu_second"]);
+            let said = setup.load("chat", service.as_ref(), variant.tls, &words);
+            table.add(variant.row, service.name(), &said["messages_a_cpu_second"]);
             table.must_be_none(service.name(), &said);
         }
-        if manner.has_relay {
-            let said = stage.bare("chat", &words);
-            table.add(manner.row, "bare relay", &said["messages_a_cpu_second"]);
+        if variant.has_relay {
+            let said = setup.bare("chat", &words);
+            table.add(variant.row, "bare relay", &said["messages_a_cpu_second"]);
         }
     }
 }
 
 /// Measures the delay of messages at half of the rate that a server can handle on one core. That
 /// rate is measured first.
-fn latency(stage: &Stage, services: &[Box<dyn Service>], table: &mut Table) {
+fn latency(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
     let count = CHATTING.to_string();
     let rates: Vec<(String, String)> = services
         .iter()
         .map(|service| {
             let words = ["--users", &count, "--seconds", "5"];
-            let said = stage.load("chat", service.as_ref(), false, &words);
+            let said = setup.load("chat", service.as_ref(), false, &words);
             let rate = said["messages_a_cpu_second"].as_f64().expect("a figure") / 2.0;
             (service.name().to_owned(), format!("{rate:.0}"))
         })
         .collect();
     // Jabiru is also measured at the rates of the other servers
     let ours = services.first().expect("ours");
-    for _ in 0..stage.runs {
+    for _ in 0..setup.runs {
         for (service, (_, rate)) in services.iter().zip(&rates) {
             let words = ["--users", &count, "--seconds", "8", "--rate", rate];
-            let said = stage.load("rate", service.as_ref(), false, &words);
+            let said = setup.load("rate", service.as_ref(), false, &words);
             let own = |what: &str| format!("latency at half load, {what}");
             table.add(&own("messages a second"), service.name(), &said["messages_a_second"]);
             table.add(&own("p99 ms"), service.name(), &said["p99_milliseconds"]);
             table.add(&own("p99.9 ms"), service.name(), &said["p99_9_milliseconds"]);
             table.must_be_none(service.name(), &said);
             if service.name() != ours.name() {
-                let said = stage.load("rate", ours.as_ref(), false, &words);
+                let said = setup.load("rate", ours.as_ref(), false, &words);
                 let row = format!("p99 ms at the rate of {}", service.name());
                 table.add(&row, ours.name(), &said["p99_milliseconds"]);
             }
         }
         let words = ["--users", &count, "--seconds", "8", "--rate", &rates[0].1];
-        let said = stage.bare("rate", &words);
+        let said = setup.bare("rate", &words);
         table.add("latency at half load, p99 ms", "bare relay", &said["p99_milliseconds"]);
         table.add("latency at half load, p99.9 ms", "bare relay", &said["p99_9_milliseconds"]);
     }
 }
 
 /// Measures logins with SCRAM-SHA-1, each with a full TLS handshake.
-fn login(stage: &Stage, services: &[Box<dyn Service>], table: &mut Table) {
+fn login(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
     let count = CHATTING.to_string();
     let words = ["--users", &count, "--at-once", "16", "--rounds", "3"];
-    for _ in 0..stage.runs {
+    for _ in 0..setup.runs {
         for service in services {
-            let said = stage.load("login", service.as_ref(), true, &words);
+            let said = setup.load("login", service.as_ref(), true, &words);
             let row = "logins a CPU second, SCRAM-SHA-1 over TLS";
             table.add(row, service.name(), &said["logins_a_cpu_second"]);
         }
@@ -376,16 +380,16 @@ fn login(stage: &Stage, services: &[Box<dyn Service>], table: &mut Table) {
 
 /// Measures messages to a component, which returns each to its sender. Compared with `chat` in the
 /// same run, the result shows what a component costs.
-fn component(stage: &Stage, services: &[Box<dyn Service>], table: &mut Table) {
+fn component(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
     let count = CHATTING.to_string();
-    for _ in 0..stage.runs {
+    for _ in 0..setup.runs {
         for service in services {
             let Some(address) = service.component_address() else { continue };
             let address = address.to_string();
             let words = ["--users", &count, "--seconds", "8", "--component-server", &address];
             let more = ["--component-domain", "echo.localhost", "--component-secret", "s3cret"];
             let words: Vec<&str> = words.into_iter().chain(more).collect();
-            let said = stage.load("component", service.as_ref(), false, &words);
+            let said = setup.load("component", service.as_ref(), false, &words);
             // each message passes the server twice: to the component and back
             let both = said["messages_a_cpu_second"].as_f64().expect("a figure") * 2.0;
             table.add("component stanzas a CPU second", service.name(), &both.into());
@@ -395,31 +399,31 @@ fn component(stage: &Stage, services: &[Box<dyn Service>], table: &mut Table) {
 }
 
 /// Measures the memory of idle sessions. The servers are started again for each run.
-fn memory(stage: &Stage, tls: bool, table: &mut Table) {
+fn memory(setup: &Setup, tls: bool, table: &mut Table) {
     let many = at_most(MANY);
     let row = format!("bytes of one of {many} idle sessions{}", if tls { ", TLS" } else { "" });
     let (count, resources) = (many.to_string(), RESOURCES.to_string());
     let words =
         ["--users", &count, "--resources", &resources, "--sources", SOURCES, "--at-once", "32"];
-    for _ in 0..stage.runs {
-        let services = stage.single();
-        people(stage, &services, many, RESOURCES);
+    for _ in 0..setup.runs {
+        let services = setup.single();
+        people(setup, &services, many, RESOURCES);
         for service in &services {
-            let said = stage.load("idle", service.as_ref(), tls, &words);
+            let said = setup.load("idle", service.as_ref(), tls, &words);
             table.add(&row, service.name(), &said["bytes_each"]);
         }
     }
 }
 
 /// Measures chat between clients on different nodes. The CPU time of both nodes counts.
-fn across(stage: &Stage, table: &mut Table) {
-    let services = stage.clusters(2);
-    people(stage, &services, CHATTING, 1);
+fn across(setup: &Setup, table: &mut Table) {
+    let services = setup.clusters(2);
+    people(setup, &services, CHATTING, 1);
     let count = CHATTING.to_string();
-    for _ in 0..stage.runs {
+    for _ in 0..setup.runs {
         for service in &services {
             let words = ["--users", &count, "--seconds", "8"];
-            let said = stage.load("chat", service.as_ref(), false, &words);
+            let said = setup.load("chat", service.as_ref(), false, &words);
             let row = "chat across two nodes, messages a CPU second";
             table.add(row, service.name(), &said["messages_a_cpu_second"]);
             table.must_be_none(service.name(), &said);
@@ -428,12 +432,12 @@ fn across(stage: &Stage, table: &mut Table) {
 }
 
 /// Measures the presence changes of an account with 1,000 contacts on three nodes.
-fn presence(stage: &Stage, table: &mut Table) {
-    let services = stage.clusters(3);
-    people(stage, &services, 1_001, 1);
-    for _ in 0..stage.runs {
+fn presence(setup: &Setup, table: &mut Table) {
+    let services = setup.clusters(3);
+    people(setup, &services, 1_001, 1);
+    for _ in 0..setup.runs {
         for service in &services {
-            let said = stage.load("presence", service.as_ref(), false, &["--users", "1001"]);
+            let said = setup.load("presence", service.as_ref(), false, &["--users", "1001"]);
             let row = "presence to 1,000 contacts on three nodes, seen a CPU second";
             table.add(row, service.name(), &said["seen_a_cpu_second"]);
         }
@@ -441,13 +445,13 @@ fn presence(stage: &Stage, table: &mut Table) {
 }
 
 /// Kills one of three nodes, and measures how long its clients take to log in at the others.
-fn storm(stage: &Stage, table: &mut Table) {
+fn storm(setup: &Setup, table: &mut Table) {
     let all = at_most(3 * MANY);
     let row = format!("a third of {all} come back, seconds");
     let (count, resources) = (all.to_string(), RESOURCES.to_string());
-    let mut services = stage.clusters(3);
-    people(stage, &services, all, RESOURCES);
-    for _ in 0..stage.runs {
+    let mut services = setup.clusters(3);
+    people(setup, &services, all, RESOURCES);
+    for _ in 0..setup.runs {
         for service in &mut services {
             assert!(service.heal(), "{}: its nodes do not agree", service.name());
             let last = service.pids().last().expect("a process").to_string();
@@ -461,7 +465,7 @@ fn storm(stage: &Stage, table: &mut Table) {
                 "--kill",
                 &last,
             ];
-            let said = stage.load("storm", service.as_ref(), false, &words);
+            let said = setup.load("storm", service.as_ref(), false, &words);
             table.add(&row, service.name(), &said["seconds"]);
             service.kill_last();
         }

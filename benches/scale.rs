@@ -241,7 +241,7 @@ fn traffic() {
             };
             (of(metrics::GOSSIP_BYTES), of(metrics::MESH_BYTES))
         };
-        let tell = |what: &str, before: (f64, f64), time: Duration| {
+        let print_result = |what: &str, before: (f64, f64), time: Duration| {
             let (gossip, mesh) = said();
             let each = |bytes: f64| bytes / time.as_secs_f64() / count as f64;
             let (gossip, mesh) = (each(gossip - before.0), each(mesh - before.1));
@@ -251,7 +251,7 @@ fn traffic() {
         };
         let (before, begin) = (said(), Instant::now());
         std::thread::sleep(MEASURED);
-        tell("idle", before, begin.elapsed());
+        print_result("idle", before, begin.elapsed());
         let (before, begin) = (said(), Instant::now());
         let mut number = 0;
         while begin.elapsed() < MEASURED {
@@ -265,6 +265,6 @@ fn traffic() {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        tell(&format!("{LOGINS} logins a second"), before, begin.elapsed());
+        print_result(&format!("{LOGINS} logins a second"), before, begin.elapsed());
     }
 }

@@ -4,7 +4,7 @@
 use crate::ours::Ours;
 use crate::server::Service;
 use crate::table::Table;
-use crate::{CHATTING, RESOURCES, SOURCES, Stage, at_most, people};
+use crate::{CHATTING, RESOURCES, SOURCES, Setup, at_most, people};
 
 /// Numbers of sessions on a node with which the cost of a message is measured.
 const SESSIONS: [usize; 2] = [500, 50_000];
@@ -14,8 +14,8 @@ const SESSIONS: [usize; 2] = [500, 50_000];
 const NODES: [(usize, usize); 3] = [(3, CHATTING), (9, CHATTING), (9, 3 * CHATTING)];
 
 /// Measures chat while the servers and the load generator share both cores.
-pub fn both_cores(_: &Stage, table: &mut Table) {
-    let free = Stage { is_free: true, ..Stage::new() };
+pub fn both_cores(_: &Setup, table: &mut Table) {
+    let free = Setup { is_free: true, ..Setup::new() };
     let services = free.single();
     people(&free, &services, CHATTING, 1);
     let count = CHATTING.to_string();
@@ -31,26 +31,26 @@ pub fn both_cores(_: &Stage, table: &mut Table) {
 }
 
 /// Measures the cost of a message with few and many sessions, and with few and many nodes.
-pub fn growth(stage: &Stage, table: &mut Table) {
-    sessions(stage, table);
-    nodes(stage, table);
+pub fn growth(setup: &Setup, table: &mut Table) {
+    sessions(setup, table);
+    nodes(setup, table);
 }
 
-fn sessions(stage: &Stage, table: &mut Table) {
-    let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(stage.places(1)))];
+fn sessions(setup: &Setup, table: &mut Table) {
+    let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(setup.places(1)))];
     let ours = services[0].as_ref();
-    people(stage, &services, CHATTING, 1);
+    people(setup, &services, CHATTING, 1);
     let counts = SESSIONS.map(at_most);
     let (chatting, most) = (CHATTING.to_string(), counts[1].to_string());
     let resources = RESOURCES.to_string();
     let words = ["--first", &chatting, "--users", &most, "--resources", &resources];
-    stage.load("register", ours, false, &words);
-    for _ in 0..stage.runs {
+    setup.load("register", ours, false, &words);
+    for _ in 0..setup.runs {
         for count in counts {
             let idle = (count - CHATTING).to_string();
             let words =
                 ["--users", &chatting, "--seconds", "8", "--idle", &idle, "--sources", SOURCES];
-            let said = stage.load("chat", ours, false, &words);
+            let said = setup.load("chat", ours, false, &words);
             let row = format!("chat among {count} sessions, messages a CPU second");
             table.add(&row, ours.name(), &said["messages_a_cpu_second"]);
             table.must_be_none(ours.name(), &said);
@@ -58,17 +58,17 @@ fn sessions(stage: &Stage, table: &mut Table) {
     }
 }
 
-fn nodes(stage: &Stage, table: &mut Table) {
-    for _ in 0..stage.runs {
+fn nodes(setup: &Setup, table: &mut Table) {
+    for _ in 0..setup.runs {
         for (nodes, people) in NODES {
             // only one cluster runs at a time: the idle nodes of others would disturb the
             // measurement
-            let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(stage.places(nodes)))];
-            crate::people(stage, &services, people, 1);
+            let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(setup.places(nodes)))];
+            crate::people(setup, &services, people, 1);
             let chatting = people.to_string();
             let words = ["--users", &chatting, "--seconds", "8"];
             let ours = services[0].as_ref();
-            let said = stage.load("chat", ours, false, &words);
+            let said = setup.load("chat", ours, false, &words);
             let row = format!("{people} chat across {nodes} nodes, messages a CPU second");
             table.add(&row, ours.name(), &said["messages_a_cpu_second"]);
             table.must_be_none(ours.name(), &said);

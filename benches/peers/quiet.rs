@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::server::Service;
 use crate::table::Table;
-use crate::{CHATTING, Stage};
+use crate::{CHATTING, Setup};
 
 /// Number of messages per second, of all clients together.
 const RATE: usize = 2_000;
@@ -15,17 +15,17 @@ const ARCHIVED_RATE: usize = 500;
 
 /// Runs the part `quiet`. Each group of servers runs alone, because other idle servers would
 /// disturb the measurement.
-pub fn quiet(stage: &Stage, table: &mut Table) {
-    chat(stage, &stage.single(), "one node", table);
-    chat(stage, &stage.clusters(3), "three nodes", table);
-    let archiving = Stage { has_archives: true, ..Stage::new() };
+pub fn quiet(setup: &Setup, table: &mut Table) {
+    chat(setup, &setup.single(), "one node", table);
+    chat(setup, &setup.clusters(3), "three nodes", table);
+    let archiving = Setup { has_archives: true, ..Setup::new() };
     chat(&archiving, &archiving.single(), "one node with archives", table);
 }
 
 /// Measures the CPU time of all nodes for each message. If there are several nodes, the two clients
 /// of each pair are on different ones. Beside single nodes, also measures the relay, which shows how
 /// much of that time this machine needs to wake a process for each message.
-fn chat(stage: &Stage, services: &[Box<dyn Service>], place: &str, table: &mut Table) {
+fn chat(setup: &Setup, services: &[Box<dyn Service>], place: &str, table: &mut Table) {
     let mut add = |rate: &str, name: &str, said: &Value| {
         let figure = |what: &str| said[what].as_f64().expect("a figure");
         let cost = figure("cpu_seconds") / figure("messages") * 1e6;
@@ -33,26 +33,26 @@ fn chat(stage: &Stage, services: &[Box<dyn Service>], place: &str, table: &mut T
         table.add(&row, name, &cost.into());
         table.must_be_none(name, said);
     };
-    for run in 0..stage.runs {
+    for run in 0..setup.runs {
         for service in services {
             let (name, service) = (service.name(), service.as_ref());
-            let rates = match (stage.has_archives, name) {
+            let rates = match (setup.has_archives, name) {
                 (false, _) => &[RATE][..],
                 (true, "Jabiru") => &[RATE, ARCHIVED_RATE],
                 (true, _) => &[ARCHIVED_RATE],
             };
             for (at, rate) in rates.iter().enumerate() {
                 // with archives, each measurement has new accounts, whose archives are empty
-                let accounts = if stage.has_archives { 2 * run + at } else { 0 };
+                let accounts = if setup.has_archives { 2 * run + at } else { 0 };
                 let rate = rate.to_string();
-                add(&rate, name, &stage.load_by(accounts, "rate", service, &words(&rate)));
+                add(&rate, name, &setup.load_by(accounts, "rate", service, &words(&rate)));
             }
         }
         if services.iter().all(|service| service.pids().len() == 1) {
-            let rate = if stage.has_archives { ARCHIVED_RATE } else { RATE }.to_string();
+            let rate = if setup.has_archives { ARCHIVED_RATE } else { RATE }.to_string();
             let count = CHATTING.to_string();
             let words = [&["--users", &count], &words(&rate)[..]].concat();
-            add(&rate, "bare relay", &stage.bare("rate", &words));
+            add(&rate, "bare relay", &setup.bare("rate", &words));
         }
     }
 }

@@ -13,7 +13,7 @@ use jabiru::sasl::hash::HashFunction;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use rustls::ClientConfig;
 
-use crate::Stage;
+use crate::Setup;
 use crate::ejabberd::Ejabberd;
 use crate::ours::Ours;
 use crate::server::{CORES, Service};
@@ -61,10 +61,10 @@ struct Phone {
 }
 
 /// Runs the part `resumption`.
-pub fn resumption(stage: &Stage, table: &mut Table) {
-    let folder = stage.folder.path().join("resumption");
-    let ours = Ours::start(stage.places(NODES));
-    let ejabberd = Ejabberd::start(stage.places(NODES), &folder, &stage.papers());
+pub fn resumption(setup: &Setup, table: &mut Table) {
+    let folder = setup.folder.path().join("resumption");
+    let ours = Ours::start(setup.places(NODES));
+    let ejabberd = Ejabberd::start(setup.places(NODES), &folder, &setup.papers());
     [PHONE, FRIEND].iter().for_each(|name| ours.nodes.account(name, name));
     ejabberd.people(&[PHONE, FRIEND]);
     let services: [(&(dyn Service + Sync), &[Login]); 2] =
@@ -78,7 +78,7 @@ pub fn resumption(stage: &Stage, table: &mut Table) {
             for (round_trip, rounds) in NETWORKS {
                 for (service, logins) in services {
                     for login in logins {
-                        measure(service, *login, round_trip, rounds * stage.runs, table);
+                        measure(service, *login, round_trip, rounds * setup.runs, table);
                     }
                 }
             }
