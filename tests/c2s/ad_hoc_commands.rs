@@ -102,17 +102,20 @@ fn administrators_manage_accounts_and_others_are_refused() {
 
     let items =
         format!("<query xmlns='http://jabber.org/protocol/disco#items' node='{COMMANDS}'/>");
-    let told = ask(&mut romeo, "type='get' to='localhost'", &items);
-    assert!(told.contains(&format!("node='{ADMIN}add-user' name='Add User'")), "{told}");
-    let told = ask(&mut juliet, "type='get' to='localhost'", &items);
-    assert!(told.contains("urn:xmpp:invite#invite") && !told.contains("add-user"), "{told}");
+    let response = ask(&mut romeo, "type='get' to='localhost'", &items);
+    assert!(response.contains(&format!("node='{ADMIN}add-user' name='Add User'")), "{response}");
+    let response = ask(&mut juliet, "type='get' to='localhost'", &items);
+    assert!(
+        response.contains("urn:xmpp:invite#invite") && !response.contains("add-user"),
+        "{response}"
+    );
     let info =
         format!("<query xmlns='http://jabber.org/protocol/disco#info' node='{ADMIN}announce'/>");
-    let told = ask(&mut romeo, "type='get' to='localhost'", &info);
-    assert!(told.contains("category='automation' type='command-node'"), "{told}");
+    let response = ask(&mut romeo, "type='get' to='localhost'", &info);
+    assert!(response.contains("category='automation' type='command-node'"), "{response}");
     let unknown = info.replace("#announce", "#dance");
-    let told = ask(&mut romeo, "type='get' to='localhost'", &unknown);
-    assert!(told.contains("<item-not-found"), "{told}");
+    let response = ask(&mut romeo, "type='get' to='localhost'", &unknown);
+    assert!(response.contains("<item-not-found"), "{response}");
     assert!(command(&mut juliet, "add-user", "", "").contains("<forbidden"));
 
     // an account is created on all nodes, and gets another password
@@ -140,50 +143,53 @@ fn administrators_manage_accounts_and_others_are_refused() {
     nurse.hear("<presence from=");
 
     // numbers and lists
-    let told = command(&mut romeo, "get-registered-users-num", "", "");
-    assert!(told.contains("<field var='registeredusersnum'"), "{told}");
-    assert!(told.contains("<value>3</value>"), "{told}");
+    let response = command(&mut romeo, "get-registered-users-num", "", "");
+    assert!(response.contains("<field var='registeredusersnum'"), "{response}");
+    assert!(response.contains("<value>3</value>"), "{response}");
     wait_for("romeo's node sees her", || {
-        let told = command(&mut romeo, "get-online-users-num", "", "");
-        told.contains("var='onlineusersnum' type='text-single'><value>1</value>")
-            && told.contains("var='onlineusersnum-node' type='text-single'><value>0</value>")
+        let response = command(&mut romeo, "get-online-users-num", "", "");
+        response.contains("var='onlineusersnum' type='text-single'><value>1</value>")
+            && response.contains("var='onlineusersnum-node' type='text-single'><value>0</value>")
     });
-    let told = carry_out(&mut romeo, "get-registered-users-list", &[("max_items", &["25"])]);
+    let response = carry_out(&mut romeo, "get-registered-users-list", &[("max_items", &["25"])]);
     assert!(
-        told.contains("<value>juliet@localhost</value><value>nurse@localhost</value>"),
-        "{told}"
+        response.contains("<value>juliet@localhost</value><value>nurse@localhost</value>"),
+        "{response}"
     );
-    let told = carry_out(&mut romeo, "get-online-users-list", &[]);
-    assert!(told.contains("<value>nurse@localhost</value>"), "{told}");
+    let response = carry_out(&mut romeo, "get-online-users-list", &[]);
+    assert!(response.contains("<value>nurse@localhost</value>"), "{response}");
     let odd = carry_out(&mut romeo, "get-online-users-list", &[("max_items", &["7"])]);
     assert!(odd.contains("<bad-payload"), "{odd}");
 
     // every connected user receives the announcement
     let words = [("subject", &["Note"][..]), ("announcement", &["one", "two"])];
-    let told = carry_out(&mut romeo, "announce", &words);
-    assert!(told.contains("said to 1 sessions"), "{told}");
+    let response = carry_out(&mut romeo, "announce", &words);
+    assert!(response.contains("said to 1 sessions"), "{response}");
     assert!(nurse.hear("</message>").contains("<body>one\ntwo</body>"));
 
     // sessions end, accounts are disabled, enabled and deleted
     let both = [("accountjids", &["nurse@localhost", "nobody@localhost"][..])];
-    let told = carry_out(&mut romeo, "end-user-session", &both);
-    assert!(told.contains("1 user sent away") && told.contains("it has no session"), "{told}");
+    let response = carry_out(&mut romeo, "end-user-session", &both);
+    assert!(
+        response.contains("1 user sent away") && response.contains("it has no session"),
+        "{response}"
+    );
     assert!(nurse.rest().contains("<policy-violation"));
-    let told = carry_out(&mut romeo, "disable-user", &both);
-    assert!(told.contains("type='warn'") && told.contains("1 user disabled"), "{told}");
+    let response = carry_out(&mut romeo, "disable-user", &both);
+    assert!(response.contains("type='warn'") && response.contains("1 user disabled"), "{response}");
     assert!(nodes.list[1].jabiru(&["ban"], "").contains("nurse@localhost"));
-    let told = carry_out(&mut romeo, "reenable-user", &[("accountjids", &["nurse@localhost"])]);
-    assert!(told.contains("1 user enabled"), "{told}");
+    let response = carry_out(&mut romeo, "reenable-user", &[("accountjids", &["nurse@localhost"])]);
+    assert!(response.contains("1 user enabled"), "{response}");
     log_in(&nodes.list[0], "nurse", "fresh", "x");
-    let told = carry_out(&mut romeo, "delete-user", &[("accountjids", &["nurse@localhost"])]);
-    assert!(told.contains("1 user deleted"), "{told}");
+    let response = carry_out(&mut romeo, "delete-user", &[("accountjids", &["nurse@localhost"])]);
+    assert!(response.contains("1 user deleted"), "{response}");
     assert!(!nodes.list[1].jabiru(&["user", "list"], "").contains("nurse"));
 
     // invalid requests are refused with a reason
     let mut wrong = |node: &str, attributes: &str, form: &str, condition: &str| {
-        let told = command(&mut romeo, node, attributes, form);
-        assert!(told.contains(condition), "{attributes}: {told}");
-        told
+        let response = command(&mut romeo, node, attributes, form);
+        assert!(response.contains(condition), "{attributes}: {response}");
+        response
     };
     wrong("dance", "", "", "<item-not-found");
     wrong("announce", "action='dance'", "", "<malformed-action");

@@ -221,14 +221,17 @@ fn contact_invitation_is_accepted_automatically() {
     juliet.hear_on(heard, "type='subscribe'");
     juliet.say(b"<presence to='romeo@localhost' type='subscribed'/>");
     romeo.hear("subscription='both'");
-    let told = ask(&mut juliet, "type='get'", roster);
-    assert!(told.contains("subscription='both'"), "{told}");
+    let response = ask(&mut juliet, "type='get'", roster);
+    assert!(response.contains("subscription='both'"), "{response}");
     // the invitation was for one person, so the next request waits for the user's decision
     nurse.say(subscribe.as_bytes());
     let asked = romeo.hear("type='subscribe'");
     assert!(asked.contains("from='nurse@localhost'"), "{asked}");
-    let told = ask(&mut nurse, "type='get'", roster);
-    assert!(told.contains("ask='subscribe'") && !told.contains("subscription='to'"), "{told}");
+    let response = ask(&mut nurse, "type='get'", roster);
+    assert!(
+        response.contains("ask='subscribe'") && !response.contains("subscription='to'"),
+        "{response}"
+    );
 }
 
 #[test]

@@ -90,8 +90,8 @@ fn only_the_owner_changes_a_password() {
         let mut romeo = log_in(node, "romeo", &old, "a");
         let mut other = log_in(&nodes.list[(at + 1) % 3], "romeo", &old, "b");
         let get = format!("<query xmlns='{REGISTER}'/>");
-        let told = ask(&mut romeo, "type='get' to='localhost'", &get);
-        assert!(told.contains("<registered/><username>romeo</username>"), "{told}");
+        let response = ask(&mut romeo, "type='get' to='localhost'", &get);
+        assert!(response.contains("<registered/><username>romeo</username>"), "{response}");
         for to in ["", "to='localhost'", "to='romeo@localhost'"] {
             let attributes = format!("type='set' {to}");
             let forbidden = ask(&mut romeo, &attributes, &registration("juliet", &new));

@@ -314,7 +314,7 @@ fn session_resumes_over_tcp_and_websocket() {
     let (_, id) = enabled.split_once(" id='").expect("an id");
     let id = id.split('\'').next().expect("its end").to_owned();
     // the client has received one stanza: its own presence
-    for (h, (door, at)) in
+    for (h, (open_stream, at)) in
         [(Raw::direct as fn(&Node) -> Raw, 1), (Raw::web, 0)].into_iter().enumerate()
     {
         drop(romeo);
@@ -323,7 +323,7 @@ fn session_resumes_over_tcp_and_websocket() {
         let message =
             format!("<message to='romeo@localhost/garden' id='m{h}'><body>!</body></message>");
         nurse.say(message.as_bytes());
-        romeo = door(&nodes.list[at]);
+        romeo = open_stream(&nodes.list[at]);
         romeo.authenticate("romeo", "r0m30");
         romeo.say(format!("<resume xmlns='{SM}' h='{}' previd='{id}'/>", h + 1).as_bytes());
         let heard = romeo.hear("</message>");

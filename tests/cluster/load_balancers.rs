@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::thread;
 
 use crate::crowd::{Crowd, name};
+use crate::drain::{make_accounts, run_command};
 use crate::support::balancer::Behind;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{self, Nodes, SOON, wait_for};
-use crate::util::drain::{make_accounts, run_command};
 
 /// By default the addresses of this machine are exempt from limits.
 const LIMITED: &str = "[c2s.per_address]\nexempt = []\n";

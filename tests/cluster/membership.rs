@@ -5,9 +5,9 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::Instant;
 
+use crate::drain::run_command;
 use crate::support::raw::Raw;
 use crate::support::{self, Nodes, run, succeed, wait_for};
-use crate::util::drain::run_command;
 
 /// Nodes that do not know each other.
 fn strangers(count: usize) -> Nodes {

@@ -20,12 +20,12 @@ fn privileged_component_acts_for_accounts() {
     romeo.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq><presence/>");
     romeo.hear("<presence from='romeo@localhost/orchard'");
     let mut wire = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
-    let told = wire.hear("</privilege></message>");
+    let response = wire.hear("</privilege></message>");
     assert!(
-        told.contains(
+        response.contains(
             "<perm access='roster' type='both'/><perm access='message' type='outgoing'/>"
         ),
-        "{told}"
+        "{response}"
     );
     let message = |from: &str| {
         format!(
@@ -247,8 +247,8 @@ fn privileged_component_receives_presence() {
     let mut romeo = available(&nodes.list[1], "romeo");
     let mut other = Component::online(&nodes.list[1], "other.gw", "s3cret");
     let mut wire = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
-    let told = wire.hear("</privilege></message>");
-    assert!(told.contains("<perm access='presence' type='managed_entity'/>"), "{told}");
+    let response = wire.hear("</privilege></message>");
+    assert!(response.contains("<perm access='presence' type='managed_entity'/>"), "{response}");
     // users who were available before the component connected
     wire.hear("<presence from='romeo@localhost/r' to='gw.localhost'/>");
     romeo.say(b"<presence><show>away</show></presence>");

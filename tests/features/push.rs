@@ -28,7 +28,7 @@ fn disable(attributes: &str) -> String {
 /// The push service, with the last reported number of messages for each of its PubSub nodes.
 struct Service {
     wire: Component,
-    told: BTreeMap<String, usize>,
+    notified: BTreeMap<String, usize>,
 }
 
 /// A notification as the service receives it.
@@ -43,7 +43,7 @@ impl Service {
     fn at(node: &Node) -> Service {
         let mut wire = Component::online(node, SERVICE, "s3cret");
         wire.hear("</iq>");
-        Service { wire, told: BTreeMap::new() }
+        Service { wire, notified: BTreeMap::new() }
     }
 
     /// The next notification. It must report more messages than the one before.
@@ -53,7 +53,7 @@ impl Service {
         let count = between(&text, "<field var='message-count'><value>", "<").expect("a count");
         let messages = count.parse().expect("a number");
         let node = between(&text, "<publish node='", "'").expect("a node").to_owned();
-        let before = self.told.insert(node.clone(), messages).unwrap_or(0);
+        let before = self.notified.insert(node.clone(), messages).unwrap_or(0);
         assert!(before < messages, "{node} was told of {before} before: {text}");
         Notification { node, id: between(&text, " id='", "'").expect("an id").into(), text }
     }
@@ -64,7 +64,7 @@ impl Service {
     fn is_told(&mut self, expected: &[(&str, usize)]) {
         let expected: BTreeMap<String, usize> =
             expected.iter().map(|(node, count)| ((*node).to_owned(), *count)).collect();
-        while self.told != expected {
+        while self.notified != expected {
             self.notification();
         }
     }
@@ -126,7 +126,7 @@ fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
             one.id
         ));
     }
-    service.told.clear();
+    service.notified.clear();
     service.is_told(&[("n2", 1)]);
     wait_for("it is given up", || nodes.list[2].log().contains("a push service is given up"));
     romeo.chat("juliet@localhost", "Speak again");
@@ -140,7 +140,7 @@ fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
     juliet.raw.rest();
     wait_for("she is seen to be gone", || nodes.list[1].sessions().len() == 1);
     romeo.chat("juliet@localhost", "Farewell");
-    service.told.clear();
+    service.notified.clear();
     service.is_told(&[("n2", 1)]);
 }
 
@@ -156,8 +156,8 @@ fn push_service_without_a_node() {
     phone.raw.rest();
     let mut romeo = online(&nodes.list[0], "romeo", "garden");
     romeo.chat("juliet@localhost", "Art thou there?");
-    let told = service.wire.hear("</iq>");
-    assert!(told.contains("<publish><item>"), "{told}");
+    let notified = service.wire.hear("</iq>");
+    assert!(notified.contains("<publish><item>"), "{notified}");
 }
 
 /// Logs in with stream management, so that the session can be resumed.

@@ -34,7 +34,7 @@ type Table = Arc<Mutex<DnsData>>;
 /// All answers.
 #[derive(Default)]
 struct DnsData {
-    response: HashMap<(String, RecordType), DnsAnswer>,
+    answers: HashMap<(String, RecordType), DnsAnswer>,
     zone: Option<Zone>,
 }
 
@@ -101,9 +101,9 @@ impl Dns {
     }
 
     /// Sets the answer for a name and a record type.
-    pub fn says(&self, text: &str, kind: RecordType, response: DnsAnswer) {
+    pub fn says(&self, text: &str, kind: RecordType, answer: DnsAnswer) {
         let key = (text.to_owned() + ".", kind);
-        self.table.lock().expect("no panic").response.insert(key, response);
+        self.table.lock().expect("no panic").answers.insert(key, answer);
     }
 
     /// Signs all answers of this zone from then on. Returns the key, as a file of trust anchors has
@@ -134,7 +134,7 @@ fn answer(table: &Table, question: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     answer.add_query(query.clone());
     let key = (query.name().to_ascii().to_lowercase(), query.query_type());
     let table = table.lock().expect("no panic");
-    match table.response.get(&key).cloned() {
+    match table.answers.get(&key).cloned() {
         None => {
             answer.metadata.response_code = ResponseCode::NXDomain;
             if table.zone.is_none() {

@@ -79,8 +79,8 @@ impl Raw {
     }
 
     /// As [`Raw::direct`], to any server.
-    pub fn direct_at(door: std::net::SocketAddr) -> Raw {
-        Raw::tls_over(TcpStream::connect(door).expect("it listens"))
+    pub fn direct_at(endpoint: std::net::SocketAddr) -> Raw {
+        Raw::tls_over(TcpStream::connect(endpoint).expect("it listens"))
     }
 
     /// As [`Raw::direct`], on an existing connection.

@@ -38,7 +38,7 @@ fn run_scenario(scenario: impl Future<Output = ()>) {
 
 /// Starts Prosody and ejabberd in one network.
 fn peers(world: &World, proof: Proof) -> [Peer; 2] {
-    let vouch = |name| world.papers(name, &Shown::Valid);
+    let vouch = |name| world.certificate_files(name, &Shown::Valid);
     [
         Peer::start(world, 0, Kind::Prosody, &vouch("prosody.test"), proof),
         Peer::start(world, 1, Kind::Ejabberd, &vouch("ejabberd.test"), proof),
@@ -80,7 +80,7 @@ impl Two {
         Two::with_papers(kind, proof, count, more, |world, name| match proof {
             Proof::External | Proof::BothWays => None,
             // a certificate of an unknown authority, so that dialback is needed
-            Proof::Dialback => Some(world.strange_papers(name)),
+            Proof::Dialback => Some(world.untrusted_certificate_files(name)),
         })
     }
 
@@ -96,8 +96,9 @@ impl Two {
         let all: Vec<usize> = (0..count).collect();
         let domain = kind.domain();
         world.name(&[(OURS, &all), (domain, &[count])]);
-        let vouch =
-            |name: &str| other(&world, name).unwrap_or_else(|| world.papers(name, &Shown::Valid));
+        let vouch = |name: &str| {
+            other(&world, name).unwrap_or_else(|| world.certificate_files(name, &Shown::Valid))
+        };
         let peer = Peer::start(&world, count, kind, &vouch(domain), proof);
         let ours = Ours::start(&world, count, &vouch(OURS), proof, more);
         Two { ours, peer, world }

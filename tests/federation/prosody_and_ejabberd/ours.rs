@@ -22,7 +22,7 @@ impl Ours {
     pub fn start(
         world: &World,
         count: usize,
-        papers: &CertificateFiles,
+        certificate_files: &CertificateFiles,
         proof: Proof,
         more: &str,
     ) -> Ours {
@@ -42,8 +42,8 @@ impl Ours {
             node.configure("[s2s]\nlisten = []\ndirect_tls_listen = []\n", "");
             node.configure("[s2s_manager]\nenabled = false\n", &manager);
             let path = |name: &str| format!("{:?}", tls.join(name));
-            node.configure(&path("cert.pem"), &format!("{:?}", papers.chain));
-            node.configure(&path("key.pem"), &format!("{:?}", papers.key));
+            node.configure(&path("cert.pem"), &format!("{:?}", certificate_files.chain));
+            node.configure(&path("key.pem"), &format!("{:?}", certificate_files.key));
             node.start();
         }
         nodes.wait_until_all_agree();

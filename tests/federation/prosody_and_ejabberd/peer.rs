@@ -63,7 +63,7 @@ impl Peer {
         world: &World,
         host: usize,
         kind: Kind,
-        papers: &CertificateFiles,
+        certificate_files: &CertificateFiles,
         proof: Proof,
     ) -> Peer {
         let domain = kind.domain();
@@ -71,8 +71,10 @@ impl Peer {
         fs::create_dir_all(folder.join("data")).expect("writable");
         let address = world.address(host);
         let config = match kind {
-            Kind::Prosody => prosody(&folder, domain, address, papers, &world.root(), proof),
-            Kind::Ejabberd => ejabberd(domain, papers, &world.root(), proof),
+            Kind::Prosody => {
+                prosody(&folder, domain, address, certificate_files, &world.root(), proof)
+            }
+            Kind::Ejabberd => ejabberd(domain, certificate_files, &world.root(), proof),
         };
         fs::write(folder.join(kind.config_name()), config).expect("writable");
         let mut peer = Peer { kind, domain, address, host, folder, child: None };
@@ -188,7 +190,7 @@ fn prosody(
     folder: &Path,
     domain: &str,
     address: IpAddr,
-    papers: &CertificateFiles,
+    certificate_files: &CertificateFiles,
     root: &Path,
     proof: Proof,
 ) -> String {
@@ -215,12 +217,17 @@ fn prosody(
          VirtualHost \"{domain}\"\n",
         disabled =
             if proof != Proof::Dialback { "modules_disabled = { \"dialback\" }\n" } else { "" },
-        chain = papers.chain,
-        key = papers.key,
+        chain = certificate_files.chain,
+        key = certificate_files.key,
     )
 }
 
-fn ejabberd(domain: &str, papers: &CertificateFiles, root: &Path, proof: Proof) -> String {
+fn ejabberd(
+    domain: &str,
+    certificate_files: &CertificateFiles,
+    root: &Path,
+    proof: Proof,
+) -> String {
     let dialback = match proof {
         // Debian's ejabberd does not support bidirectional streams
         Proof::External | Proof::BothWays => "",
@@ -235,6 +242,6 @@ fn ejabberd(domain: &str, papers: &CertificateFiles, root: &Path, proof: Proof) 
          s2s_use_starttls: required\nauth_method: internal\n\
          modules:\n  mod_disco: {{}}\n  mod_roster: {{}}\n  mod_offline: {{}}\n\
          \x20 mod_vcard: {{}}\n  mod_ping: {{}}\n  mod_last: {{}}\n  mod_private: {{}}\n{dialback}",
-        papers.both,
+        certificate_files.both,
     )
 }

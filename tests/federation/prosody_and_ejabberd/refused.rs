@@ -18,11 +18,11 @@ enum Bad {
 }
 
 impl Bad {
-    fn papers(self, world: &World, name: &str) -> CertificateFiles {
+    fn certificate_files(self, world: &World, name: &str) -> CertificateFiles {
         match self {
-            Bad::Expired => world.papers(name, &Shown::Expired),
-            Bad::OfAnotherName => world.papers(name, &Shown::Other("other.test".into())),
-            Bad::OfAnUnknownAuthority => world.strange_papers(name),
+            Bad::Expired => world.certificate_files(name, &Shown::Expired),
+            Bad::OfAnotherName => world.certificate_files(name, &Shown::Other("other.test".into())),
+            Bad::OfAnUnknownAuthority => world.untrusted_certificate_files(name),
         }
     }
 }
@@ -41,7 +41,7 @@ async fn refuse(kind: Kind, who: &str) {
     for bad in [Bad::Expired, Bad::OfAnotherName, Bad::OfAnUnknownAuthority] {
         eprintln!("    {who} shows a certificate that is {bad:?}");
         let two = Two::with_papers(kind, Proof::External, 1, "", |world, name| {
-            (name == who).then(|| bad.papers(world, name))
+            (name == who).then(|| bad.certificate_files(world, name))
         });
         let mut romeo = two.here("romeo", 0).await;
         let mut anna = two.there("anna").await;

@@ -60,16 +60,21 @@ impl World {
     }
 
     /// Writes a certificate for this name.
-    pub fn papers(&self, name: &str, shown: &Shown) -> CertificateFiles {
-        self.papers_of(&self.authority, name, shown)
+    pub fn certificate_files(&self, name: &str, shown: &Shown) -> CertificateFiles {
+        self.certificate_files_of(&self.authority, name, shown)
     }
 
     /// Writes a valid certificate by an authority that no server trusts.
-    pub fn strange_papers(&self, name: &str) -> CertificateFiles {
-        self.papers_of(&Authority::named("a stranger"), name, &Shown::Valid)
+    pub fn untrusted_certificate_files(&self, name: &str) -> CertificateFiles {
+        self.certificate_files_of(&Authority::named("a stranger"), name, &Shown::Valid)
     }
 
-    fn papers_of(&self, authority: &Authority, name: &str, shown: &Shown) -> CertificateFiles {
+    fn certificate_files_of(
+        &self,
+        authority: &Authority,
+        name: &str,
+        shown: &Shown,
+    ) -> CertificateFiles {
         let folder = authority.write(&self.folder.path().join("papers").join(name), name, shown);
         let (chain, key) = (folder.join("cert.pem"), folder.join("key.pem"));
         let text = |path: &PathBuf| fs::read_to_string(path).expect("readable");

@@ -77,11 +77,11 @@ fn one_node_orders_for_all_and_any_node_answers_the_challenge() {
 
 #[test]
 fn certificate_is_renewed_in_time() {
-    let door = free_port();
-    let authority = Authority::start(door, json!({ "certificateValidityPeriod": 9 }));
+    let public_port = free_port();
+    let authority = Authority::start(public_port, json!({ "certificateValidityPeriod": 9 }));
     let (mut nodes, ports) = authority.nodes(1, "");
     let node = &mut nodes.list[0];
-    node.configure(&ports[0].to_string(), &door.to_string());
+    node.configure(&ports[0].to_string(), &public_port.to_string());
     node.start();
     wait_for("it has a certificate", || names(node, "localhost") == both());
     let before = shown(node, "localhost");
@@ -93,13 +93,13 @@ fn certificate_is_renewed_in_time() {
 
 #[test]
 fn old_certificate_stays_while_the_authority_is_down() {
-    let door = free_port();
-    let mut authority = Authority::start(door, json!({}));
+    let public_port = free_port();
+    let mut authority = Authority::start(public_port, json!({}));
     let (mut nodes, _) = authority.nodes(1, "challenge = \"tls-alpn-01\"\n");
     let node = &mut nodes.list[0];
     // the authority checks names at the port for clients
-    node.configure(&node.ports.direct.to_string(), &door.to_string());
-    node.ports.direct = door;
+    node.configure(&node.ports.direct.to_string(), &public_port.to_string());
+    node.ports.direct = public_port;
     node.start();
     wait_for("it has a certificate", || names(node, "localhost") == both());
     let before = shown(node, "localhost");
@@ -149,13 +149,13 @@ fn unverifiable_name_does_not_delay_the_others() {
 
 #[test]
 fn certificate_is_renewed_when_the_authority_suggests_it() {
-    let door = free_port();
+    let public_port = free_port();
     // by itself, a node renews a certificate after two thirds of its lifetime: later than this test
     // waits
-    let authority = Authority::start(door, json!({ "certificateValidityPeriod": 120 }));
+    let authority = Authority::start(public_port, json!({ "certificateValidityPeriod": 120 }));
     let (mut nodes, ports) = authority::nodes(&authority.hurrying(), 1, "");
     let node = &mut nodes.list[0];
-    node.configure(&ports[0].to_string(), &door.to_string());
+    node.configure(&ports[0].to_string(), &public_port.to_string());
     node.start();
     wait_for("it has a certificate", || names(node, "localhost") == both());
     let before = shown(node, "localhost");
@@ -164,11 +164,11 @@ fn certificate_is_renewed_when_the_authority_suggests_it() {
 
 #[test]
 fn certificate_files_are_used_until_acme_is_enabled() {
-    let door = free_port();
-    let authority = Authority::start(door, json!({}));
+    let public_port = free_port();
+    let authority = Authority::start(public_port, json!({}));
     let (mut nodes, ports) = authority.nodes(1, "");
     let node = &mut nodes.list[0];
-    node.configure(&ports[0].to_string(), &door.to_string());
+    node.configure(&ports[0].to_string(), &public_port.to_string());
     let (on, off) = ("[acme]\nenabled = true", "[acme]\nenabled = false");
     node.configure(on, off);
     node.start();

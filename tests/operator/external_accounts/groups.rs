@@ -152,7 +152,7 @@ fn large_directory_is_read_and_its_changes_are_seen() {
     let people: Vec<(&str, &str)> = names.iter().map(|name| (*name, "secret")).collect();
     let slapd = Slapd::start(&people, &names);
     let nodes = Nodes::start_with(3, &config(&slapd));
-    let told = |what: &str, begin: Instant| {
+    let print_time = |what: &str, begin: Instant| {
         eprintln!("directory of {count} people, {what}: {:.2} s", begin.elapsed().as_secs_f64());
     };
     let begin = Instant::now();
@@ -161,14 +161,14 @@ fn large_directory_is_read_and_its_changes_are_seen() {
             |node: &Node| node.jabiru(&["group", "list"], "").contains(&count.to_string());
         nodes.list.iter().all(has_group)
     });
-    told("until all nodes have its group", begin);
+    print_time("until all nodes have its group", begin);
     let config = nodes.list[0].folder.join("jabiru.toml");
     let begin = Instant::now();
     succeed(&["check", "-c", config.to_str().expect("text"), "groups"], "");
-    told("read once", begin);
+    print_time("read once", begin);
     let begin = Instant::now();
     let (mut client, roster) = online(&nodes.list[1], "u0");
-    told("a login with the whole roster", begin);
+    print_time("a login with the whole roster", begin);
     assert_eq!(roster.matches("<item").count(), count - 1);
 
     let rows = || nodes.list[0].status().expect("it answers")["nodes"][0]["durable_rows"].as_u64();
@@ -180,6 +180,6 @@ fn large_directory_is_read_and_its_changes_are_seen() {
          member: uid=u1,ou=people,dc=company\n",
     );
     client.hear("jid='u1@localhost' subscription='remove'");
-    told("until a client hears of a change", begin);
+    print_time("until a client hears of a change", begin);
     assert!(rows().expect("a number") < before + 10, "a reading writes only what has changed");
 }
