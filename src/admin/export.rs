@@ -1,5 +1,5 @@
-//! Exports the data of an account or a chat room in the format of XEP-0227, page by page: for moving
-//! to another server, and for requests for personal data.
+//! Exports the data of an account or a chat room in the format of XEP-0227, page by page: for
+//! moving to another server, and for requests for personal data.
 
 use std::collections::BTreeMap;
 

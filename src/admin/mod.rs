@@ -1,5 +1,6 @@
-//! Access for operators and applications: a Unix socket for commands, HTTP for monitoring, and an
-//! HTTP API.
+//! Access for operators and applications: a Unix socket for commands, an HTTP API, ad-hoc commands
+//! and HTTP for monitoring. `actions` has what several of them offer, and `acme` orders
+//! certificates.
 
 pub mod abuse;
 pub mod account_data;
@@ -112,7 +113,7 @@ pub struct Admin {
     pub sessions: Arc<SessionRegistry>,
     /// The tables that are replicated to all nodes and stored on disk.
     pub durable: Arc<DurableTables>,
-    /// The accounts, offline messages, sessions and other data that `crate::admin::actions` works with.
+    /// The accounts, offline messages, sessions and other data that `actions` work with.
     pub modules: Arc<Modules>,
     /// Delivers stanzas.
     pub router: Arc<Router>,

@@ -110,8 +110,8 @@ impl SuspendedC2sStream {
         // a contact who sees that the client has left may write at once, and this message must not
         // overtake the earlier ones
         router.send_unavailable_presence(&self.session);
-        // These return to their rooms as errors. If a room got an error before the presence, it would
-        // tell the other occupants that it has removed the client because of the error.
+        // These return to their rooms as errors. If a room got an error before the presence, it
+        // would tell the other occupants that it has removed the client because of the error.
         router.handle_expired_resumption(&self.session, from_rooms, since);
     }
 }

@@ -118,7 +118,8 @@ impl ClusterCore {
             CoreEvent::SendUnacked { to, channel, body } => {
                 // row changes are sent first, so that the receiver has the rows that this node has
                 self.send_own_changes(out);
-                // queued envelopes wait for the next flush, but a later request must not overtake them
+                // queued envelopes wait for the next flush, but a later request must not overtake
+                // them
                 self.send_due_envelopes(now, to, out);
                 match self.send(to, FramePayload::UnackedMessage { channel, body }, out) {
                     Err(FramePayload::UnackedMessage { channel, body }) => {

@@ -1,7 +1,7 @@
 //! Tasks that run until the node stops, all but [`flush_on_request`] in the cluster thread. They
-//! accept and open connections, and tell the core the time and which nodes gossip reports alive. How
-//! this node connects to another one is in `driver_state`, and what is sent on the connection in
-//! `mesh`.
+//! accept and open connections, and tell the core the time and which nodes gossip reports alive.
+//! How this node connects to another one is in `driver_state`, and what is sent on the connection
+//! in `mesh`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -80,8 +80,8 @@ pub(super) async fn flush_on_request(cluster: Arc<Cluster>) {
     }
 }
 
-/// Runs the periodic work of the core, and sends acknowledgements in time. If this thread wakes much
-/// later than planned, it was stalled, and the core is told.
+/// Runs the periodic work of the core, and sends acknowledgements in time. If this thread wakes
+/// much later than planned, it was stalled, and the core is told.
 pub(super) async fn run_core(cluster: &Arc<Cluster>) {
     let mut next = Instant::now();
     loop {

@@ -91,7 +91,7 @@ pub enum S2sLinkState {
     /// The stream is open, and stanzas are sent.
     Open,
     /// Connecting has failed, and the owner does not try again while this row exists. The number is
-    /// the code of the reason, defined in `s2s_manager`.
+    /// the code of the reason, defined in `s2s::manager`.
     Failed(u8),
 }
 

@@ -56,8 +56,8 @@ pub(super) struct Membership {
     /// Nodes with which this node has a fresh link (see [`Self::fresh_neighbours`]), as last
     /// reported to the neighbours.
     reported_links: BTreeSet<NodeId>,
-    /// Number of arrivals of other nodes since this process started. Each arrival gets a number from
-    /// this count ([`ClusterMember::arrival`]).
+    /// Number of arrivals of other nodes since this process started. Each arrival gets a number
+    /// from this count ([`ClusterMember::arrival`]).
     arrivals: u64,
     /// Time of the latest event that the core has processed. A long time without an event shows
     /// that this process was stalled.
@@ -272,9 +272,9 @@ impl Membership {
                 VisibilityDecision::Stay => {}
             }
             if peer.path != path {
-                // While this node could not reach the peer, the peer may have taken it for lost, and
-                // sent it no changes. That is also possible if a new link replaces one whose end
-                // this node has not noticed.
+                // While this node could not reach the peer, the peer may have taken it for lost,
+                // and sent it no changes. That is also possible if a new link replaces one whose
+                // end this node has not noticed.
                 if matches!(
                     (peer.path, path),
                     (LinkPath::None, _) | (LinkPath::Direct(_), LinkPath::Direct(_))

@@ -1,5 +1,5 @@
-//! Records what keeps this node from serving clients. `readiness` decides whether the node may
-//! serve.
+//! Records what keeps this node from serving clients. `store::readiness` decides whether the node
+//! may serve.
 
 use std::sync::Arc;
 

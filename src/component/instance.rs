@@ -39,8 +39,8 @@ use crate::xmpp::stanza::Stanza;
 pub type InstanceNumber = u64;
 
 /// Maximum number of stanzas that are kept for an instance after it has disconnected (see
-/// [`LateComponentStanzas`]). Further ones are routed at once. Unmeasured default: more than are on their
-/// way to an instance when it disconnects.
+/// [`LateComponentStanzas`]). Further ones are routed at once. Unmeasured default: more than are on
+/// their way to an instance when it disconnects.
 const LATE_STANZAS_MAX: usize = 10_000;
 
 /// Stanzas that have arrived for instances of this node after these had disconnected. They are kept

@@ -1,6 +1,8 @@
-//! Component listener (XEP-0114): the data that all component connections share.
+//! External components (XEP-0114). `pending_component` runs the `negotiation` of a connection, and
+//! `stream` serves it afterwards. `delivery` routes stanzas to the instances that `registry` lists
+//! and `balance` chooses. `delegation` and `privilege` let a component act for the server.
 //!
-//! Negotiation is in `pending_component`, established streams are in `stream`.
+//! This file has the listener: the data that all component connections share.
 
 mod affinity;
 pub mod balance;

@@ -1,7 +1,7 @@
 //! The component instances that are connected to this node, and the choice of the instance that
 //! gets a stanza, from those of all nodes.
 //!
-//! `component_delivery` delivers stanzas to the instances.
+//! `delivery` delivers stanzas to the instances.
 //!
 //! Several processes of a component can serve the same domain: each is an instance.
 

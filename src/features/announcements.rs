@@ -19,7 +19,8 @@ const DELAYED_DELIVERY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0203: Delayed Delivery", host_features: &[DELAY], ..EMPTY };
 
 /// A message can say whether it may be stored and copied. `session_manager/offline_rules` and
-/// `router/archive/preferences` apply the hints about storing, `features/carbons` the one about copying.
+/// `features/archive/store/preferences` apply the hints about storing, `features/carbons` the one
+/// about copying.
 const PROCESSING_HINTS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0334: Message Processing Hints",
     host_features: &[HINTS],
@@ -50,23 +51,24 @@ const NAMESPACE_DELEGATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0355: Namespace Delegation", ..EMPTY };
 
 /// `net/stanza_limit` announces the maximum size of a stanza to clients, components and other
-/// servers. `s2s_manager` returns stanzas that are too large for another server to their senders.
+/// servers. `s2s/manager` returns stanzas that are too large for another server to their senders.
 const STREAM_LIMITS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0478: Stream Limits Advertisement", ..EMPTY };
 
-/// Chat rooms: `muc` decides what happens in a room, `features/muc/service` on which nodes the room is.
+/// Chat rooms: `features/muc` decides what happens in a room, `features/muc/service` on which nodes
+/// the room is.
 const MULTI_USER_CHAT: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0045: Multi-User Chat", ..EMPTY };
 
-/// `features/muc/entry` gives each occupant of a chat room an id that does not change with the nickname and
-/// does not reveal the account.
+/// `features/muc/entry` gives each occupant of a chat room an id that does not change with the
+/// nickname and does not reveal the account.
 const OCCUPANT_IDS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0421: Occupant identifiers for semi-anonymous MUCs",
     ..EMPTY
 };
 
-/// Moderators can retract messages of a chat room. `features/muc/retraction` replaces a retracted message by
-/// a tombstone, which has no content.
+/// Moderators can retract messages of a chat room. `features/muc/retraction` replaces a retracted
+/// message by a tombstone, which has no content.
 const MODERATED_RETRACTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0425: Moderated Message Retraction", ..EMPTY };
 
@@ -79,8 +81,8 @@ const ROOM_AVATARS: ExtensionInfo =
 const PREAUTHENTICATED_SUBSCRIPTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0379: Pre-Authenticated Roster Subscription", ..EMPTY };
 
-/// Users create invitations by ad-hoc commands (`admin/ad_hoc_commands/invitations`). `invitations`
-/// stores them.
+/// Users create invitations by ad-hoc commands (`admin/ad_hoc_commands/invitations`).
+/// `features/invitations` stores them.
 const ACCOUNT_INVITATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0401: Ad-hoc Account Invitation Generation", ..EMPTY };
 

@@ -1,5 +1,5 @@
-//! Protocol features. Each has a file or folder, an entry in [`all`], and a line for each of its keys
-//! in the section `[xep]`.
+//! Protocol features. Each has a file or folder, an entry in [`all`], and a line for each of its
+//! keys in the section `[xep]`.
 
 pub mod abuse;
 pub mod announcements;

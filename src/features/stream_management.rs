@@ -1,5 +1,5 @@
-//! Announces stream management (XEP-0198). `c2s/stream_management` implements acknowledgements,
-//! `c2s/resumption` implements resumption.
+//! Announces stream management (XEP-0198). `c2s/stream/stream_management` implements
+//! acknowledgements, `c2s/resumption` implements resumption.
 
 use crate::router::extension::{Extension, ExtensionInfo};
 

@@ -1,4 +1,5 @@
-//! Sockets: listeners, TLS, WebSocket, and connections with a bounded outbox.
+//! Sockets: listeners, TLS, WebSocket, connections with a bounded outbox, and what streams of all
+//! kinds share: acknowledgements, rate limits and limits for each address.
 
 pub mod ack;
 pub mod ack_tracker;

@@ -2,8 +2,8 @@
 //! it can use, and the effects that it returns. The home node of an account is the one node of the
 //! cluster where the account's data is changed.
 //!
-//! Each extension is a file or folder in `features` or `im`, and is listed in the function `all`
-//! there. It answers requests and returns [`Effect`]s, which the router carries out. Only
+//! Each extension is a file or folder in `features` or `router/im`, and is listed in the function
+//! `all` there. It answers requests and returns [`Effect`]s, which the router carries out. Only
 //! [`Extension::answer`] is asynchronous.
 
 use std::borrow::Cow;

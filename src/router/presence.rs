@@ -265,8 +265,8 @@ impl Router {
         self.privileged_hooks().for_each(|hooks| hooks.presence_broadcast(presence));
     }
 
-    /// Routes stanzas again that a session has not received. Another task does it, because the caller
-    /// may hold locks.
+    /// Routes stanzas again that a session has not received. Another task does it, because the
+    /// caller may hold locks.
     pub(crate) fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move { router.reroute_unwritten(items) });

@@ -42,9 +42,9 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// How long stanzas for a resumed session may still arrive at its old node after that node has
 /// learned of the new session. Other nodes may learn of it later, and what they have sent before is
-/// then still under way, so this must be more than twice the latency between two nodes. New messages
-/// for the session wait until this time is over. Unmeasured default: enough for 40 ms between two
-/// nodes.
+/// then still under way, so this must be more than twice the latency between two nodes. New
+/// messages for the session wait until this time is over. Unmeasured default: enough for 40 ms
+/// between two nodes.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Maximum number of stanzas that are queued for a resumed session while earlier stanzas are

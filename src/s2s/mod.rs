@@ -1,5 +1,8 @@
-//! Listener for other servers: the data that all their connections share. A single connection is in
-//! `connection`.
+//! Other servers. `manager` opens links to them, and `routing` passes the router's stanzas to these
+//! links. `connection` serves a stream that another server has opened. `negotiation` has the
+//! protocol of both directions, without I/O.
+//!
+//! This file has the listener: the data that all incoming connections share.
 
 pub mod config;
 pub mod connection;

@@ -82,7 +82,8 @@ impl DomainService for RemoteServers {
 }
 
 impl RemoteServers {
-    /// Creates the service. `abuse` knows the accounts on other servers that operators have blocked.
+    /// Creates the service. `abuse` knows the accounts on other servers that operators have
+    /// blocked.
     pub fn new(
         router: &Arc<Router>,
         links: Arc<S2sLinks<DeliveryToken>>,

@@ -1,4 +1,4 @@
-//! Creates the modules for other servers: `s2s_manager` and the handler of incoming connections.
+//! Creates the modules for other servers: the s2s manager and the handler of incoming connections.
 
 use std::sync::Arc;
 

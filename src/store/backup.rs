@@ -47,8 +47,8 @@ const PART_BYTES_MAX: u32 = 512 << 20;
 const PART_BYTES: usize = 1 << 20;
 
 /// Marks the rows in the table `Last` that record to which addresses an account has sent messages
-/// (`features::abuse::contacted`). The key of such a row consists of the account, a NUL, this text and the
-/// address.
+/// (`features::abuse::contacted`). The key of such a row consists of the account, a NUL, this text
+/// and the address.
 pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
 
 /// Marks the rows in the table `Last` that contain an account's credentials for SCRAM-SHA-512

@@ -8,7 +8,8 @@
 //! Of two versions of a row, the one with the later timestamp wins (`row`); in some tables, the
 //! versions are merged field by field instead (`fields`). A removed row leaves a tombstone for some
 //! days. `core` and `commit_planner` hold the logic and do no I/O; `driver` and `commit_thread`
-//! connect them to clock, cluster and store. Upper modules define the values of the rows.
+//! connect them to clock, cluster and store. `engine` is the key-value store on the
+//! disk. Upper modules define the values of the rows.
 
 pub mod engine;
 pub mod node_registry;

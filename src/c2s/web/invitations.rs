@@ -1,5 +1,5 @@
-//! The web pages of invitations (`features::invitations::page`): shows them, and creates accounts from their
-//! forms.
+//! The web pages of invitations (`features::invitations::page`): shows them, and creates accounts
+//! from their forms.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,5 @@
-//! Reads the message archives in a dump of ejabberd or MongooseIM. They may be larger than memory, so
-//! they are read in a pass of their own after the other tables, and passed on in blocks
+//! Reads the message archives in a dump of ejabberd or MongooseIM. They may be larger than memory,
+//! so they are read in a pass of their own after the other tables, and passed on in blocks
 //! (`AccountDataBlock`).
 
 use std::collections::{BTreeMap, HashMap};

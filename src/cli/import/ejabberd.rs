@@ -795,7 +795,8 @@ mod tests {
         assert_eq!(read_dump(mongooseim, None), ["data of a@d", expected]);
     }
 
-    /// A message that ejabberd 23.01 has stored with `compress_xml: true`, in the format of `pg_dump`.
+    /// A message that ejabberd 23.01 has stored with `compress_xml: true`, in the format of
+    /// `pg_dump`.
     #[test]
     fn compressed_messages_are_read() {
         let found = read_dump(

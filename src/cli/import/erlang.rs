@@ -1,5 +1,5 @@
-//! Reads Erlang terms: in text form, in which ejabberd stores the options of a chat room in SQL, and
-//! in Erlang's external format, in which MongooseIM stores archived messages.
+//! Reads Erlang terms: in text form, in which ejabberd stores the options of a chat room in SQL,
+//! and in Erlang's external format, in which MongooseIM stores archived messages.
 
 use miniz_oxide::inflate::decompress_to_vec_zlib_with_limit;
 

@@ -75,8 +75,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ImportArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// Files of XEP-0227 (ejabberdctl export_piefxis), SQL dumps of ejabberd, Prosody and MongooseIM,
-    /// SQLite databases of ejabberd and Prosody, or the data folder of Prosody.
+    /// Files of XEP-0227 (ejabberdctl export_piefxis), SQL dumps of ejabberd, Prosody and
+    /// MongooseIM, SQLite databases of ejabberd and Prosody, or the data folder of Prosody.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The domain of the accounts in a SQL dump that does not name it.

@@ -62,8 +62,8 @@ pub(super) fn stored_message(row: &SqlRow<'_>) -> Option<Element> {
 }
 
 /// The message in a row of `mam_muc_message`, which has the archives of chat rooms, or of
-/// `mam_message`, which has those of accounts. `owners`: the addresses of all accounts and rooms, by
-/// their ids in these tables. `None`: the owner of the archive is not among them.
+/// `mam_message`, which has those of accounts. `owners`: the addresses of all accounts and rooms,
+/// by their ids in these tables. `None`: the owner of the archive is not among them.
 pub(super) fn archived_message(
     table: &str,
     row: &SqlRow<'_>,

@@ -375,7 +375,8 @@ impl SqlDump {
         loop {
             let is_quoted = matches!(tokens.peek(), Some('`' | '"'));
             let column = tokens.name();
-            // `KEY` begins an index of MySQL, which has a name in quotes. Prosody has a column `key`.
+            // `KEY` begins an index of MySQL, which has a name in quotes. Prosody has a column
+            // `key`.
             let is_column_key = column.eq_ignore_ascii_case("key")
                 && tokens.peek().is_some_and(char::is_alphabetic);
             let is_constraint =

@@ -1,8 +1,8 @@
 //! Blocks that operators have set by a command or through the API: of servers, of accounts on other
 //! servers, and of clients' networks. Durable rows hold them, so that they apply on all nodes and
 //! survive restarts. Servers blocked in the configuration (`[s2s_manager] block`) are not included.
-//! `features/abuse/blocks` applies the blocks of accounts and networks, and removes blocks that have
-//! expired.
+//! `features/abuse/blocks` applies the blocks of accounts and networks, and removes blocks that
+//! have expired.
 //!
 //! The rows are in the settings table. Nodes of versions without this feature keep such rows, but
 //! do not apply the blocks.

@@ -1,5 +1,5 @@
 //! Blocks that operators have set by a command: other servers, accounts on other servers, and
-//! addresses of clients. `s2s_manager` applies the blocks of servers.
+//! addresses of clients. `s2s/manager` applies the blocks of servers.
 //!
 //! Each stored block has a home node, the one node that makes all changes of its row.
 

@@ -1,5 +1,5 @@
 //! Stores reports of abuse that users attach to a blocking request (XEP-0377), and applies the
-//! rules of the module `abuse` to the stanzas of strangers and spammers.
+//! rules of [`AbuseFilter`] to the stanzas of strangers and spammers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,7 +24,7 @@ use crate::xmpp::stanza::Stanza;
 /// Maximum number of reports in one blocking request; further ones are ignored. Unmeasured default.
 const REPORTS_MAX: usize = 10;
 
-/// Announces XEP-0377, and applies the rules of the module `abuse` to stanzas that local accounts
+/// Announces XEP-0377, and applies the rules of [`AbuseFilter`] to stanzas that local accounts
 /// send, and to those from other servers and components.
 #[derive(Debug)]
 pub struct Reporting;

@@ -281,8 +281,8 @@ impl RoomHandler<'_> {
 impl RoomState {
     /// Everything that the session `jid` receives after it has entered the room (§7.1): the
     /// presence of the other occupants, its own presence, the history and the subject. `step`: the
-    /// number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which it has entered. The other
-    /// parameters are the fields of [`RoomOutput::Welcome`].
+    /// number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which it has entered.
+    /// The other parameters are the fields of [`RoomOutput::Welcome`].
     pub fn welcome_stanzas(
         &self,
         (jid, step): (&Jid, u64),
@@ -319,8 +319,8 @@ impl RoomState {
     }
 
     /// The part of the history that an entering session has requested, the oldest message first.
-    /// `step`: the number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the session
-    /// enters; messages of this step are not included.
+    /// `step`: the number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the
+    /// session enters; messages of this step are not included.
     fn requested_history(&self, step: u64, request: HistoryRequest) -> Vec<Bytes> {
         let mut characters = request.characters_max.map(|max| max as usize);
         let since = request.since.unwrap_or(0);

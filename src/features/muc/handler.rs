@@ -22,8 +22,8 @@ use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use crate::xmpp::namespaces::MUC;
 use crate::xmpp::stanza::Stanza;
 
-/// What a room needs to know to handle a stanza, besides the stanza and its own state. The router
-/// provides it.
+/// What a room needs to know to handle a stanza, besides the stanza and its own state. The room
+/// service provides it.
 #[derive(Debug, Clone, Copy)]
 pub struct RoomContext<'a> {
     /// The configuration of the service.
@@ -38,8 +38,8 @@ pub struct RoomContext<'a> {
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// Set when the room handles a stanza for the second time, after the router has stored the
-    /// owner's choice to turn the archive on (`true`) or off (`false`): see
+    /// Set when the room handles a stanza for the second time, after the room service has stored
+    /// the owner's choice to turn the archive on (`true`) or off (`false`): see
     /// [`RoomStep::archive_choice`].
     pub stored_archive_choice: Option<bool>,
     /// The archived message that the stanza asks to retract: see

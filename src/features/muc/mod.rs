@@ -1,8 +1,9 @@
-//! Multi-User Chat (XEP-0045): the logic of a room, without I/O.
+//! Multi-User Chat (XEP-0045).
 //!
-//! A room handles one stanza at a time and returns a [`RoomStep`](step::RoomStep): the changes of
-//! its state and the stanzas to send. Nodes that apply the same steps have the same state. The
-//! router (`features/muc/service`) decides which nodes have a copy of a room, and forwards stanzas to them.
+//! The files in this folder are the logic of a room, without I/O. A room handles one stanza at a
+//! time and returns a [`RoomStep`](step::RoomStep): the changes of its state and the stanzas to
+//! send. Nodes that apply the same steps have the same state. `service` decides which nodes have a
+//! copy of a room, and forwards stanzas to them. `actions` sends it the commands of operators.
 
 pub mod actions;
 pub mod config;

@@ -69,7 +69,7 @@ impl RoomHandler<'_> {
                 let choice = form::archive_choice(form)
                     .filter(|choice| before.is_some_and(|before| before != *choice));
                 if choice.is_some() && self.context.stored_archive_choice.is_none() {
-                    // the request is handled again when the router has stored the choice
+                    // the request is handled again when the room service has stored the choice
                     self.archive_choice = choice;
                     return Ok(());
                 }

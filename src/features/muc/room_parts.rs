@@ -34,9 +34,9 @@ pub struct OccupantSession {
     pub jid: Jid,
     /// The session reference; `None` for a session of another server.
     pub session_ref: Option<SessionRef>,
-    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the session has
-    /// entered the room. Stanzas for all occupants are sent to the session only from the next step
-    /// on.
+    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the session
+    /// has entered the room. Stanzas for all occupants are sent to the session only from the next
+    /// step on.
     pub entry_step: u64,
     /// The payload of the session's presence, without the elements that only the room may add.
     pub presence: Bytes,
@@ -61,7 +61,8 @@ pub struct Occupant {
 /// A message of the room's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryMessage {
-    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) that has sent the message.
+    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) that has sent the
+    /// message.
     pub step: u64,
     /// When the message was sent, in seconds since 1970.
     pub at: u64,

@@ -149,16 +149,16 @@ pub struct RoomStep {
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// Set if the owner asks to turn the archive on (`true`) or off (`false`). The step has no
-    /// other effect. The router stores the choice, and then lets the room handle the same stanza
-    /// again.
+    /// other effect. The room service stores the choice, and then lets the room handle the same
+    /// stanza again.
     #[serde(skip)]
     pub archive_choice: Option<bool>,
     /// Set if the sender has requested the archive and may read it. Tells whether the sender sees
     /// the authors' real addresses or only their nicknames.
     #[serde(skip)]
     pub archive_access: Option<SenderVisibility>,
-    /// A private message between occupants, which the router adds to the archive of the recipient's
-    /// account. Its `to` is the real address of the recipient.
+    /// A private message between occupants, which the room service adds to the archive of the
+    /// recipient's account. Its `to` is the real address of the recipient.
     #[serde(skip)]
     pub private_message: Option<Stanza>,
     /// Set if a moderator has retracted an archived message: the message's id in the archive, and
@@ -166,7 +166,7 @@ pub struct RoomStep {
     #[serde(skip)]
     pub tombstone: Option<(ArchiveId, Bytes)>,
     /// Set if the owner asks to change the room's vCard: the new vCard, or nothing to remove it.
-    /// The step has no other effect. The router stores the vCard, and then calls
+    /// The step has no other effect. The room service stores the vCard, and then calls
     /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,

@@ -1,5 +1,5 @@
-//! The vCard of a room, which contains the room's avatar (XEP-0486). The router stores the vCard,
-//! and reads it for the stanzas that need it.
+//! The vCard of a room, which contains the room's avatar (XEP-0486). The room service stores the
+//! vCard, and reads it for the stanzas that need it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -96,7 +96,7 @@ impl RoomHandler<'_> {
         let vcard = vcard.filter(|vcard| vcard.is("vCard", VCARD, CLIENT));
         let vcard = vcard.ok_or(StanzaCondition::BadRequest)?;
         VCARD_LIMIT.check(vcard.bytes.len())?;
-        // the answer is sent when the router has stored the vCard: see `announce_vcard`
+        // the answer is sent when the room service has stored the vCard: see `announce_vcard`
         let is_empty = vcard.head.children == 0;
         self.vcard_change = Some(if is_empty { Bytes::new() } else { vcard.bytes });
         Ok(())

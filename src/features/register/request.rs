@@ -1,5 +1,5 @@
-//! Requests of in-band registration (XEP-0077), also with an invitation (XEP-0445), their forms, and
-//! the rules for names and passwords. No I/O.
+//! Requests of in-band registration (XEP-0077), also with an invitation (XEP-0445), their forms,
+//! and the rules for names and passwords. No I/O.
 
 use std::fmt;
 

@@ -1,5 +1,4 @@
-//! HTTP file upload (XEP-0363): assigns upload slots. `c2s/web/files` transfers the files, `upload`
-//! stores them.
+//! Answers requests for upload slots (XEP-0363). `c2s/web/files` transfers the files.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,5 +1,5 @@
 //! What the listeners for clients, components and other servers have in common: limits for each
-//! address, flow control, and streams that can be resumed.
+//! address, and streams that can be resumed.
 
 pub mod address_limiter;
 pub mod address_rate_limiter;

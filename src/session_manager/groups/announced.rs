@@ -1,5 +1,5 @@
-//! Records which state of the shared groups each client of this node knows. `router/im/shared_groups`
-//! tells clients of changes.
+//! Records which state of the shared groups each client of this node knows.
+//! `router/im/shared_groups` tells clients of changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};

@@ -55,7 +55,7 @@
 //! | a node does not come back | after 15 minutes the others divide its archives among them, and copy them at a limited rate |
 //! | a node leaves for good | the others divide its archives among them while it is still there |
 //! | a node joins while messages arrive | it gets new records at once, and the older ones in the background; archives that it needs earlier are fetched when they are needed |
-//! | a split with two home nodes | both add records. Afterwards both sides have all of them. Messages that come from the other side are late: `router::archive::late_messages` moves them to the end, which is a removal and a new record |
+//! | a split with two home nodes | both add records. Afterwards both sides have all of them. Messages that come from the other side are late: `store::late_messages` moves them to the end, which is a removal and a new record |
 //! | the disk of a node fails | it is not a home node any more, and the others store its records on further nodes. If no node can store them, they go to the durable table |
 //!
 //! Copies that are not needed any more stay until their files expire.

@@ -4,9 +4,9 @@
 //! 1970.
 //!
 //! The position is later than those of all earlier messages in the archive. An id consists of the
-//! position and the message's deduplication id. `features::archive::routing` sends messages to the home node.
-//! An account that is created again after its removal has another incarnation, by which the old
-//! messages are told apart from its own.
+//! position and the message's deduplication id. `features::archive::routing` sends messages to the
+//! home node. An account that is created again after its removal has another incarnation, by which
+//! the old messages are told apart from its own.
 //!
 //! The log (`log`) keeps each archive on three nodes. New messages go to the durable table instead
 //! as long as a node of an older version is a member, or if the log fails. Readers merge the

@@ -1,6 +1,6 @@
 //! Chat room commands of operators: lists all rooms, and carries out the actions of
-//! `features::muc::actions`. They are carried out at the room's home node, which makes all changes of the
-//! room, in the room's queue.
+//! `features::muc::actions`. They are carried out at the room's home node, which makes all changes
+//! of the room, in the room's queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -126,7 +126,8 @@ impl MucService {
         });
     }
 
-    /// Sends a probe from a session to each room that it has entered and that `is_selected` accepts.
+    /// Sends a probe from a session to each room that it has entered and that `is_selected`
+    /// accepts.
     pub(super) fn probe_rooms(&self, session: &BoundSession, is_selected: impl Fn(&str) -> bool) {
         let directed: Vec<Jid> = {
             let sent_presence = session.sent_presence();

@@ -85,8 +85,8 @@ const HOPS_MAX: u8 = 6;
 /// default.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum number of entries in [`MucService::routes`]. Above this limit, the entries of rooms to which no
-/// stanza is on its way are removed.
+/// Maximum number of entries in [`MucService::routes`]. Above this limit, the entries of rooms to
+/// which no stanza is on its way are removed.
 const ROUTES_MAX: usize = 10_000;
 
 /// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
@@ -198,7 +198,8 @@ impl MucService {
         route.clone()
     }
 
-    /// Sends directed presence to a room, and tells the room which session of this node has sent it.
+    /// Sends directed presence to a room, and tells the room which session of this node has sent
+    /// it.
     fn route_session_presence(&self, session: &BoundSession, presence: Stanza) {
         let session_ref = SessionRef { owner: self.router.me(), number: session.number };
         self.route_to_muc(presence, Some(session_ref), RouteContext::default());

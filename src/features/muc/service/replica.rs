@@ -45,8 +45,8 @@ pub(super) struct HomeReplica {
     pub(super) epoch: u64,
     /// The backup node, which has a copy of the room.
     pub(super) backup_node: Option<NodeId>,
-    /// The backup copy has an earlier `epoch`, or an old record of a network split (`features::muc::fork`).
-    /// So the next update of the copy contains the whole room.
+    /// The backup copy has an earlier `epoch`, or an old record of a network split
+    /// (`features::muc::fork`). So the next update of the copy contains the whole room.
     pub(super) is_backup_outdated: bool,
     /// Another node may have the room, because it did not answer when this node took over the room.
     pub(super) may_exist_elsewhere: bool,

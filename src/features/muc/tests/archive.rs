@@ -109,7 +109,7 @@ fn owner_turns_the_archive_on_and_off() {
     assert_eq!(archive(&mut scenario, "1"), Some(true));
     scenario.archive = RoomArchiveState::On(FIRST);
     assert_eq!(archive(&mut scenario, "1"), None);
-    // the room answers only after the router has stored the choice
+    // the room answers only after the room service has stored the choice
     let turn_off = "enablearchiving=0 roomname=Hall";
     check(scenario.configure("ann", turn_off), &[]);
     assert_eq!(scenario.last.archive_choice, Some(false));

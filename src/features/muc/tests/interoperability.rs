@@ -288,7 +288,7 @@ fn owner_changes_the_avatar_of_the_room() {
     check(scenario.send("ann", &request("set", &vcard)), &[]);
     assert_eq!(scenario.last.vcard_change.as_deref(), Some(vcard.as_bytes()));
     let stored = scenario.last.vcard_change.clone().expect("checked before");
-    // what the router does after it has stored the vCard
+    // what the room service does after it has stored the vCard
     let stanza = Stanza::parse_bytes(request("set", &vcard).into()).expect("a stanza");
     let stanza = Stanza { from: Some(jid("ann")), ..stanza };
     let input = RoomInput { stanza, session_ref: None, dedup_id: 5_000 };
