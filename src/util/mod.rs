@@ -3,6 +3,7 @@
 pub mod aligned_sleep;
 pub mod drain;
 pub mod error_chain;
+pub mod flow_order;
 pub mod log_rate_limiter;
 pub mod metrics;
 pub mod random_id;

@@ -1,0 +1,200 @@
+//! Keeps stanzas in order when their route changes (RFC 6120 §10.1). A flow is a sequence of
+//! stanzas that must stay in order, such as the messages for one archive. It changes its route only
+//! when none of its stanzas is in transit. Until then, a new stanza either takes the old route
+//! ([`FlowOrder::follow`]) or waits ([`FlowOrder::begin`]).
+
+use std::hash::Hash;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dashmap::DashMap;
+use dashmap::mapref::one::RefMut;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// The routes `R` of the flows with the keys `K`. A flow takes memory only while one of its stanzas
+/// is in transit or waits.
+#[derive(Debug)]
+pub struct FlowOrder<K: Eq + Hash, R> {
+    /// No other lock is taken while one of this map is held, so guards may be dropped anywhere.
+    flows: DashMap<K, FlowState<R>>,
+}
+
+/// A stanza in transit. Must be dropped when later stanzas cannot overtake the stanza any more.
+#[derive(Debug)]
+pub struct FlowGuard<K: Eq + Hash, R> {
+    order: Arc<FlowOrder<K, R>>,
+    key: K,
+}
+
+/// A stanza that must wait for earlier ones. While it exists, later stanzas of the flow wait too,
+/// so it must be dropped only after the stanza was sent or given up.
+#[derive(Debug)]
+pub struct FlowWaiter<K: Eq + Hash, R> {
+    order: Arc<FlowOrder<K, R>>,
+    key: K,
+}
+
+#[derive(Debug)]
+struct FlowState<R> {
+    /// The route of the last stanza.
+    route: R,
+    guard_count: usize,
+    waiter_count: usize,
+    /// Notified when the last guard is dropped. `None` if no task has waited yet.
+    drained: Option<Arc<Notify>>,
+}
+
+impl<K: Eq + Hash, R> Default for FlowOrder<K, R> {
+    fn default() -> Self {
+        Self { flows: DashMap::new() }
+    }
+}
+
+impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
+    /// Registers a stanza that does not wait, and returns the route that it must take: that of the
+    /// earlier stanzas in transit, or `route` if there are none.
+    pub fn follow(self: &Arc<Self>, key: &K, route: R) -> (R, FlowGuard<K, R>) {
+        let mut flow = self.lock(key, route);
+        let route = if flow.is_free_for(route) { route } else { flow.route };
+        (route, self.guard(key, route, &mut flow))
+    }
+
+    /// Registers a stanza that is about to be sent on `route`.
+    ///
+    /// # Errors
+    /// The stanza must wait, because earlier ones are in transit on another route or wait
+    /// themselves. The caller queues it, and calls [`FlowWaiter::wait`] for one stanza of the flow
+    /// after the other.
+    pub fn begin(self: &Arc<Self>, key: &K, route: R) -> Result<FlowGuard<K, R>, FlowWaiter<K, R>> {
+        let mut flow = self.lock(key, route);
+        if flow.waiter_count == 0 && flow.is_free_for(route) {
+            return Ok(self.guard(key, route, &mut flow));
+        }
+        flow.waiter_count += 1;
+        Err(FlowWaiter { order: Arc::clone(self), key: key.clone() })
+    }
+
+    fn lock(&self, key: &K, route: R) -> RefMut<'_, K, FlowState<R>> {
+        let new = || FlowState { route, guard_count: 0, waiter_count: 0, drained: None };
+        self.flows.entry(key.clone()).or_insert_with(new)
+    }
+
+    fn guard(self: &Arc<Self>, key: &K, route: R, flow: &mut FlowState<R>) -> FlowGuard<K, R> {
+        flow.route = route;
+        flow.guard_count += 1;
+        FlowGuard { order: Arc::clone(self), key: key.clone() }
+    }
+}
+
+impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowWaiter<K, R> {
+    /// Waits until the stanza can overtake no earlier one, but at most for `time_max`. Then
+    /// registers the stanza, and returns its route. `route` returns the route that the stanza would
+    /// take at the time of the call.
+    pub async fn wait(&self, time_max: Duration, route: impl Fn() -> R) -> (R, FlowGuard<K, R>) {
+        let deadline = Instant::now() + time_max;
+        loop {
+            let route = route();
+            let drained = {
+                let mut flow = self.order.lock(&self.key, route);
+                if flow.is_free_for(route) || Instant::now() >= deadline {
+                    return (route, self.order.guard(&self.key, route, &mut flow));
+                }
+                // created under the lock, so that no notification is missed
+                Arc::clone(flow.drained.get_or_insert_default()).notified_owned()
+            };
+            let _ = timeout_at(deadline, drained).await;
+        }
+    }
+}
+
+impl<R: Eq> FlowState<R> {
+    fn is_free_for(&self, route: R) -> bool {
+        self.guard_count == 0 || self.route == route
+    }
+}
+
+impl<K: Eq + Hash, R> Drop for FlowGuard<K, R> {
+    fn drop(&mut self) {
+        self.order.flows.remove_if_mut(&self.key, |_, flow| {
+            flow.guard_count -= 1;
+            if flow.guard_count == 0
+                && let Some(drained) = &flow.drained
+            {
+                drained.notify_waiters();
+            }
+            flow.guard_count + flow.waiter_count == 0
+        });
+    }
+}
+
+impl<K: Eq + Hash, R> Drop for FlowWaiter<K, R> {
+    fn drop(&mut self) {
+        self.order.flows.remove_if_mut(&self.key, |_, flow| {
+            flow.waiter_count -= 1;
+            flow.guard_count + flow.waiter_count == 0
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const TIME_MAX: Duration = Duration::from_secs(5);
+
+    fn order() -> Arc<FlowOrder<u8, &'static str>> {
+        Arc::default()
+    }
+
+    #[test]
+    fn stanzas_follow_earlier_ones_on_the_old_route() {
+        let order = order();
+        let (first, second) = (order.follow(&1, "old"), order.follow(&1, "new"));
+        assert_eq!((first.0, second.0, order.follow(&2, "new").0), ("old", "old", "new"));
+        drop(first);
+        assert_eq!(order.follow(&1, "new").0, "old");
+        drop(second);
+        assert_eq!(order.follow(&1, "new").0, "new");
+        assert!(order.flows.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stanzas_for_a_new_route_wait_for_earlier_ones() {
+        let (order, started_at) = (order(), Instant::now());
+        let first = order.begin(&1, "old").expect("it is the first");
+        let second = order.begin(&1, "old").expect("it takes the same route");
+        assert!(order.begin(&2, "new").is_ok(), "another flow does not wait");
+        let waiter = order.begin(&1, "new").expect_err("two are on the old route");
+        assert!(order.begin(&1, "old").is_err(), "it would overtake the waiting one");
+        let (route, third) = {
+            let mut waiting = pin!(waiter.wait(TIME_MAX, || "new"));
+            drop(first);
+            assert!(timeout(Duration::ZERO, &mut waiting).await.is_err(), "one is in transit");
+            drop(second);
+            waiting.await
+        };
+        assert!(route == "new" && started_at.elapsed() < TIME_MAX / 2);
+        assert!(order.begin(&1, "new").is_err(), "the third may not have been sent yet");
+        drop(waiter);
+        assert!(order.begin(&1, "new").is_ok());
+        drop(third);
+        assert!(order.flows.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stanzas_wait_for_a_limited_time() {
+        let (order, started_at) = (order(), Instant::now());
+        let _first = order.begin(&1, "old").expect("it is the first");
+        let waiters = [(); 2].map(|()| order.begin(&1, "new").expect_err("one is in transit"));
+        for waiter in waiters {
+            assert_eq!(waiter.wait(TIME_MAX, || "new").await.0, "new");
+        }
+        assert_eq!(started_at.elapsed(), TIME_MAX, "only the first one waits");
+        assert!(order.begin(&1, "new").is_ok());
+    }
+}
