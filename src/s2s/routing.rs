@@ -21,7 +21,6 @@ use crate::s2s::manager::flow_queues::{
 use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::link_selection::FlowId;
 use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::manager::route_selection::S2sRouteScope;
 use crate::s2s::manager::transit::{SourceFlow, TransitToken};
 use crate::s2s::negotiation::DomainPair;
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
@@ -31,11 +30,6 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::namespaces::{CLIENT, SERVER};
 use crate::xmpp::stanza::Stanza;
-
-/// Maximum number of times that a stanza for another server is sent from node to node. Each time,
-/// it goes to a node that has a connection to the other server. If that connection is lost, the
-/// stanza is sent on. The last node opens a connection of its own. Unmeasured default.
-const HOPS_MAX: u8 = 4;
 
 /// The service for all domains that this cluster does not serve. It is the router's last one.
 #[derive(Debug)]
@@ -186,9 +180,7 @@ impl S2sRouteProvider<DeliveryToken> for RemoteServers {
         pair: &DomainPair,
         flow: SourceFlow,
     ) -> Result<flow_queues::S2sRoute, S2sLinkErrorKind> {
-        let scope =
-            if flow.hops < HOPS_MAX { S2sRouteScope::AllNodes } else { S2sRouteScope::ThisNode };
-        self.links.choose_route(pair, flow.id, scope)
+        self.links.choose_route(pair, flow)
     }
 
     fn is_route_usable(&self, pair: &DomainPair, route: flow_queues::S2sRoute) -> bool {

@@ -13,13 +13,15 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::cluster::ack_duty::AckDuty;
+use crate::cluster::node::NodeId;
 use crate::net::ack_tracker::OutboxToken;
-use crate::session_manager::archive_transfers::ArchiveTransfer;
 use crate::session_manager::client_tokens::ClientToken;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::offline_copies::OfflineCopy;
 use crate::session_manager::offline_delivery::OfflineDelivery;
 use crate::session_manager::recovery::{QueueDuty, RecoverySender};
+use crate::util::flow_order::FlowGuard;
+use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
 /// The delivery token of one message. It is empty if nothing depends on whether the message is
@@ -76,12 +78,12 @@ pub enum Duty {
     Queue(QueueDuty),
     /// The transfer of the message to the recipient's archive, and another token. Both end together
     /// with the token that has this duty. Later messages for the archive may have to wait until the
-    /// transfer ends (`archive_transfers`).
-    RecipientArchive(ArchiveTransfer, DeliveryToken),
+    /// transfer ends.
+    RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// The transfer of the message to the sender's archive, and another token. Both end together
     /// with the token that has this duty. The delivery to the recipient does not depend on the
     /// sender's archive.
-    SenderArchive(ArchiveTransfer, DeliveryToken),
+    SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// Another token, which ends when this node has added the message to the recipient's archive.
     LocalArchive(DeliveryToken),
 }
@@ -403,12 +405,11 @@ impl OutboxToken for DeliveryToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::node::NodeId;
     use crate::net::outbox::Outbox;
-    use crate::session_manager::archive_transfers::ArchiveTransfers;
     use crate::session_manager::client_tokens::{ClientTokens, CountedClient};
     use crate::session_manager::recovery::{RecoveryItem, RecoveryReceiver, recovery_channel};
-    use crate::xmpp::jid::{BareJid, FullJid};
+    use crate::util::flow_order::FlowOrder;
+    use crate::xmpp::jid::FullJid;
     use bytes::Bytes;
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -480,7 +481,7 @@ mod tests {
 
     #[test]
     fn replicated_message_is_acknowledged_when_its_archives_are_safe() {
-        let (client, transfers) = (Client::new(), Arc::<ArchiveTransfers>::default());
+        let (client, transfers) = (Client::new(), Arc::<FlowOrder<BareJid, NodeId>>::default());
         let account = BareJid::parse("a@b").expect("an address");
         let for_archive = |token: &DeliveryToken, duty: fn(_, _) -> Duty| {
             token.expect_archive();

@@ -9,7 +9,6 @@ pub mod access_model;
 pub mod account_commands;
 pub mod accounts;
 pub mod all_nodes;
-pub mod archive_transfers;
 pub mod auth;
 pub mod client_tokens;
 pub mod cluster_secret;

@@ -11,6 +11,7 @@
 
 use std::cell::Cell;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use tracing::debug;
@@ -26,8 +27,8 @@ use crate::router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::HookVerdict;
-use crate::session_manager::archive_transfers::{ArchiveTransfer, ArchiveTransfers};
 use crate::session_manager::delivery_token::{DeliveryToken, Duty};
+use crate::util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use crate::util::supervision::spawn;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
@@ -37,6 +38,11 @@ use crate::xmpp::stanza::Stanza;
 /// checked whether the account's archive contains them. Further ones are refused. Unmeasured
 /// default: more than are on their way to one archive when a node is lost.
 const ARCHIVE_RETRIES_MAX: usize = 10_000;
+
+/// Maximum time that a message waits for earlier messages to reach the account's former home node.
+/// After this time, it is sent to the new home node anyway. Unmeasured default: far longer than it
+/// takes to detect a lost node and to send its messages to another one.
+const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Messages that were sent again to the archive of one account, which may contain them already.
 type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
@@ -57,8 +63,10 @@ impl ArchiveParty {
 #[derive(Debug)]
 pub(super) struct ArchiveRouter {
     this: Weak<Self>,
-    /// Messages that are being sent to archives.
-    transfers: Arc<ArchiveTransfers>,
+    /// For each account, the home node to which messages for its archive are on their way. If the
+    /// account gets another home node, new messages wait until the former one has received the
+    /// earlier ones or, if it has died, until they were sent to the new one.
+    transfers: Arc<FlowOrder<BareJid, NodeId>>,
     /// Messages that were sent to an archive again and may be in it already, by account.
     retries: DashMap<Box<str>, ArchiveRetries>,
 }
@@ -184,9 +192,14 @@ impl ArchiveRouter {
         };
         context.time = router.modules.offline.next_sent_time();
         context.token.expect_archive();
-        match self.transfers.begin(&account, router.home_node_of(&account)) {
-            Some(transfer) => self.start_archive_transfer(router, stanza, party, context, transfer),
-            None => self.wait_for_former_home_node(router, account, stanza, party, context),
+        let home = router.home_node_of(&account);
+        match self.transfers.begin(&account, home) {
+            Ok(transfer) => {
+                self.start_archive_transfer(router, stanza, party, context, home, transfer)
+            }
+            Err(waiter) => {
+                self.wait_for_former_home_node(router, account, stanza, party, context, waiter)
+            }
         }
     }
 
@@ -199,9 +212,10 @@ impl ArchiveRouter {
         stanza: Stanza,
         party: ArchiveParty,
         context: RouteContext,
+        waiter: FlowWaiter<BareJid, NodeId>,
     ) {
         let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
-        let (name, queue) = (account.clone(), format!("archive {account}"));
+        let queue = format!("archive {account}");
         let context = RouteContext {
             token: context.token.with_queue_duty(router.recovery(), &stanza),
             ..context
@@ -212,12 +226,12 @@ impl ArchiveRouter {
             |(stanza, context)| async move {
                 let router = shared;
                 let home = || router.home_node_of(&account);
-                let transfer = this.transfers.wait_to_begin(&account, home).await;
-                this.start_archive_transfer(&router, stanza, party, context, transfer);
+                let (home, transfer) = waiter.wait(WAIT_TIME_MAX, home).await;
+                this.start_archive_transfer(&router, stanza, party, context, home, transfer);
+                drop(waiter);
             },
         );
         if let Err(AccountQueueFull((stanza, context))) = queued {
-            self.transfers.give_up(&name);
             self.refuse_archive(router, &stanza, party, context);
         }
     }
@@ -253,9 +267,9 @@ impl ArchiveRouter {
         stanza: Stanza,
         party: ArchiveParty,
         mut context: RouteContext,
-        transfer: ArchiveTransfer,
+        home: NodeId,
+        transfer: FlowGuard<BareJid, NodeId>,
     ) {
-        let home = transfer.home;
         context.token = DeliveryToken::new(match party {
             ArchiveParty::Recipient => Duty::RecipientArchive(transfer, context.token),
             ArchiveParty::Sender | ArchiveParty::RoomReader => {

@@ -5,7 +5,9 @@
 //! take the same route, or wait in the flow's queue if this route accepts no more stanzas. Stanzas
 //! that a route has returned are sent before the waiting ones.
 //!
-//! The routes themselves are behind the trait [`S2sRouteProvider`].
+//! All of this is needed with one link for a pair of domains too, because links end and move to
+//! other nodes. `util::flow_order` is not enough here: it neither holds stanzas nor takes them
+//! back. The routes themselves are behind the trait [`S2sRouteProvider`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

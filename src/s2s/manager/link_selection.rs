@@ -11,22 +11,6 @@ use crate::cluster::hash::SipHasher;
 use crate::cluster::node::NodeId;
 use crate::s2s::manager::link_error::S2sLinkErrorKind;
 
-/// Number of nodes that must have failed to reach a server before the server counts as unreachable.
-/// If only one node has failed, the cause may be that node's own network.
-const FAILED_NODES_MIN: usize = 2;
-
-/// The route that was chosen for a stanza.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum S2sRouteChoice {
-    /// The link of this node, which is opened if necessary.
-    ThisNode,
-    /// The link of another node.
-    Node(NodeId),
-    /// No route: no node has a link, and this node does not open one, because earlier attempts have
-    /// failed.
-    Failed(S2sLinkErrorKind),
-}
-
 /// Identifies a flow: the stanzas from one bare address to another, which must stay in order. The
 /// id is a hash of both addresses. If two flows have the same id by chance, they share a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -67,60 +51,46 @@ impl FlowId {
     }
 }
 
-/// Chooses the link for a flow, which consists of the stanzas from one address to another: one of
-/// the links that stay open (`kept_link_owners`), or a link that this node opens if more are
-/// allowed. `rows` are the links of all nodes for the flow's pair of domains.
+/// Chooses the node whose link carries a flow: one of the links that stay open
+/// (`kept_link_owners`), or a link that this node opens if more are allowed. `rows` are the links
+/// of all nodes for the flow's pair of domains.
+///
+/// # Errors
+/// No node has a link, and this node does not open one, because earlier attempts have failed.
 pub fn choose_link(
     rows: &[TableEntry<S2sLinkRow>],
     context: LinkSelectionContext<'_>,
     flow: FlowId,
-) -> S2sRouteChoice {
+) -> Result<NodeId, S2sLinkErrorKind> {
     let is_leaving = |node: &NodeId| context.leaving.contains(node);
     let kept = kept_link_owners(rows, context);
     let mut links: Vec<NodeId> = kept.iter().copied().filter(|node| !is_leaving(node)).collect();
-    let failures = |is_own: bool| {
-        let rows = rows.iter().filter(move |row| (row.owner == context.me) == is_own);
-        rows.filter_map(link_failure)
-    };
-    let own_failure = failures(true).next();
-    let other_failure = match failures(false).next() {
-        // the server answered, or does not exist: other nodes would get the same result
-        Some(kind)
-            if failures(false).count() >= FAILED_NODES_MIN
-                || kind != S2sLinkErrorKind::Unreachable =>
-        {
-            Some(kind)
-        }
-        _ => None,
-    };
-    let known_failure = own_failure.or(other_failure);
-    if links.len() < context.links_max && !is_leaving(&context.me) && known_failure.is_none() {
+    let failure = known_failure(rows, context.me);
+    if links.len() < context.links_max && !is_leaving(&context.me) && failure.is_none() {
         links.push(context.me);
     }
     if links.is_empty() {
         links = kept;
     }
-    match (links.into_iter().max_by_key(|node| (flow.weight(*node), *node)), known_failure) {
-        (Some(node), _) if node != context.me => S2sRouteChoice::Node(node),
-        (None, Some(kind)) => S2sRouteChoice::Failed(kind),
-        (Some(_) | None, _) => S2sRouteChoice::ThisNode,
+    match links.into_iter().max_by_key(|node| (flow.weight(*node), *node)) {
+        Some(node) => Ok(node),
+        None => failure.map_or(Ok(context.me), Err),
     }
 }
 
-/// Chooses one of the nodes in `others` to try to send a stanza, after this node (`me`) has failed
-/// to reach the server. `None`: `FAILED_NODES_MIN` nodes have failed, or no other node is left.
-pub fn fallback_node(
-    rows: &[TableEntry<S2sLinkRow>],
-    me: NodeId,
-    others: &[NodeId],
-) -> Option<NodeId> {
-    let has_failed =
-        |node: NodeId| rows.iter().any(|row| row.owner == node && link_failure(row).is_some());
-    let failed = rows.iter().filter(|row| link_failure(row).is_some() && row.owner != me).count();
-    if failed + 1 >= FAILED_NODES_MIN {
-        return None;
-    }
-    others.iter().copied().filter(|node| *node != me && !has_failed(*node)).min()
+/// Why this node (`me`) need not try to open a link. It tries if only one other node could not
+/// reach the server, because the cause may be that node's own network.
+fn known_failure(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> Option<S2sLinkErrorKind> {
+    let own = rows.iter().filter(|row| row.owner == me).find_map(link_failure);
+    let mut others = rows.iter().filter(|row| row.owner != me).filter_map(link_failure);
+    let (first, second) = (others.next(), others.next());
+    own.or(first.filter(|kind| *kind != S2sLinkErrorKind::Unreachable || second.is_some()))
+}
+
+/// Whether another node should try to reach a server that this node (`me`) could not reach: only
+/// if no other node has failed as well.
+pub fn needs_second_attempt(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> bool {
+    rows.iter().all(|row| row.owner == me || link_failure(row).is_none())
 }
 
 /// Whether the link of this node stays open, if several nodes have links for the same domains.
@@ -192,9 +162,9 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(rows_text: &str, me: u64, expected: S2sRouteChoice) {
-        let flow = FlowId::new("a@im", "b@net");
-        assert_eq!(choose_link(&rows(rows_text), context(me, 1), flow), expected, "{rows_text}");
+    fn check(rows_text: &str, me: u64, expected: Result<u64, S2sLinkErrorKind>) {
+        let chosen = choose_link(&rows(rows_text), context(me, 1), FlowId::new("a@im", "b@net"));
+        assert_eq!(chosen, expected.map(node), "{rows_text}");
     }
 
     /// Flows from 300 senders to one recipient.
@@ -207,11 +177,7 @@ mod tests {
     fn shares(rows_text: &str, context: LinkSelectionContext<'_>) -> String {
         let mut counts = std::collections::BTreeMap::<NodeId, u32>::new();
         for flow in flows() {
-            let chosen_node = match choose_link(&rows(rows_text), context, flow) {
-                S2sRouteChoice::ThisNode => context.me,
-                S2sRouteChoice::Node(node) => node,
-                S2sRouteChoice::Failed(kind) => panic!("{rows_text}: {kind:?}"),
-            };
+            let chosen_node = choose_link(&rows(rows_text), context, flow).expect("a link");
             *counts.entry(chosen_node).or_default() += 1;
         }
         let shares = counts.iter().map(|(node, count)| {
@@ -225,19 +191,19 @@ mod tests {
 
     #[test]
     fn route_uses_an_open_link_of_any_node() {
-        check("", 1, S2sRouteChoice::ThisNode);
-        check("1o", 1, S2sRouteChoice::ThisNode);
-        check("2o", 1, S2sRouteChoice::Node(node(2)));
-        check("2p", 1, S2sRouteChoice::Node(node(2)));
-        check("1f 2o", 1, S2sRouteChoice::Node(node(2)));
+        check("", 1, Ok(1));
+        check("1o", 1, Ok(1));
+        check("2o", 1, Ok(2));
+        check("2p", 1, Ok(2));
+        check("1f 2o", 1, Ok(2));
     }
 
     #[test]
     fn all_nodes_keep_the_same_of_two_links() {
-        check("1p 2p", 1, S2sRouteChoice::ThisNode);
-        check("1p 2p", 2, S2sRouteChoice::Node(node(1)));
-        check("1p 2o", 1, S2sRouteChoice::Node(node(2)));
-        check("1o 2o", 3, S2sRouteChoice::Node(node(1)));
+        check("1p 2p", 1, Ok(1));
+        check("1p 2p", 2, Ok(1));
+        check("1p 2o", 1, Ok(2));
+        check("1o 2o", 3, Ok(1));
         assert!(
             keeps_own_link(&rows("1o 2o"), context(1, 1))
                 && !keeps_own_link(&rows("1o 2o"), context(2, 1))
@@ -248,14 +214,12 @@ mod tests {
 
     #[test]
     fn server_is_unreachable_after_two_nodes_failed() {
-        check("1f", 1, S2sRouteChoice::Failed(S2sLinkErrorKind::Unreachable));
-        check("2f", 1, S2sRouteChoice::ThisNode);
-        check("2f 3f", 1, S2sRouteChoice::Failed(S2sLinkErrorKind::Unreachable));
-        check("2n", 1, S2sRouteChoice::Failed(S2sLinkErrorKind::NotFound));
-        let all = [node(1), node(2), node(3)];
-        assert_eq!(fallback_node(&rows("1f"), node(1), &all), Some(node(2)));
-        assert_eq!(fallback_node(&rows("1f 2f"), node(1), &all), None);
-        assert_eq!(fallback_node(&rows("1f"), node(1), &[node(1)]), None);
+        check("1f", 1, Err(S2sLinkErrorKind::Unreachable));
+        check("2f", 1, Ok(1));
+        check("2f 3f", 1, Err(S2sLinkErrorKind::Unreachable));
+        check("2n", 1, Err(S2sLinkErrorKind::NotFound));
+        assert!(needs_second_attempt(&rows("1f"), node(1)));
+        assert!(!needs_second_attempt(&rows("1f 2f"), node(1)));
     }
 
     #[test]
@@ -274,14 +238,8 @@ mod tests {
     fn new_link_moves_few_flows() {
         let mut moved = 0;
         for flow in flows() {
-            let chosen_node = |rows_text, me, links_max| match choose_link(
-                &rows(rows_text),
-                context(me, links_max),
-                flow,
-            ) {
-                S2sRouteChoice::ThisNode => node(me),
-                S2sRouteChoice::Node(node) => node,
-                S2sRouteChoice::Failed(kind) => panic!("{kind:?}"),
+            let chosen_node = |rows_text, me, links_max| {
+                choose_link(&rows(rows_text), context(me, links_max), flow).expect("a link")
             };
             let before = chosen_node("1o 2o", 1, 2);
             assert_eq!(before, chosen_node("1o 2o", 2, 2));

@@ -10,19 +10,15 @@ use crate::cluster::node::{NodeId, NodeState};
 use crate::net::ack_tracker::OutboxToken;
 use crate::s2s::manager::flow_queues::S2sRoute;
 use crate::s2s::manager::link_error::S2sLinkErrorKind;
-use crate::s2s::manager::link_selection::{self, FlowId, LinkSelectionContext, S2sRouteChoice};
+use crate::s2s::manager::link_selection::{self, LinkSelectionContext};
 use crate::s2s::manager::links::S2sLinks;
+use crate::s2s::manager::transit::SourceFlow;
 use crate::s2s::negotiation::DomainPair;
 
-/// The nodes that may send a stanza to the other server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum S2sRouteScope {
-    /// All nodes may send the stanza.
-    AllNodes,
-    /// Only this node may send the stanza, because the stanza has been forwarded between nodes too
-    /// often.
-    ThisNode,
-}
+/// Maximum number of times that a stanza for another server is sent from node to node. Each time,
+/// it goes to a node that has a connection to the other server. If that connection is lost, the
+/// stanza is sent on. The last node opens a connection of its own. Unmeasured default.
+const HOPS_MAX: u8 = 4;
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     /// Chooses a route for a flow (the stanzas from one address to another) that has no stanzas in
@@ -33,33 +29,26 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     pub fn choose_route(
         self: &Arc<Self>,
         pair: &DomainPair,
-        flow: FlowId,
-        scope: S2sRouteScope,
+        flow: SourceFlow,
     ) -> Result<S2sRoute, S2sLinkErrorKind> {
-        let (rows, leaving) = (self.rows(pair), self.leaving_nodes());
-        let choice = link_selection::choose_link(&rows, self.selection_context(&leaving), flow);
-        let other = || match choice {
-            S2sRouteChoice::Node(node) => Some(node),
-            // the cause may be the network of this node: another node may reach the server
-            S2sRouteChoice::Failed(S2sLinkErrorKind::Unreachable) => link_selection::fallback_node(
-                &rows,
-                self.cluster.me().id,
-                &self.remaining_nodes(&leaving),
-            ),
+        let (rows, leaving, me) = (self.rows(pair), self.leaving_nodes(), self.cluster.me().id);
+        let choice = link_selection::choose_link(&rows, self.selection_context(&leaving), flow.id);
+        let other = match choice {
+            _ if flow.hops >= HOPS_MAX => None,
+            Ok(node) if node != me => Some(node),
             // a node that is stopping opens no links
-            S2sRouteChoice::ThisNode if self.is_stopping() => {
-                self.remaining_nodes(&leaving).first().copied()
+            Ok(_) if self.is_stopping() => self.remaining_nodes(&leaving).first().copied(),
+            // the cause may be the network of this node: another node may reach the server
+            Err(S2sLinkErrorKind::Unreachable)
+                if link_selection::needs_second_attempt(&rows, me) =>
+            {
+                self.remaining_nodes(&leaving).into_iter().min()
             }
-            S2sRouteChoice::ThisNode | S2sRouteChoice::Failed(_) => None,
+            Ok(_) | Err(_) => None,
         };
-        match (scope, choice) {
-            (S2sRouteScope::AllNodes, choice) => match (other(), choice) {
-                (Some(node), _) => Ok(S2sRoute::Node(node)),
-                (None, S2sRouteChoice::Failed(kind)) => Err(kind),
-                (None, _) => self.get_or_open(pair).map(S2sRoute::Link),
-            },
-            (S2sRouteScope::ThisNode, S2sRouteChoice::Failed(kind)) => Err(kind),
-            (S2sRouteScope::ThisNode, _) => self.get_or_open(pair).map(S2sRoute::Link),
+        match other {
+            Some(node) => Ok(S2sRoute::Node(node)),
+            None => choice.and_then(|_| self.get_or_open(pair)).map(S2sRoute::Link),
         }
     }
 
