@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange};
 use crate::component::affinity;
-use crate::component::flows::ComponentFlowId;
+use crate::component::flows::{ComponentFlowId, ComponentFlowWaiter, WAIT_TIME_MAX};
 use crate::component::instance::{ComponentInstance, InstanceToken, InstanceWriteError};
 use crate::component::instance_requests::{AnswerContext, UnhandledStanza};
 use crate::component::registry::Components;
@@ -26,7 +26,7 @@ use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::Modules;
 use crate::router::external_stanzas::InboundOrder;
 use crate::router::im::presence;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::delivery_token::{DeliveryToken, Duty};
 use crate::session_manager::session::SessionRef;
 use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::error::StanzaCondition;
@@ -124,9 +124,9 @@ impl ComponentService {
         };
         if keeps_order
             && let Some(flow) = ComponentFlowId::of(&stanza, &balance)
-            && !self.begin_in_order(flow, Some(instance_ref), &mut context.token)
+            && let Err(waiter) = self.begin_in_order(flow, Some(instance_ref), &mut context.token)
         {
-            self.send_after_earlier_stanzas(flow, stanza, context);
+            self.send_after_earlier_stanzas(flow, waiter, stanza, context);
             return None;
         }
         if let Some((id, _)) = answered {
@@ -156,15 +156,16 @@ impl ComponentService {
     }
 
     /// Registers a stanza in its flow: the stanzas from one address to a component, which must stay
-    /// in order. Returns `false` if the stanza must wait for earlier ones.
+    /// in order. Returns an error if the stanza must wait for earlier ones.
     fn begin_in_order(
         &self,
         flow: ComponentFlowId,
         instance: Option<SessionRef>,
         token: &mut DeliveryToken,
-    ) -> bool {
-        let is_queue_busy = || self.router.account_queues.is_busy(&flow.queue_name());
-        self.components.flows.begin(flow, instance, token, is_queue_busy)
+    ) -> Result<(), ComponentFlowWaiter> {
+        let transfer = self.components.flows.begin(&flow.0, instance)?;
+        *token = DeliveryToken::new(Duty::Component(transfer, std::mem::take(token)));
+        Ok(())
     }
 
     /// Sends a stanza when the earlier stanzas of its flow (from the same address to the same
@@ -172,6 +173,7 @@ impl ComponentService {
     fn send_after_earlier_stanzas(
         &self,
         flow: ComponentFlowId,
+        waiter: ComponentFlowWaiter,
         stanza: Stanza,
         context: RouteContext,
     ) {
@@ -183,9 +185,10 @@ impl ComponentService {
             (stanza, context),
             |(stanza, mut context)| async move {
                 let instance = || service.instance_for(&stanza);
-                let token = std::mem::take(&mut context.token);
-                context.token = service.components.flows.wait_to_begin(flow, instance, token).await;
+                let (_, transfer) = waiter.wait(WAIT_TIME_MAX, instance).await;
+                context.token = DeliveryToken::new(Duty::Component(transfer, context.token));
                 service.send_out_of_queue(stanza, context);
+                drop(waiter);
             },
         );
         if let Err(AccountQueueFull((stanza, context))) = queued {
@@ -413,8 +416,8 @@ impl ComponentService {
         context.token = context.token.with_queue_duty(self.router.recovery(), &stanza);
         if keeps_order && let Some(from) = &stanza.from {
             let flow = ComponentFlowId::new(&policy, from, to);
-            if !self.begin_in_order(flow, None, &mut context.token) {
-                return self.send_after_earlier_stanzas(flow, stanza, context);
+            if let Err(waiter) = self.begin_in_order(flow, None, &mut context.token) {
+                return self.send_after_earlier_stanzas(flow, waiter, stanza, context);
             }
         }
         // after the wait every instance may be chosen: those that were tried are gone, or have

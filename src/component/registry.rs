@@ -85,7 +85,7 @@ pub struct Components {
     /// Stanzas for instances of this node that have just disconnected.
     pub(super) late_stanzas: LateComponentStanzas,
     /// Keeps stanzas in order when they go to other instances than before.
-    pub(super) flows: ComponentFlows,
+    pub(super) flows: Arc<ComponentFlows>,
     next_number: AtomicU64,
     rules: BTreeMap<Box<str>, ComponentRules>,
     policies: balance::Config,
@@ -124,7 +124,7 @@ impl Components {
             cluster,
             instances: DashMap::new(),
             late_stanzas: LateComponentStanzas::default(),
-            flows: ComponentFlows::default(),
+            flows: Arc::default(),
             next_number: AtomicU64::new(FIRST_NUMBER),
             rules: rules.collect(),
             policies,

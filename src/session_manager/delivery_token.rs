@@ -20,6 +20,7 @@ use crate::session_manager::dedup::DedupId;
 use crate::session_manager::offline_copies::OfflineCopy;
 use crate::session_manager::offline_delivery::OfflineDelivery;
 use crate::session_manager::recovery::{QueueDuty, RecoverySender};
+use crate::session_manager::session_ref::SessionRef;
 use crate::util::flow_order::FlowGuard;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
@@ -86,6 +87,10 @@ pub enum Duty {
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// Another token, which ends when this node has added the message to the recipient's archive.
     LocalArchive(DeliveryToken),
+    /// The transfer of the stanza to an instance of a component, and another token. Both end
+    /// together with the token that has this duty. Later stanzas for another instance wait until
+    /// the transfer ends.
+    Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
 }
 
 /// How a holder has ended its token, ordered by seriousness.
@@ -163,7 +168,8 @@ impl DeliveryToken {
             Some(
                 Duty::RecipientArchive(_, token)
                 | Duty::SenderArchive(_, token)
-                | Duty::LocalArchive(token),
+                | Duty::LocalArchive(token)
+                | Duty::Component(_, token),
             ) => token.dedup_id(),
             Some(Duty::OfflineCopy(copy)) => copy.dedup_id,
             Some(Duty::OfflineStore(delivery)) => delivery.dedup_id(),
@@ -259,9 +265,11 @@ impl DeliveryToken {
     pub fn is_awaited(&self) -> bool {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.is_awaited(),
-            Some(Duty::WithDedupId(_, token) | Duty::RecipientArchive(_, token)) => {
-                token.is_awaited()
-            }
+            Some(
+                Duty::WithDedupId(_, token)
+                | Duty::RecipientArchive(_, token)
+                | Duty::Component(_, token),
+            ) => token.is_awaited(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::is_awaited),
             _ => false,
         }
@@ -271,9 +279,11 @@ impl DeliveryToken {
     pub fn owes_ack(&self) -> bool {
         match self.duty() {
             Some(Duty::Ack(ack_duty, _)) => !ack_duty.is_released(),
-            Some(Duty::WithDedupId(_, token) | Duty::RecipientArchive(_, token)) => {
-                token.owes_ack()
-            }
+            Some(
+                Duty::WithDedupId(_, token)
+                | Duty::RecipientArchive(_, token)
+                | Duty::Component(_, token),
+            ) => token.owes_ack(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::owes_ack),
             _ => false,
         }
@@ -285,9 +295,11 @@ impl DeliveryToken {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.note_safe(),
             Some(Duty::Ack(ack_duty, _)) => ack_duty.release(),
-            Some(Duty::WithDedupId(_, token) | Duty::RecipientArchive(_, token)) => {
-                token.release_sender()
-            }
+            Some(
+                Duty::WithDedupId(_, token)
+                | Duty::RecipientArchive(_, token)
+                | Duty::Component(_, token),
+            ) => token.release_sender(),
             Some(Duty::OfflineCopy(copy)) => copy.release_sender(),
             _ => {}
         }
@@ -323,7 +335,7 @@ impl SharedToken {
         }
         match &self.duty {
             Duty::Client(client_token) => client_token.note_safe(),
-            Duty::WithDedupId(_, token) => token.note_replicated(),
+            Duty::WithDedupId(_, token) | Duty::Component(_, token) => token.note_replicated(),
             Duty::RecipientArchive(_, token) => {
                 token.note_safe_archive();
                 token.note_replicated();
@@ -368,7 +380,8 @@ impl Duty {
             Self::WithDedupId(_, token)
             | Self::RecipientArchive(_, token)
             | Self::SenderArchive(_, token)
-            | Self::LocalArchive(token) => {
+            | Self::LocalArchive(token)
+            | Self::Component(_, token) => {
                 token.delivered();
             }
             Self::OfflineCopy(copy) => copy.note_acknowledged(),
@@ -381,7 +394,8 @@ impl Duty {
             Self::WithDedupId(_, token)
             | Self::RecipientArchive(_, token)
             | Self::SenderArchive(_, token)
-            | Self::LocalArchive(token) => {
+            | Self::LocalArchive(token)
+            | Self::Component(_, token) => {
                 token.stored();
             }
             Self::OfflineCopy(copy) => copy.keep(),
