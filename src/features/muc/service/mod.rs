@@ -54,6 +54,7 @@ use crate::session_manager::cluster_secret::ClusterSecret;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{BoundSession, SessionRef};
+use crate::util::flow_order::{FlowGuard, FlowOrder};
 use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::metrics::Metric;
 use crate::util::supervision::spawn;
@@ -85,10 +86,6 @@ const HOPS_MAX: u8 = 6;
 /// default.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum number of entries in [`MucService::routes`]. Above this limit, the entries of rooms to
-/// which no stanza is on its way are removed.
-const ROUTES_MAX: usize = 10_000;
-
 /// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
 #[derive(Debug)]
 pub struct MucService {
@@ -101,10 +98,9 @@ pub struct MucService {
     admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
     replicas: DashMap<Box<str>, RoomReplica>,
-    /// For each room, the node to which its stanzas are sent, and an `Arc` that is cloned for each
-    /// stanza on its way. While there are such stanzas, later ones are sent to the same node, even
-    /// if the room has got another home node. So they arrive in order.
-    routes: DashMap<Box<str>, (NodeId, Arc<()>)>,
+    /// For each room, the node to which stanzas are on their way. Later ones are sent to the same
+    /// node, even if the room has got another home node. So they arrive in order.
+    routes: Arc<FlowOrder<BareJid, NodeId>>,
     /// The nodes that were visible when `check_rooms` last ran; `None`: it has not run yet.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     archive_read_limits: ArchiveReadLimits,
@@ -118,12 +114,11 @@ pub struct MucService {
 }
 
 /// What this node keeps while a stanza is on its way to a room's home node: the stanza's delivery
-/// token, and its clone of the `Arc` in [`MucService::routes`], if it has one. As long as the clone
-/// exists, later stanzas take the same route.
+/// token, and its guard in [`MucService::routes`], if it has one.
 #[derive(Debug)]
 struct RoomEnvelopeToken(
     DeliveryToken,
-    #[expect(dead_code, reason = "it is counted")] Option<Arc<()>>,
+    #[expect(dead_code, reason = "it acts when it is dropped")] Option<FlowGuard<BareJid, NodeId>>,
 );
 
 impl EnvelopeObserver for RoomEnvelopeToken {
@@ -157,7 +152,7 @@ impl MucService {
     ) -> Arc<Self> {
         metrics::ALL.iter().for_each(Metric::describe);
         let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
-        let (replicas, routes) = (DashMap::new(), DashMap::new());
+        let (replicas, routes) = (DashMap::new(), Arc::default());
         let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());
         let (partial_messages, snapshot_offers) =
             (PartialReplicaMessages::default(), DashMap::new());
@@ -183,19 +178,6 @@ impl MucService {
     /// Whether a domain has chat rooms.
     fn serves(&self, domain: &str) -> bool {
         self.domains.contains(domain)
-    }
-
-    /// The node that a stanza for this room is sent to: `home`, unless earlier stanzas are on their
-    /// way to another node. The returned `Arc` must be kept until the stanza has been handled.
-    fn route_to(&self, room: &str, home: NodeId) -> (NodeId, Arc<()>) {
-        if self.routes.len() > ROUTES_MAX {
-            self.routes.retain(|_, (_, route_guard)| Arc::strong_count(route_guard) > 1);
-        }
-        let mut route = self.routes.entry(room.into()).or_insert_with(|| (home, Arc::new(())));
-        if Arc::strong_count(&route.1) == 1 {
-            route.0 = home;
-        }
-        route.clone()
     }
 
     /// Sends directed presence to a room, and tells the room which session of this node has sent
@@ -233,7 +215,7 @@ impl MucService {
         let (to, route_guard) = match context.is_repeated {
             true => (home, None),
             false => {
-                let (to, route_guard) = self.route_to(room.as_str(), home);
+                let (to, route_guard) = self.routes.follow(&room, home);
                 (to, Some(route_guard))
             }
         };
@@ -258,7 +240,7 @@ impl MucService {
         to: NodeId,
         input: RoomInput,
         context: RouteContext,
-        route_guard: Option<Arc<()>>,
+        route_guard: Option<FlowGuard<BareJid, NodeId>>,
     ) {
         let header = EnvelopeHeader {
             command: EnvelopeCommand::Room(input.session_ref),
@@ -306,7 +288,7 @@ impl MucService {
         room: &BareJid,
         input: RoomInput,
         context: RouteContext,
-        route_guard: Option<Arc<()>>,
+        route_guard: Option<FlowGuard<BareJid, NodeId>>,
     ) {
         let Some(service) = self.this.upgrade() else { return };
         let name = room.clone();
