@@ -1,5 +1,5 @@
-//! Work that a client's negotiation requests: looking up the account, binding a session, or
-//! resuming one.
+//! Carries out the actions that the state machine in `c2s::negotiation` requests while a client
+//! logs in, such as looking up the account, binding a session or resuming one.
 
 use std::sync::Arc;
 
@@ -54,8 +54,8 @@ impl PendingClient<'_> {
         }
     }
 
-    /// Returns whether a password is right. If it is and the account has no keys for SCRAM-SHA-512,
-    /// the keys are derived from the password and stored.
+    /// Returns whether a password is correct. If it is correct and the account lacks SCRAM-SHA-512
+    /// keys, also derives these keys from the password and stores them.
     pub(super) async fn verify_password(&self, check: PlainPasswordCheck) -> bool {
         let checked = tokio::task::spawn_blocking(|| match check.run() {
             true => (true, check.into_upgrade()),
@@ -69,9 +69,9 @@ impl PendingClient<'_> {
         is_right
     }
 
-    /// Verifies a login with a token (XEP-0484). Returns the proof that the server knows the token
-    /// too, and a new token if the client requests one or the old one must be replaced. Fails if
-    /// the token is not valid.
+    /// Verifies a login with a token (XEP-0484), and fails if the token is not valid. The result
+    /// contains the server's proof that it also knows the token. It also contains a new token if
+    /// the client has requested one, or if the old token must be replaced.
     pub(super) async fn redeem_token(
         &self,
         login: &FastTokenLogin,
@@ -84,8 +84,8 @@ impl PendingClient<'_> {
         })
     }
 
-    /// Creates a login token for a device, and returns it as an element for the client; empty: no
-    /// token can be created now.
+    /// Creates a login token for a device, and returns the `<token/>` element for the client.
+    /// Returns empty bytes if no token can be created at the moment.
     pub(super) async fn issue_token(
         &self,
         account: &BareJid,
@@ -97,9 +97,11 @@ impl PendingClient<'_> {
         token.as_ref().map_or_else(Bytes::new, token_element)
     }
 
-    /// Creates a session with this resource; `None`: the server chooses one. Fails if the account
-    /// was disabled during the login. This is checked after the session was added to the session
-    /// table: if the account is disabled later, the session is found there and ended.
+    /// Creates a session and returns its full JID. If `resource` is `None`, the server chooses one.
+    ///
+    /// Fails if the account was disabled during the login. This is checked only after the session
+    /// is in the session table, so that no session is missed: disabling an account ends all of its
+    /// sessions in that table.
     pub(super) fn bind(
         &mut self,
         account: &BareJid,
@@ -117,8 +119,8 @@ impl PendingClient<'_> {
     }
 
     /// Enables the features that the client has requested together with its new session (XEP-0386).
-    /// Returns the `<enabled/>` element of stream management; empty: the client has not requested
-    /// stream management.
+    /// Returns the `<enabled/>` element, or empty bytes if the client has not requested stream
+    /// management.
     pub(super) fn enable_features(&mut self, features: &InlineFeatures) -> Bytes {
         let Some(session) = &self.session else { return Bytes::new() };
         if features.has_carbons {
@@ -136,7 +138,7 @@ impl PendingClient<'_> {
         enabled
     }
 
-    /// Resumes an earlier session of this client. `None`: it cannot be resumed.
+    /// Resumes an earlier session of this client. Returns `None` if the session cannot be resumed.
     pub(super) async fn resume(
         &mut self,
         account: BareJid,

@@ -37,7 +37,8 @@ use crate::util::metrics;
 use crate::xml::framer::{Frame, Framer};
 use crate::xmpp::error::{StreamCondition, StreamError};
 
-/// Additional time for a negotiation in which a person fills in a form. Unmeasured default.
+/// Additional time for the negotiation when the user has to fill in a registration form. This is an
+/// unmeasured default.
 const FORM_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The transport of a client's connection.
@@ -53,8 +54,8 @@ pub enum C2sTransport {
     Bosh,
 }
 
-/// Serves a connection whose first request was for a file transfer or for BOSH, until the
-/// connection ends. The mutex is never locked: it only makes the type `Sync`.
+/// A future that serves an HTTP connection until it ends. It is used if the first request was for a
+/// file transfer or for BOSH. The mutex is never locked: it only makes the type `Sync`.
 pub(super) type Transfer<'a> = Mutex<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
 
 /// A connection during the negotiation.
@@ -69,10 +70,12 @@ pub struct PendingClient<'a> {
     /// The bound session; `None` until a resource is bound. The client may not have received the
     /// answer to its bind request yet.
     pub(super) session: Option<Arc<BoundSession>>,
-    /// A file transfer or BOSH requests, if the connection is for these instead of a stream.
+    /// The future that serves the connection, if the connection carries a file transfer or BOSH
+    /// requests instead of an XMPP stream.
     pub(super) transfer: Option<Transfer<'a>>,
-    /// State of stream management, if the client has enabled it, and how many stanzas the client
-    /// has received from the server: 0 unless it resumes a session.
+    /// The state of stream management, if the client has enabled it. The number says how many
+    /// stanzas the client has already received from the server, and is 0 unless the client resumes
+    /// a session.
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
@@ -98,9 +101,9 @@ enum ClientNegotiationProgress {
     Established(EstablishedClientStream),
 }
 
-/// Waits at most `deadline` for the result of a negotiation. If the client has received a
-/// registration form by then (`has_form`), its user gets [`FORM_TIME_MAX`] more to fill it in.
-/// `None`: the time is over.
+/// Runs a negotiation with the time limit `deadline`, and returns `None` if it times out. If the
+/// client has received a registration form (`has_form`), the limit is extended by [`FORM_TIME_MAX`]
+/// so that the user can fill it in.
 async fn with_time_limit<T>(
     deadline: Duration,
     has_form: &AtomicBool,
@@ -140,8 +143,10 @@ impl<'a> PendingClient<'a> {
     }
 
     /// Negotiates a session within the configured time limit. Returns `None` if the negotiation
-    /// fails. `permit` counts the connection for its remote address. Behind a proxy, it is replaced
-    /// by a permit for the client's address.
+    /// fails.
+    ///
+    /// `permit` counts this connection against the connection limit of its remote IP address. If
+    /// that address is a proxy, the permit is replaced by one for the client's own address.
     pub async fn run(
         mut self,
         socket: Socket,
@@ -256,10 +261,12 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// Returns the error that redirects the client to another node, if this node takes no new
-    /// clients. If TLS is required, clients are redirected only over TLS: without it, the redirect
-    /// could come from an attacker (RFC 6120 §4.9.3.19). `connection` shows whether TLS is used;
-    /// `None` counts as no TLS.
+    /// If this node accepts no new clients, returns the stream error that redirects the client to
+    /// another node.
+    ///
+    /// If TLS is required but `connection` does not use it yet, returns `None`: the client could
+    /// not tell such a redirect from one forged by an attacker (RFC 6120 §4.9.3.19). A missing
+    /// `connection` counts as one without TLS.
     fn redirect_error(
         &self,
         connection: Option<&StreamConnection<DeliveryToken>>,
@@ -270,7 +277,7 @@ impl<'a> PendingClient<'a> {
     }
 
     /// Reads the next part of the client's stream: the stream header, an element, or the end. Fails
-    /// if `connection` is `None`, because it is closed already.
+    /// if the connection is already closed (`connection` is `None`).
     async fn read_frame(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,
@@ -304,8 +311,9 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// Carries out the actions that the protocol code has requested, and those that it requests
-    /// when it gets their results.
+    /// Carries out the actions that the negotiation's state machine has requested. The result of an
+    /// action is fed back to the state machine, and any further actions that it requests are
+    /// carried out too.
     async fn perform_actions(
         &mut self,
         actions: Vec<ClientStreamAction>,
@@ -424,9 +432,9 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// Writes the whole outbox to the client. Fails if `connection` is `None`, because it is closed
-    /// already. Writing must happen before a session is bound or resumed: the answers to the
-    /// client's earlier requests must come before the first stanzas for the session.
+    /// Writes the whole outbox to the client. Call this before a session is bound or resumed, so
+    /// that the answers to the client's earlier requests precede the first stanzas of the session.
+    /// Fails if the connection is already closed (`connection` is `None`).
     async fn flush(
         &self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,

@@ -1,4 +1,5 @@
-//! Registration of accounts, by clients (XEP-0077) and in browsers, within the limits per address.
+//! Registration of accounts, in-band (XEP-0077) or on a web page. The number of registrations per
+//! IP address is limited.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -20,7 +21,7 @@ use crate::xmpp::stanza::Stanza;
 
 impl PendingClient<'_> {
     /// Checks an invitation that the client presents, and fails if it is not valid. Returns the
-    /// username that the invitation reserves; empty: none.
+    /// username that the invitation reserves, or an empty string if it reserves none.
     pub(super) fn check_invitation(
         &self,
         domain: &Domain,
@@ -40,8 +41,8 @@ impl PendingClient<'_> {
 }
 
 impl C2sListener {
-    /// Creates an account for a client at this address, or records that the account waits for
-    /// approval.
+    /// Creates an account for the client with the IP address `address`. If an administrator has to
+    /// approve new accounts, stores the registration for approval instead.
     pub(super) async fn register(
         &self,
         address: IpAddr,

@@ -1,7 +1,9 @@
-//! Resumption of a client's session on a new connection, at this node or another (XEP-0198 §5). The
-//! node that has the state of the old session first sends only a description of it. It hands over
-//! the state itself when the new session exists, so the state is not lost if one of the two nodes
-//! fails.
+//! Resumption of a client's session on a new connection, at the same node or another (XEP-0198 §5).
+//!
+//! Resumption takes two steps, so that the state of the stream is not lost if one of the two nodes
+//! fails. First, the old node sends only a description of the session, from which the new node
+//! creates a new session. Then the old node hands over the state itself, with the undelivered
+//! stanzas.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,16 +32,16 @@ use crate::util::drain::ShutdownWatch;
 use crate::util::supervision::{catch_panic, spawn};
 use crate::xmpp::jid::BareJid;
 
-/// Topics of requests to other nodes.
+/// Numbers that identify the types of requests to other nodes.
 mod topic {
-    /// Request for what a node needs to create the new session for a stream (`StreamDescription`).
+    /// Asks the old node for the `StreamDescription`, from which the new session is created.
     pub(super) const DESCRIBE: u8 = 32;
-    /// Request to hand a stream over, with its undelivered stanzas.
+    /// Asks the old node to hand over the stream, with its undelivered stanzas.
     pub(super) const HAND_OVER: u8 = 33;
 }
 
-/// Time limit for the answer of another node, which may have to end the old connection first.
-/// Unmeasured default.
+/// Time limit for the answer of another node, which may have to end the old connection first. This
+/// is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// A client's request to resume a stream.
@@ -57,7 +59,7 @@ pub(super) struct ResumedSession {
     pub(super) stream_management: StreamManagementState,
     /// How many stanzas of the stream the client has received from the server.
     pub(super) h: u32,
-    /// The `<resumed/>` element for the client, to be written before the stanzas that wait for the
+    /// The `<resumed/>` element. It must be written before any stanzas that are queued for the
     /// client.
     pub(super) answer: Bytes,
 }
@@ -129,7 +131,7 @@ impl C2sStream<'_> {
 
 impl C2sListener {
     /// Resumes a session on a new connection, whichever node has its state. Returns `None` if the
-    /// session cannot be resumed. `address` and `outbox` are those of the new connection.
+    /// session cannot be resumed. `address` and `outbox` belong to the new connection.
     pub(super) async fn resume(
         &self,
         account: BareJid,
@@ -245,8 +247,8 @@ impl C2sListener {
         true
     }
 
-    /// Answers another node's request about the resumption of a stream. Other requests are returned
-    /// unanswered.
+    /// Answers a request from another node if it is about the resumption of a stream, and returns
+    /// `None`. Returns any other request to the caller unanswered.
     pub fn answer_resumption(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
         let listener = Arc::clone(self);
         match request.topic {

@@ -61,8 +61,8 @@ enum C2sStreamEnd {
     ConnectionClosed,
     /// The stream was resumed on another connection.
     ResumedElsewhere,
-    /// Too much data waits for the client. The connection is closed, and the client may resume the
-    /// stream on a new one.
+    /// Too much data is queued for the client. The connection is closed, and the client may resume
+    /// the stream on a new one.
     Overrun,
     /// The server ends the stream with an error.
     Failed(StreamError),
@@ -74,12 +74,12 @@ enum C2sStreamEnd {
     Lost(io::Error),
 }
 
-/// A session and its connection, as the negotiation returns them. Boxed to save memory: a future
-/// holds its arguments twice.
+/// The result of a successful negotiation: a session and its connection. It is boxed to save
+/// memory, because the future of an `async fn` stores its arguments twice.
 pub type BoundClient<'a> = Box<(C2sStream<'a>, StreamConnection<DeliveryToken>)>;
 
-/// A session that is being served. If a panic drops this guard, the session ends, and its
-/// undelivered stanzas are routed again.
+/// Guard that owns a session while the session is served. If the task panics, dropping the guard
+/// ends the session and routes its undelivered stanzas again.
 struct C2sStreamGuard<'a>(Option<(C2sStream<'a>, StreamConnection<DeliveryToken>)>);
 
 impl Drop for C2sStreamGuard<'_> {
@@ -109,8 +109,8 @@ impl C2sStream<'_> {
     /// Serves the session until its connection ends. Then keeps the session for resumption, or ends
     /// it and routes its undelivered stanzas again.
     pub fn run(bound: BoundClient<'_>, mut drain: ShutdownWatch) -> impl Future<Output = ()> {
-        // not boxed: the session is one block of memory with the task that serves it, because each
-        // separate block costs a cache miss when the client is rarely active
+        // not boxed: the session shares one allocation with its task, because each separate
+        // allocation costs a cache miss when the client is rarely active
         let mut guard = C2sStreamGuard(Some(*bound));
         // an `async fn` would reserve memory for its arguments twice
         async move {
@@ -121,8 +121,8 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Keeps the stream for resumption if the client has lost or replaced its connection and can
-    /// resume. Otherwise ends the stream.
+    /// Keeps the stream for resumption if its connection was lost or replaced and the client has
+    /// enabled resumption. Otherwise ends the stream.
     async fn suspend_or_end(
         mut guard: C2sStreamGuard<'_>,
         end: C2sStreamEnd,
@@ -372,8 +372,9 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Answers a request to start a session (RFC 3921 §3), which only old clients send, and refuses
-    /// a request to bind a second resource. Returns whether the stanza was one of these requests.
+    /// Handles the two requests that are not passed to the router. A request to start a session
+    /// (RFC 3921 §3), which only old clients send, is confirmed. A request to bind a second
+    /// resource is refused. Returns whether `stanza` was one of these requests.
     fn answer_session_request(&self, stanza: &Stanza) -> bool {
         match stanza.child.as_ref().map(|child| &*child.ns) {
             Some(SESSION) => {
@@ -397,7 +398,8 @@ impl C2sStream<'_> {
     }
 
     /// Queues an element that does not come from the router, such as an error or an
-    /// acknowledgement. If the client does not read, the element is dropped.
+    /// acknowledgement. If the outbox is full because the client is not reading, the element is
+    /// dropped.
     pub(super) fn send_element(&self, bytes: bytes::Bytes) {
         if self.session.outbox().push(bytes, DeliveryToken::default()).is_err()
             && !self.session.is_moving()
@@ -414,8 +416,9 @@ impl C2sStream<'_> {
     }
 }
 
-/// Waits until this connection must give up its stream, because the client resumes it on another
-/// connection or too much data waits in the outbox. `None`: waits forever.
+/// Waits for the `takeover` signal, which tells this connection to give up its stream. The signal
+/// fires when the client resumes the stream on another connection, or when too much data is queued
+/// in the outbox. If `takeover` is `None`, waits forever.
 async fn wait_for_takeover(takeover: Option<Arc<Notify>>) {
     match takeover {
         Some(takeover) => takeover.notified().await,

@@ -1,5 +1,5 @@
-//! Streams whose connection was lost and that their clients can resume, and streams that were
-//! resumed at other nodes. `resumption` uses both.
+//! State that `resumption` keeps about client streams (XEP-0198 §5). A suspended stream has lost
+//! its connection and can still be resumed. A moved stream has been resumed at another node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,14 +18,14 @@ use crate::session_manager::sessions::SessionRegistry;
 use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::stanza::Stanza;
 
-/// How long a node remembers at which other node a stream was resumed. Until the other nodes have
-/// learned of the move, they may still ask the old node for the stream. Unmeasured default, far
-/// above the time needed.
+/// How long a node remembers where a stream has moved. Other nodes may still ask the old node for
+/// the stream until they learn of the move. This is an unmeasured default, chosen to be far longer
+/// than that takes.
 const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
-/// [`MovedStreams`] removes expired entries when it has at least this many entries, and at least
-/// twice as many as after the last removal. So the average cost of adding a stream stays constant.
-/// Unmeasured default.
+/// Minimum number of entries in [`MovedStreams`] before expired ones are removed. The table must
+/// also have doubled in size since the last removal, which keeps the average cost of an insertion
+/// constant. This is an unmeasured default.
 const SWEEP_COUNT_MIN: usize = 1_024;
 
 /// Streams that were recently resumed at other nodes.
@@ -34,9 +34,10 @@ pub(super) struct MovedStreams(Mutex<MovedStreamTable>);
 
 #[derive(Debug, Default)]
 struct MovedStreamTable {
-    /// By stream id: the node at which the stream was resumed, and when.
+    /// Maps the id of each stream to the node at which it was resumed and the time of the
+    /// resumption.
     all: HashMap<Box<str>, (NodeId, Instant)>,
-    /// Number of streams that were left when the expired ones were last removed.
+    /// Number of entries that remained after the last removal of expired entries.
     count_after_sweep: usize,
 }
 
@@ -70,19 +71,19 @@ impl MovedStreams {
 /// State of a stream whose connection was lost, kept for its resumption.
 pub(super) struct SuspendedC2sStream {
     pub(super) session: Arc<BoundSession>,
-    /// Stanzas that were written to the client, and that it has not acknowledged.
+    /// Stanzas that were written to the client but are not yet acknowledged.
     pub(super) window: AckWindow<OutboxItem<DeliveryToken>>,
     /// Number of stanzas received from the client since stream management was enabled.
     pub(super) handled: u32,
     /// When the connection was found to be lost.
     pub(super) lost_at: SystemTime,
-    /// How long the server had waited for an acknowledgement from the client when the connection
-    /// was found to be lost; zero: it waited for none.
+    /// How long the server had been waiting for an acknowledgement from the client when it detected
+    /// the loss of the connection. Zero if no acknowledgement was outstanding.
     pub(super) silence: Duration,
 }
 
-/// What a node needs to create a new session for a stream that a client resumes there. The node
-/// gets the stream's state only when this session exists.
+/// The data from which a node creates the new session when a client resumes a stream there. The old
+/// node hands over the rest of the stream's state only after the new session exists.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StreamDescription {
     pub(super) handled: u32,
@@ -110,8 +111,9 @@ impl SuspendedC2sStream {
         // a contact who sees that the client has left may write at once, and this message must not
         // overtake the earlier ones
         router.send_unavailable_presence(&self.session);
-        // These return to their rooms as errors. If a room got an error before the presence, it
-        // would tell the other occupants that it has removed the client because of the error.
+        // Messages from rooms go back to their rooms as errors, so they are handled after the
+        // presence. If a room got an error first, it would tell the other occupants that it has
+        // removed the client because of the error.
         router.handle_expired_resumption(&self.session, from_rooms, since);
     }
 }

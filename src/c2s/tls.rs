@@ -16,9 +16,11 @@ use crate::sasl::scram::ChannelBindings;
 use crate::session_manager::delivery_token::DeliveryToken;
 
 impl PendingClient<'_> {
-    /// Starts TLS, and returns the channel bindings. Data that the server has read before that is
-    /// discarded, because an attacker may have inserted it (RFC 6120 §5.4.3.1). A client that sends
-    /// its ClientHello before the `<proceed/>` therefore fails.
+    /// Starts TLS and returns the channel bindings.
+    ///
+    /// Unprocessed data that was read before the handshake is discarded, because an attacker may
+    /// have inserted it (RFC 6120 §5.4.3.1). The handshake therefore fails if a client sends its
+    /// ClientHello without waiting for `<proceed/>`.
     pub(super) async fn start_tls(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,
@@ -54,8 +56,8 @@ impl PendingClient<'_> {
 }
 
 impl C2sListener {
-    /// TLS configuration with the certificate of `domain`. If that is `None` or not a local domain,
-    /// the certificate is chosen by SNI.
+    /// TLS configuration with the certificate of `domain`. If `domain` is `None` or not a local
+    /// domain, the certificate is chosen by SNI.
     fn tls_config(&self, transport: C2sTransport, domain: Option<&str>) -> Arc<ServerConfig> {
         let domain_config = domain.and_then(|domain| self.starttls.get(domain));
         let default_config =

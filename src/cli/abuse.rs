@@ -19,12 +19,13 @@ pub struct BlockArgs {
     #[command(flatten)]
     socket: SocketArgs,
     /// A domain (spam.example), an account on another server (spammer@example.net), the address of
-    /// a client (192.0.2.7) or a network (192.0.2.0/24). Without it: list all blocks.
+    /// a client (192.0.2.7) or a network (192.0.2.0/24). If omitted, all blocks are listed.
     target: Option<String>,
-    /// How long the block lasts, for example 2h or 7d. Without it: until `jabiru unblock`.
+    /// How long the block lasts, for example 2h or 7d. If omitted, the block lasts until
+    /// `jabiru unblock` removes it.
     #[arg(long = "for", value_name = "TIME", requires = "target")]
     duration: Option<Span>,
-    /// The reason, for the list of blocks.
+    /// The reason, which is shown in the list of blocks.
     #[arg(long, value_name = "TEXT", requires = "target")]
     reason: Option<String>,
     /// Print the result as JSON.
@@ -55,7 +56,7 @@ pub struct ReportsArgs {
 
 #[derive(Debug, Subcommand)]
 enum ReportsCommand {
-    /// Remove reports that are dealt with.
+    /// Remove reports that have been dealt with.
     Remove {
         /// The ids of the reports, as in `jabiru reports`.
         #[arg(required = true)]
@@ -63,8 +64,8 @@ enum ReportsCommand {
     },
 }
 
-/// Blocks a server, an account on another server or the address of clients. If `args` names none of
-/// these, lists all blocks.
+/// Blocks a server, an account on another server, or an IP address or network of clients. If `args`
+/// names no target, lists all blocks.
 pub fn block(args: &BlockArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let request = match &args.target {
         None => AbuseRequest::Blocks,

@@ -16,9 +16,9 @@ use crate::config::Config;
 pub struct BanArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// user@domain. Without it: list the banned accounts.
+    /// The account, as user@domain. If omitted, the banned accounts are listed.
     account: Option<String>,
-    /// The reason, for the list of banned accounts.
+    /// The reason, which is shown in the list of banned accounts.
     #[arg(long, value_name = "TEXT", requires = "account")]
     reason: Option<String>,
     /// Print the result as JSON.
@@ -61,12 +61,13 @@ enum RosterCommand {
         /// The contact's name in the roster. Without this option, the name stays as it is.
         #[arg(long)]
         name: Option<String>,
-        /// A group of the contact; can be given several times. The groups replace all former ones;
-        /// --group '' removes the contact from all groups. Without this option, the groups stay as
-        /// they are.
+        /// A roster group for the contact. Repeat the option for several groups. The given groups
+        /// replace the contact's current groups, and --group '' removes the contact from all
+        /// groups. Without this option, the groups stay as they are.
         #[arg(long = "group", value_name = "GROUP")]
         groups: Vec<String>,
-        /// none, to, from or both. The roster of a contact on this service is changed to match.
+        /// The subscription state: none, to, from or both. If the contact has an account on this
+        /// service, the contact's roster is changed to match.
         #[arg(long, value_name = "WHICH")]
         subscription: Option<String>,
     },

@@ -18,10 +18,10 @@ pub struct AcmeArgs {
 
 #[derive(Debug, Subcommand)]
 enum AcmeCommand {
-    /// Order new certificates now, for example after the cause of a failed order was removed.
+    /// Order new certificates now, for example after you have fixed the cause of a failed order.
     /// `jabiru status` shows the result.
     Renew {
-        /// Only the certificate of this domain, as `jabiru status` names it.
+        /// Renew only the certificate of this domain. Give the domain as `jabiru status` shows it.
         domain: Option<String>,
     },
 }

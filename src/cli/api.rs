@@ -49,7 +49,7 @@ enum TokenCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Remove a token, which ends its use at once on all nodes.
+    /// Remove a token. It stops working at once on all nodes.
     Remove {
         /// The id of the token, as in `jabiru api token list`.
         id: String,

@@ -35,11 +35,12 @@ use crate::util::error_chain::error_chain;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Time limit for ending the stream and closing the connection. Unmeasured default.
+/// Time limit for ending the stream and closing the connection. This is an unmeasured default.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of messages about the progress of a connection that wait to be printed; further
-/// ones are dropped. Unmeasured default: each host has about six.
+/// Capacity of the queue of progress messages that wait to be printed. If the queue is full,
+/// further messages are dropped. This is an unmeasured default. Connecting to one host produces
+/// about six messages.
 const STEPS_MAX: usize = 256;
 
 /// Arguments of `jabiru check`.
@@ -61,11 +62,12 @@ pub enum CheckCommand {
     S2s {
         /// The domain of the other server.
         domain: String,
-        /// The domain of this service in whose name the connection is made. Default: the first one.
+        /// The local domain from which to connect. Default: the first domain in the configuration.
         #[arg(long, value_name = "DOMAIN")]
         from: Option<String>,
     },
-    /// Ask the directory or service that knows an account (`[[auth]]`) whether a password is right.
+    /// Check an account's password with its external authentication service or directory
+    /// (`[[auth]]`).
     Login(PasswordArgs),
     /// Read the shared groups from the LDAP directory (`[directory_groups]`) and show them. Nothing
     /// is changed.
@@ -320,7 +322,7 @@ fn print_certificates(trust: &Trust, secured: &PeerTlsInfo, theirs: &Domain) {
     println!("  by the trusted authorities: {verdict}");
 }
 
-/// A certificate in words: its subject, its issuer, and when it expires.
+/// Describes a certificate in one line: its subject, its issuer and its expiry date.
 fn describe_certificate(certificate: &CertificateDer<'_>) -> String {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return "a certificate that cannot be read".to_owned();

@@ -16,7 +16,7 @@ const REFERENCE: &str = include_str!("../../tests/released/reference.toml");
 const METRICS: &str = include_str!("../../tests/released/metrics.txt");
 
 /// Adds a line such as `user add --list` to `out` for each subcommand and argument of `command`.
-/// `path`: the words with which `command` itself is called.
+/// `path` contains the words that invoke `command` itself, such as `user add`.
 fn describe(command: &mut Command, path: &str, out: &mut BTreeSet<String>) {
     command.build();
     let mut add = |word: &str| out.insert(format!("{path} {word}").trim().to_owned());

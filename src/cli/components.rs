@@ -1,4 +1,5 @@
-//! Commands `components` and `component`.
+//! Commands `components` and `component`, which list and drain external components. A component can
+//! run as several instances. A drained instance stays connected but gets no new traffic.
 
 use clap::{Args, Subcommand};
 

@@ -22,15 +22,15 @@ use crate::config::Config;
 /// nodes before it answers.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How long a backup, or another request that handles all data, may take. Unmeasured default: meant
-/// for a hundred million rows.
+/// Time limit for a backup, or for another request that processes all data. This is an unmeasured
+/// default, meant to be enough for a hundred million rows.
 pub const LONG_REQUEST_TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
 
 /// Maximum size of a node's answer in bytes. A longer one is cut off and cannot be read.
 const ANSWER_BYTES_MAX: u64 = 256 << 20;
 
-/// Paths at which the systemd unit of Jabiru may be: first one for a unit that an operator has
-/// written, then that of the package's unit.
+/// Possible paths of Jabiru's systemd unit. The first is for a unit that the operator has written,
+/// and the second is for the unit that the package installs.
 const UNIT_FILES: [&str; 2] =
     ["/etc/systemd/system/jabiru.service", "/usr/lib/systemd/system/jabiru.service"];
 
@@ -64,7 +64,7 @@ impl SocketArgs {
 /// Function that loads the configuration. Commands call it only if they need the configuration.
 pub type LoadConfig<'a> = &'a dyn Fn() -> Result<Config, Exit>;
 
-/// Sends a request to the node and waits for the answer, at most `ANSWER_TIME_MAX`.
+/// Sends a request to the node and waits up to `ANSWER_TIME_MAX` for the answer.
 pub fn send_request(
     socket: &SocketArgs,
     load: LoadConfig<'_>,
@@ -73,7 +73,7 @@ pub fn send_request(
     send_request_within(socket, load, request, ANSWER_TIME_MAX)
 }
 
-/// Sends a request to the node and waits for the answer, at most `time_max`.
+/// Sends a request to the node and waits up to `time_max` for the answer.
 pub fn send_request_within(
     socket: &SocketArgs,
     load: LoadConfig<'_>,
@@ -105,8 +105,8 @@ pub(super) fn send_request_with_file(
     })
 }
 
-/// What the operator can do if the control socket cannot be opened. The text is added to the error
-/// message; it may be empty.
+/// Returns a hint for the operator, to be appended to the error message when the control socket
+/// cannot be opened. Returns an empty string if there is no hint for this error.
 fn advice(error: io::ErrorKind) -> &'static str {
     let is_service = || UNIT_FILES.iter().any(|path| Path::new(path).exists());
     match error {
@@ -127,11 +127,11 @@ fn send_with_file(stream: &UnixStream, line: &[u8], file: BorrowedFd<'_>) -> io:
     Ok(sendmsg(stream, &[IoSlice::new(line)], &mut ancillary, SendFlags::empty())?)
 }
 
-/// Sends a request to the node behind a control socket, and waits for the answer, at most
-/// `time_max`. `file`: an open file that the node may use for the request.
+/// Sends a request to the control socket at `path`, and waits up to `time_max` for the answer. If
+/// `file` is given, its descriptor is passed to the node together with the request.
 ///
 /// # Errors
-/// The error of the operating system, or an answer that cannot be read.
+/// Fails on an I/O error, or if the answer cannot be parsed.
 pub(super) fn send_request_to_socket(
     path: &Path,
     request: &ControlRequest,
@@ -154,9 +154,10 @@ pub(super) fn send_request_to_socket(
     Ok(serde_json::from_str(&answer)?)
 }
 
-/// Requests all pages of a list. `page` requests one page: it takes the key at which the page
-/// starts (empty: the first page), and returns the items and the key of the next page (`None`: this
-/// was the last).
+/// Fetches all items of a paged list by calling `page` once for each page.
+///
+/// `page` takes the key at which the page starts, which is empty for the first page. It returns the
+/// items and the key of the next page, or `None` instead of the key after the last page.
 ///
 /// # Errors
 /// The error of the first page that fails.

@@ -18,7 +18,7 @@ use crate::config::Config;
 pub struct CtlArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// The command with its arguments, as `ejabberdctl` has them; `help` lists all.
+    /// The command and its arguments, as for `ejabberdctl`. The command `help` lists all commands.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
     words: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! Tests of the documentation. All commands that the manual, the alerts and the program's own
-//! messages name must exist, and the configurations in the manual must be valid.
+//! Tests of the documentation. Every command that is mentioned in the manual, the alerts or the
+//! program's own messages must exist. Every configuration example in the manual must be valid.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,8 +49,8 @@ fn words(command: &str) -> Vec<String> {
     words
 }
 
-/// Whether clap refuses a command only because arguments are missing. This is no mistake: the
-/// documentation may name a command without its arguments.
+/// Whether clap refuses a command only because arguments are missing. This is not an error, because
+/// the documentation may name a command without its arguments.
 fn is_shortened(error: &clap::Error) -> bool {
     match error.kind() {
         ErrorKind::DisplayHelp

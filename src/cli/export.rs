@@ -32,8 +32,8 @@ pub struct ExportArgs {
 
 /// Why an export ended early.
 enum ExportError {
-    /// The command ends with this exit code, because a request to the node has failed or an
-    /// argument is not an account. The error was already printed.
+    /// A request to the node has failed, or an argument is not an account. The error has already
+    /// been printed, and the command ends with this exit code.
     Node(Exit),
     /// The output cannot be written.
     Write(io::Error),
@@ -110,8 +110,9 @@ fn try_export(
     Ok(out.flush()?)
 }
 
-/// Requests the addresses of all accounts or chat rooms, page by page. `request` creates the
-/// request for the page that begins at an address; empty: the first page.
+/// Fetches the addresses of all accounts or chat rooms, page by page. `request` builds the request
+/// for one page from the address at which the page starts. That address is empty for the first
+/// page.
 fn fetch_names(
     args: &ExportArgs,
     load: &dyn Fn() -> Result<Config, Exit>,

@@ -1,4 +1,4 @@
-//! `jabiru group`: shared groups.
+//! `jabiru group`: manages shared roster groups, whose members the server adds to users' rosters.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ enum GroupCommand {
         /// The members: user@domain, "Name <user@domain>", or a domain with all its accounts.
         members: Vec<String>,
     },
-    /// Change what rosters call a group, or whom its members see.
+    /// Change the name that rosters show for a group, or which groups its members see.
     Set {
         /// The name of the group.
         group: String,
@@ -74,8 +74,8 @@ struct RulesArgs {
     /// The name that rosters show for the group. Default: the name of the group.
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
-    /// A group whose members appear in the rosters of this group's members; can be given several
-    /// times. Default: only this group. An empty name restores the default.
+    /// A group that this group's members see in their rosters. Repeat the option for several
+    /// groups. By default, members see only their own group. An empty name restores the default.
     #[arg(long = "sees", value_name = "GROUP")]
     sees: Vec<String>,
 }

@@ -19,8 +19,9 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, PREAUTH, REGISTER};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of requests on one stream that create an account or present an invitation. One
-/// more ends the stream. Unmeasured default: enough to try names until one is free.
+/// Maximum number of requests on one stream that create an account or present an invitation. A
+/// further request ends the stream. This is an unmeasured default, chosen so that a user can try
+/// several names to find a free one.
 const REGISTRATIONS_MAX: u32 = 10;
 
 impl ExpectAuth {

@@ -32,9 +32,9 @@ use crate::xmpp::namespaces::{
     BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
 };
 
-/// Length in bytes of the id at the end of each resource that the server assigns. The id is written
-/// in hexadecimal digits. With this length, two devices of an account never get the same id (not
-/// measured).
+/// Length in bytes, before hex encoding, of the id at the end of each resource that the server
+/// assigns. It is chosen, without a measurement, to be long enough that two devices of an account
+/// never get the same id.
 const DEVICE_BYTES: usize = 9;
 
 /// The client's requests in `<authenticate/>`.
@@ -53,15 +53,16 @@ pub(super) struct Sasl2Request {
     /// Whether the client offers to carry out the upgrade task that adds keys for SCRAM-SHA-512 to
     /// the account (XEP-0480).
     pub(super) requests_upgrade: bool,
-    /// The `<token/>` element for `<success/>` if the client has logged in with a token and gets a
-    /// new one; otherwise empty.
+    /// The `<token/>` element to send in `<success/>`. It is empty unless the client has logged in
+    /// with a token and gets a new one.
     pub(super) new_token: Bytes,
 }
 
 /// The `<fast/>` element of a login with a token (XEP-0484).
 #[derive(Debug, Clone, Copy)]
 struct Fast {
-    /// A number that the client increases at each login with the token; `None`: it sends none.
+    /// A counter that the client increments at each login with the token. `None` if the client
+    /// sends no counter.
     count: Option<u64>,
     /// Whether the token is to be revoked after this login.
     invalidates_token: bool,
@@ -70,7 +71,7 @@ struct Fast {
 /// Request for a new session (`<bind/>`, XEP-0386).
 #[derive(Debug, Default)]
 struct Bind2Request {
-    /// The name of the client software, with which the resource of the new session begins.
+    /// The name of the client software. It becomes the prefix of the new session's resource.
     tag: Option<String>,
     features: InlineFeatures,
 }
@@ -85,13 +86,14 @@ pub struct Sasl2Completion {
     device: Option<String>,
     resume: Option<ClientResumeRequest>,
     bind: Option<Bind2Request>,
-    /// The server's last SASL message, to be sent in `<success/>`; `None`: the mechanism has none.
+    /// The server's last SASL message, to be sent in `<success/>`. `None` if the mechanism has no
+    /// such message.
     message: Option<Vec<u8>>,
     /// Elements to be sent in `<success/>`: the results of the requests that have been carried out.
     content: Vec<u8>,
     jid: Option<FullJid>,
-    /// Whether the resource that the client's device gets at each login is in use by another
-    /// session. The server then binds a random resource.
+    /// Whether binding has failed because another session uses the resource. A device normally gets
+    /// the same resource at each login, but after such a conflict the server binds a random one.
     has_conflict: bool,
 }
 
@@ -109,16 +111,16 @@ fn token_mechanisms(
     }
 }
 
-/// The `<fast/>` element in the stream feature for SASL2, which lists the token mechanisms; empty
-/// if there are none.
+/// Returns the `<fast/>` element that lists the token mechanisms in the SASL2 stream feature.
+/// Returns an empty string if no token mechanism is offered.
 pub(super) fn fast_feature(channel: &ClientChannel, settings: &ClientStreamSettings) -> String {
     let names = token_mechanisms(channel, settings).into_iter().map(TokenMechanism::name);
     let names: String = names.map(|name| format!("<mechanism>{name}</mechanism>")).collect();
     if names.is_empty() { names } else { format!("<fast xmlns='{FAST}'>{names}</fast>") }
 }
 
-/// The stream feature for SASL2. `mechanisms` are the elements that name the mechanisms, `tokens`
-/// is the result of [`fast_feature`], `upgrade` that of [`upgrade::upgrade_feature`].
+/// Builds the stream feature for SASL2. `mechanisms` contains the `<mechanism/>` elements. `tokens`
+/// is the result of [`fast_feature`], and `upgrade` is the result of [`upgrade::upgrade_feature`].
 pub(super) fn sasl2_feature(mechanisms: &str, tokens: &str, upgrade: &str) -> String {
     format!(
         "<authentication xmlns='{SASL2}'>{mechanisms}<inline>\
@@ -128,8 +130,8 @@ pub(super) fn sasl2_feature(mechanisms: &str, tokens: &str, upgrade: &str) -> St
     )
 }
 
-/// The `<additional-data/>` element with the server's last SASL message; empty if the mechanism has
-/// none.
+/// Wraps the server's last SASL message in an `<additional-data/>` element. Returns an empty string
+/// if the mechanism has no such message.
 pub(super) fn additional_data(message: Option<&[u8]>) -> String {
     let message = message.map(sasl::encode);
     message.map_or_else(String::new, |text| format!("<additional-data>{text}</additional-data>"))
@@ -248,9 +250,9 @@ impl Bind2Request {
 }
 
 impl Sasl2Completion {
-    /// After successful authentication, starts to carry out the other requests in the client's
-    /// `<authenticate/>`, such as a new session. `message`: the server's last SASL message, for
-    /// `<success/>`.
+    /// Starts to carry out the other requests in the client's `<authenticate/>`, such as binding a
+    /// session, once authentication has succeeded. `message` is the server's last SASL message,
+    /// which is sent in `<success/>`.
     pub(super) fn begin(
         stream: ExpectAuth,
         account: BareJid,
@@ -381,8 +383,9 @@ impl Sasl2Completion {
         }
     }
 
-    /// Handles the result of [`ClientStreamAction::EnableFeatures`]: `sm_element` is the
-    /// `<enabled/>` element of stream management, or empty if the client did not request it.
+    /// Handles the result of [`ClientStreamAction::EnableFeatures`]. `sm_element` is the
+    /// `<enabled/>` element of stream management. It is empty if the client did not request stream
+    /// management.
     pub(super) fn handle_enabled_features(
         mut self: Box<Self>,
         sm_element: &Bytes,

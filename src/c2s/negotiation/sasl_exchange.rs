@@ -51,9 +51,9 @@ pub(super) enum SaslExchange {
     VerifyToken(ClaimedIdentity),
     /// EXTERNAL waits for the account data: the account must exist.
     FindForCertificate(ClaimedIdentity),
-    /// The client was told that its OAUTHBEARER token is refused. The client has to send another
-    /// response before the server may send `<failure/>` (RFC 7628 §3.2.3). The failed attempt was
-    /// counted before that, because the response may never arrive.
+    /// The server has rejected an OAUTHBEARER token in a challenge, and waits for the client's
+    /// response. Only then may the server send `<failure/>` (RFC 7628 §3.2.3). The failed attempt
+    /// has already been counted, because the response may never arrive.
     ExpectEnd(SaslFailure),
     /// A login token (XEP-0484) is being checked.
     VerifyFastToken(ClaimedIdentity),
@@ -62,13 +62,13 @@ pub(super) enum SaslExchange {
 /// The account to which a client wants to log in.
 #[derive(Debug)]
 pub(super) struct ClaimedIdentity {
-    /// The account's address; `None`: no account can have this name.
+    /// The account's address. `None` if the name that the client sent is not a valid account name.
     pub(super) account: Option<BareJid>,
     pub(super) name: String,
     pub(super) is_disabled: bool,
-    /// The account's credentials, if they lack keys for SCRAM-SHA-512 that the client could add
-    /// (XEP-0480). Set only for SCRAM mechanisms: with PLAIN, the server derives the keys from the
-    /// password itself.
+    /// The account's credentials, if they have no SCRAM-SHA-512 keys yet. The client can add these
+    /// keys with an upgrade task (XEP-0480). This is set only for SCRAM logins, because with PLAIN
+    /// the server can derive the keys from the password.
     pub(super) upgradable: Option<Box<Credentials>>,
 }
 
@@ -77,8 +77,8 @@ impl ClaimedIdentity {
         Self { account, name: name.to_owned(), is_disabled: false, upgradable: None }
     }
 
-    /// The name from which [`Credentials::decoy`] derives the keys if the account does not exist.
-    /// It is the same for all spellings of an account's name.
+    /// The name from which [`Credentials::decoy`] derives fake keys if the account does not exist.
+    /// All spellings of an account's name give the same result.
     fn decoy_name(&self) -> &str {
         self.account.as_ref().map_or(self.name.as_str(), BareJid::as_str)
     }

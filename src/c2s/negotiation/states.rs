@@ -51,9 +51,10 @@ pub enum State {
     ExpectAuth(ExpectAuth),
     /// TLS is being started for this domain.
     StartingTls(Domain),
-    /// The invitation in a client's registration request (the stanza) is being checked.
+    /// An invitation that the client has presented is being checked. The stanza is the client's
+    /// request.
     CheckingInvitation(ExpectAuth, Stanza, PresentedInvitation),
-    /// An account is being created, as this stanza requests.
+    /// An account is being created. The stanza is the client's request.
     Registering(ExpectAuth, Stanza),
     /// The client is authenticating.
     Authenticating(Authenticating),
@@ -61,7 +62,7 @@ pub enum State {
     Upgrading(Box<ScramUpgrade>),
     /// Expects a request to bind a resource.
     ExpectBind(ExpectBind),
-    /// A resource is being bound, as this stanza requests.
+    /// A resource is being bound. The stanza is the client's request.
     Binding(ExpectBind, Stanza),
     /// A session is being resumed.
     Resuming(ExpectBind),
@@ -105,13 +106,13 @@ impl ClientStreamContext<'_> {
         self.actions.push(ClientStreamAction::Send(bytes));
     }
 
-    /// Sends `answer`, the answer to a stanza of the client. `None`: the stanza gets no answer.
+    /// Sends the answer to a stanza from the client. Does nothing if `answer` is `None`.
     pub(super) fn send_answer(&mut self, answer: Option<Stanza>) {
         self.actions.extend(answer.map(|answer| ClientStreamAction::Send(answer.write())));
     }
 
-    /// Ends the negotiation with an established session. `first`: elements to write before all
-    /// stanzas of the session, such as the answer to the client's bind request.
+    /// Ends the negotiation with an established session. The elements in `first`, such as the
+    /// answer to the bind request, are written before any stanza of the session.
     pub(super) fn establish(
         &mut self,
         first: Vec<Bytes>,
@@ -125,14 +126,15 @@ impl ClientStreamContext<'_> {
     }
 }
 
-/// The end of a stream with this error, after the server's header was sent.
+/// Creates the value that ends the stream with `error`. The server must have sent its stream header
+/// already.
 pub fn end_stream(error: impl Into<StreamError>) -> ClientStreamEnd {
     ClientStreamEnd { has_header: true, error: error.into() }
 }
 
 impl ClientStreamEnd {
-    /// The last bytes to write, and the error that they report. The bytes begin with a header if
-    /// none was sent.
+    /// Returns the bytes that close the stream, and the stream error that they contain. If the
+    /// server has not sent its stream header yet, the bytes begin with one.
     pub(super) fn into_closing_bytes(
         self,
         cx: &mut ClientStreamContext<'_>,
@@ -299,7 +301,7 @@ fn offer_features(
 }
 
 impl ExpectBind {
-    /// The state after authentication. `lang`: the default language of stanzas, from the client's
+    /// The state after authentication. `lang` is the default language of stanzas, from the client's
     /// last stream header.
     pub(super) fn new(account: BareJid, lang: Option<String>) -> Self {
         Self { account, lang, attempts: 0 }

@@ -1,5 +1,6 @@
-//! The upgrade task for SCRAM-SHA-512 (XEP-0480): a client that has authenticated with SASL2 sends
-//! its salted and hashed password, from which the server makes the keys that the account lacks.
+//! The upgrade task (XEP-0480) that adds SCRAM-SHA-512 keys to an account that has none. After
+//! authenticating with SASL2, the client sends its salted and hashed password, and the server
+//! derives the keys from it.
 
 use zeroize::Zeroizing;
 
@@ -32,9 +33,9 @@ pub struct ScramUpgrade {
     is_started: bool,
 }
 
-/// Whether clients may carry out the task: if the configuration gives accounts keys for
-/// SCRAM-SHA-512, a SCRAM mechanism is offered, and the stream uses TLS. TLS is required because
-/// what the client sends is as good as the password.
+/// Whether the upgrade task is offered on this stream. It is offered if SCRAM-SHA-512 keys are
+/// enabled in the configuration, a SCRAM mechanism is offered, and the stream uses TLS. TLS is
+/// required because the hash that the client sends is as sensitive as the password.
 pub(super) fn is_offered(
     channel: &ClientChannel,
     domain: &Domain,
@@ -46,8 +47,8 @@ pub(super) fn is_offered(
         && mechanisms.any(|offered| offered.hash().is_some())
 }
 
-/// The element of the stream feature for SASL2 that announces the task; empty if the task is not
-/// offered.
+/// Returns the `<upgrade/>` element that announces the task in the SASL2 stream feature. Returns an
+/// empty string if the task is not offered.
 pub(super) fn upgrade_feature(
     channel: &ClientChannel,
     domain: &Domain,
@@ -67,8 +68,8 @@ pub(super) fn is_requested(authenticate: &Element) -> bool {
 }
 
 impl ScramUpgrade {
-    /// Requests the task from a client that has authenticated. `message`: the server's last SASL
-    /// message, for `<continue/>`.
+    /// Asks an authenticated client to carry out the upgrade task, by sending `<continue/>`.
+    /// `message` is the server's last SASL message, which is included in that element.
     pub(super) fn begin(
         stream: ExpectAuth,
         account: BareJid,
@@ -119,8 +120,9 @@ impl ScramUpgrade {
         )
     }
 
-    /// Requests that the account's new keys are stored, and continues the login. The login also
-    /// succeeds if the client has sent no valid hash, because it has already proved its identity.
+    /// Handles the hash that the client sends: emits the action that stores the new keys, and
+    /// continues the login. The login succeeds even if the hash is invalid, because the client has
+    /// already proved its identity.
     fn finish(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> State {
         let Self { stream, account, request, mut credentials, .. } = self;
         let element = Element::parse(&raw.bytes, CLIENT).ok();

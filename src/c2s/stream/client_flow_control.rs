@@ -19,7 +19,8 @@ use crate::xmpp::jid::BareJid;
 /// Counts what the server reads from one client, to decide when it must pause reading.
 #[derive(Debug, Default)]
 pub struct ClientFlowControl {
-    /// The rate meter of the account; `None`: the account has no rate limit.
+    /// Measures the account's traffic against its rate limit. `None` if the account has no rate
+    /// limit.
     meter: Option<Arc<SharedTrafficMeter>>,
     backpressure: ClusterBackpressure,
 }
@@ -36,8 +37,8 @@ impl C2sListener {
 }
 
 impl C2sStream<'_> {
-    /// Counts data that was read from the client, for the two limits: the rate of the account, and
-    /// the amount of data that other nodes have not processed yet.
+    /// Counts data that was read from the client against two limits: the account's rate limit, and
+    /// the limit on data that other nodes have not processed yet.
     pub(in crate::c2s) fn count_read(&mut self, bytes: usize, stanzas: u32) {
         if bytes == 0 {
             return;

@@ -1,6 +1,8 @@
-//! Stream management of a client's stream (XEP-0198): acknowledgements in both directions. Each
-//! message from the client has a delivery token: the responsibility for it until it is delivered.
+//! Stream management of a client's stream (XEP-0198): acknowledgements in both directions.
 //! Resumption is in `resumption`.
+//!
+//! Each message from the client gets a delivery token, which travels with the message and
+//! represents the responsibility for delivering it.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -30,15 +32,16 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::is_stanza;
 
-/// If a client requests an acknowledgement while none of its latest stanzas can be acknowledged
-/// yet, the answer is delayed by up to this time. Most messages are delivered within it, and the
-/// answer then acknowledges them. Clients wait for ten seconds or more before they give up a
-/// connection. Unmeasured default.
+/// Maximum delay of the answer to a client's `<r/>`. The answer is delayed if there is nothing new
+/// to acknowledge because the client's latest messages are still being delivered.
+///
+/// This is an unmeasured default. Most messages are delivered within this time, and clients wait
+/// ten seconds or more before they give up on a connection.
 const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// BOSH clients have at least this long to acknowledge stanzas and to accept data, even if the
-/// configured timeouts are shorter. This is longer than the maximum pause between two requests of a
-/// client (`PAUSE_MAX` in `bosh/exchange.rs`).
+/// Minimum time that a BOSH client is given to acknowledge stanzas and to accept data, even if the
+/// configured timeouts are shorter. It exceeds the longest pause that a client may make between two
+/// requests (`PAUSE_MAX` in `bosh/exchange.rs`).
 pub(in crate::c2s) const BOSH_ACK_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// State of stream management on one stream.
@@ -48,8 +51,8 @@ pub(in crate::c2s) struct StreamManagementState {
     /// The stream's entry in the table of resumable streams, if the client has requested
     /// resumption.
     pub(in crate::c2s) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
-    /// When the client must get the acknowledgement that it has requested; `None`: it has requested
-    /// none. A further request does not postpone this.
+    /// Deadline for answering the client's `<r/>`. `None` if no request is pending. A further
+    /// request does not postpone the deadline.
     ack_due: Option<Instant>,
     ack_timer: AnswerTimer,
 }
@@ -73,16 +76,16 @@ impl StreamManagementState {
     }
 }
 
-/// Waits until an acknowledgement that the client has requested is overdue; forever if there is
-/// none. Safe to cancel.
+/// Waits until the answer to the client's `<r/>` is overdue. Waits forever if no request is
+/// pending. Safe to cancel.
 pub(in crate::c2s) async fn wait_for_overdue_ack(
     mut state: Option<&mut Box<StreamManagementState>>,
 ) {
     poll_fn(|cx| state.as_mut().map_or(Poll::Pending, |state| state.poll_overdue_ack(cx))).await;
 }
 
-/// How an element that is sent to the client changes the client's count of received stanzas. Only
-/// stanzas are counted, and only after `<enabled/>` (XEP-0198 §4).
+/// Classifies an outgoing element by its effect on the client's count of received stanzas. The
+/// count starts at `<enabled/>` and includes only stanzas (XEP-0198 §4).
 fn ack_role(element: &[u8]) -> AckRole {
     match element {
         _ if is_stanza(element) => AckRole::Counted,
@@ -92,8 +95,9 @@ fn ack_role(element: &[u8]) -> AckRole {
 }
 
 impl C2sStream<'_> {
-    /// Counts a stanza from the client. `bytes`: the stanza as received. Returns the delivery token
-    /// of a message; for other stanzas, an empty token.
+    /// Counts a stanza from the client for later acknowledgement. `bytes` is the stanza as it was
+    /// received. If the stanza is a message, returns its delivery token. Otherwise returns an empty
+    /// token.
     pub(in crate::c2s) fn count_stanza(&self, bytes: Bytes, kind: Kind) -> DeliveryToken {
         let Kind::Message(_) = kind else {
             if let Some(state) = &self.stream_management {
@@ -203,8 +207,8 @@ impl C2sListener {
         (StreamManagementState::new(client_tokens, entry), enabled)
     }
 
-    /// Describes a client for [`ClientTokens`], which track the client's stanzas until they are
-    /// acknowledged. `lang`: the `xml:lang` of the client's stream.
+    /// Collects the information about a client that [`ClientTokens`] needs to track the client's
+    /// stanzas until they are acknowledged. `lang` is the `xml:lang` of the client's stream.
     pub(in crate::c2s) fn counted_client(
         &self,
         session: &BoundSession,
@@ -214,8 +218,9 @@ impl C2sListener {
         CountedClient { jid, lang: lang.map(Into::into), recovery }
     }
 
-    /// Parameters for the acknowledgements of a client. `is_bosh`: the client uses BOSH. It then
-    /// has more time to answer, because the BOSH session itself detects when the client is gone.
+    /// Returns the settings for requesting acknowledgements from a client. A BOSH client
+    /// (`is_bosh`) gets a longer timeout, because the BOSH session itself detects when the client
+    /// is gone.
     pub(in crate::c2s) fn ack_settings(&self, is_bosh: bool) -> AckSettings {
         let timeout = self.config.acknowledgement_timeout.get();
         AckSettings {

@@ -43,18 +43,17 @@ use crate::util::supervision::spawn;
 /// URL path of BOSH requests.
 pub(super) const PATH: &str = "/http-bind";
 
-/// Topics of requests between nodes.
+/// Numbers that identify the types of requests between nodes.
 mod topic {
-    /// Request to answer a client's HTTP request. It is sent to the node that has the client's
-    /// session.
+    /// Forwards a client's HTTP request to the node that has the client's session.
     pub(super) const ANSWER: u8 = 34;
-    /// Start a session for a client that has connected to the sending node, which takes no new
-    /// clients.
+    /// Asks the receiving node to start a session for a client, because the sending node accepts no
+    /// new clients.
     pub(super) const BEGIN: u8 = 35;
-    /// The client of a forwarded request has disconnected.
+    /// Reports that a client has disconnected before its forwarded request was answered.
     pub(super) const LOST: u8 = 36;
-    /// A part of a long answer to a forwarded request. The last part is sent as the response to
-    /// that request.
+    /// Carries one part of an answer that is too long for a single response between nodes. The last
+    /// part does not use this topic: it is sent as the normal response to the forwarded request.
     pub(super) const PART: u8 = 37;
 }
 
@@ -63,22 +62,23 @@ const REQUEST_BYTES_MAX: usize = STANZA_BYTES_MAX + (256 << 10);
 
 const _: () = assert!(REQUEST_BYTES_MAX < NODE_REQUEST_BYTES_MAX);
 
-/// Size of the parts of an answer that is too long for one response between nodes. Such an answer
-/// contains one large element, for example a roster.
+/// If the answer to a forwarded request is too long for one response between nodes, it is split
+/// into parts of this size. This happens when the answer contains one large element, such as a
+/// roster.
 const PART_BYTES: usize = NODE_REQUEST_BYTES_MAX / 2;
 
-/// Time limit for sending one part. Unmeasured default.
+/// Time limit for sending one part of a long answer to another node. This is an unmeasured default.
 const PART_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time limit for receiving a request. Unmeasured default.
+/// Time limit for receiving the body of an HTTP request. This is an unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How long another node may take to answer a forwarded request. It may hold the request for up to
 /// a minute, until there is data for the client.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(75);
 
-/// Time limit for another node to start a session and to send its first answer. Nodes of older
-/// versions do not answer.
+/// Time limit for another node to start a session and to send its first answer. Nodes that run an
+/// older version never answer such a request.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time limit for informing another node that a client has disconnected.
@@ -88,17 +88,17 @@ const LOST_TIME_MAX: Duration = Duration::from_secs(5);
 /// each direction.
 const PIPE_BYTES: usize = 16 << 10;
 
-/// Queue length for requests of one session; further ones wait until there is space. Clients make
-/// two or three at a time.
+/// Maximum number of queued HTTP requests of one session. Further requests wait until the queue has
+/// space. Clients normally have two or three requests open at a time.
 const REQUESTS_MAX: usize = 8;
 
 /// Where a request comes from.
 #[derive(Debug, Clone, Copy)]
 enum BoshRequestSource {
-    /// From the client, which has this address.
+    /// Directly from the client, whose address is given.
     Client(SocketAddr),
-    /// From a node that takes no new clients: the client with this address gets its session on this
-    /// node.
+    /// From a node that accepts no new clients, and asks this node to start the session instead.
+    /// The address is the client's.
     Draining(SocketAddr),
     /// From another node, for a session on this node.
     Node,
@@ -263,8 +263,8 @@ impl C2sListener {
         Ok(answer.await.unwrap_or_else(|_| not_found()))
     }
 
-    /// Starts a session on this node. `rid`: the number of the client's request, which is answered
-    /// through `reply`.
+    /// Starts a BOSH session on this node. `rid` is the request id of the client's first request.
+    /// The answer to that request is sent through `reply`.
     fn begin_bosh_session(
         &self,
         peer: SocketAddr,
@@ -302,8 +302,8 @@ impl C2sListener {
         Ok(())
     }
 
-    /// If this node takes no new clients, asks another node to start the session, and returns its
-    /// answer for the client. `None`: the session must start on this node.
+    /// If this node accepts no new clients, asks another node to start the session, and returns
+    /// that node's answer for the client. Returns `None` if the session must start on this node.
     async fn begin_bosh_session_elsewhere(
         &self,
         address: SocketAddr,
@@ -409,9 +409,12 @@ impl C2sListener {
         None
     }
 
-    /// If the answer to request `number` of node `to` is too long for one response, sends its first
-    /// parts separately. Returns the rest, which the caller sends as the response. `None`: the node
-    /// did not accept a part.
+    /// Sends the leading parts of an answer that is too long for one response between nodes, and
+    /// returns the remainder for the caller to send as the response. A short answer is returned
+    /// whole.
+    ///
+    /// `to` is the node that forwarded the request, and `number` identifies the request. Returns
+    /// `None` if that node did not accept a part.
     async fn send_answer_parts(
         &self,
         (to, number): (NodeId, u64),
@@ -479,8 +482,8 @@ impl<'a> ForwardedBoshRequest<'a> {
         Self { listener, node, number, is_answered: false }
     }
 
-    /// Ends the request. Returns the parts of its answer that arrived before the last part; empty
-    /// if the answer has only one.
+    /// Marks the request as finished. If its answer was split into parts, returns all parts but the
+    /// last, concatenated. Otherwise returns an empty buffer.
     fn end(&mut self) -> BytesMut {
         self.is_answered = true;
         let parts = self.listener.bosh.answer_parts.remove(&self.number);

@@ -31,7 +31,7 @@ use crate::features::upload::slot::{UNKNOWN_MEDIA_TYPE, URL_PATH, UploadSlot};
 use crate::features::upload::{PutError, Uploads};
 use crate::net::connections::address_limiter::AddressPermit;
 
-/// Bytes read from the disk at a time. Unmeasured default.
+/// Number of bytes that are read from the disk at a time. This is an unmeasured default.
 const READ_BYTES: usize = 32 << 10;
 
 /// The HTTP methods that are supported for files.
@@ -62,7 +62,8 @@ struct HttpDownload {
     _permits: TransferPermits,
 }
 
-/// Permits for a transfer: one counts it for this node, the other for the client's address.
+/// Permits that count a transfer against two limits on concurrent transfers: the limit of this
+/// node, and the limit of the client's IP address.
 type TransferPermits = (OwnedSemaphorePermit, AddressPermit);
 
 /// Whether a URL path is that of an uploaded file.
@@ -220,8 +221,8 @@ async fn get(
     Ok(answer)
 }
 
-/// Headers of an answer with a file. Browsers may keep the file until it expires, in
-/// `seconds_left`, because it never changes.
+/// Returns the headers for a download. A file never changes, so browsers may cache it for
+/// `seconds_left`, the time until it expires.
 fn file_headers(media_type: &str, seconds_left: u64) -> HeaderMap {
     let disposition = if is_displayable(media_type) { "inline" } else { "attachment" };
     HeaderMap::from_iter([
@@ -236,16 +237,16 @@ fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(UNKNOWN_MEDIA_TYPE))
 }
 
-/// Whether a browser may display the file: images, audio and video, but nothing in XML, because
-/// that may contain scripts (SVG, for example).
+/// Whether a browser may display the file inline. This is allowed for images, audio and video,
+/// except for XML formats such as SVG, which may contain scripts.
 fn is_displayable(media_type: &str) -> bool {
     let media_type = media_type.to_ascii_lowercase();
     let is_media = ["image/", "audio/", "video/"].iter().any(|media| media_type.starts_with(media));
     is_media && !media_type.contains("xml")
 }
 
-/// The part of a file that the `Range` header requests (RFC 9110 §14.2). `None`: the whole file is
-/// sent, because the header is missing or invalid, or has several ranges.
+/// Returns the byte range that the `Range` header requests (RFC 9110 §14.2). Returns `None` if the
+/// header is missing, is invalid or has several ranges. The whole file is then sent.
 fn requested_range(headers: &HeaderMap, size: u64) -> Option<Range<u64>> {
     let requested = headers.get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?;
     let (first, last) = requested.split_once('-')?;

@@ -23,7 +23,8 @@ use crate::features::register::request::{NewAccountRequest, PresentedInvitation}
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::Domain;
 
-/// Maximum size of a form: a username and two passwords of 1 KiB, each byte escaped.
+/// Maximum size of a submitted form. It is enough for a username and two passwords of 1 KiB each,
+/// even if every byte is percent-encoded.
 const FORM_BYTES_MAX: usize = 12 << 10;
 
 /// Headers of every page. The URL of a page contains a secret, so browsers must not send it to
@@ -108,9 +109,9 @@ fn show(
     }
 }
 
-/// Returns the invitation, and whether it can still be used. A used one is returned too, because
-/// the browser that has used it may send the form again. The error is the page that says why there
-/// is no invitation.
+/// Looks up an invitation, and returns it with a flag that says whether it can still be used. A
+/// used invitation is not an error, because the browser that used it may submit the form again. If
+/// the invitation is unknown, expired or unreadable, returns the error page to show.
 fn find_invitation(
     listener: &C2sListener,
     token: Option<&InvitationToken>,
@@ -204,8 +205,8 @@ fn read_registration(
     Ok(NewAccountRequest { account, password: form.password.clone(), invitation })
 }
 
-/// Makes a sentence for a web page from the text of an error: adds a capital letter and a full
-/// stop.
+/// Turns an error text into a sentence for a web page: capitalises the first letter and appends a
+/// full stop.
 fn sentence(text: &str) -> String {
     let mut characters = text.chars();
     let first = characters.next().into_iter().flat_map(char::to_uppercase);

@@ -39,18 +39,19 @@ use crate::net::socket::websocket::WebSocket;
 use crate::sasl::scram::ChannelBindings;
 use crate::session_manager::delivery_token::DeliveryToken;
 
-/// Maximum size of a request's headers. Unmeasured default.
+/// Maximum size of a request's headers. This is an unmeasured default.
 const REQUEST_HEADER_BYTES_MAX: usize = 16 * 1024;
 
-/// Time limit for the transfer of a file. Unmeasured default: 100 MiB within this time need 28 KiB
-/// a second.
+/// Time limit for the transfer of a file. This is an unmeasured default. It allows a file of 100
+/// MiB at 28 KiB a second.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// What a connection is used for, according to its requests.
 #[derive(Default)]
 struct HttpConnectionUse {
-    /// Permit that counts the connection for the address of a client behind a proxy. `None` for
-    /// other clients: they are counted when they connect.
+    /// If the client is behind a proxy, the permit that counts this connection against the limit of
+    /// the client's own IP address. `None` for other clients, whose connections are counted when
+    /// they are accepted.
     address_permit: Mutex<Option<AddressPermit>>,
     /// The client's address, if a WebSocket was started.
     websocket_client: OnceLock<IpAddr>,
@@ -71,8 +72,8 @@ impl HttpConnectionUse {
         self.transfer.notify_one();
     }
 
-    /// Waits for [`TRANSFER_TIME_MAX`], the time limit of a file transfer. Never returns if the
-    /// connection serves BOSH when this time is over, because BOSH has no such limit.
+    /// Completes when the time limit for a file transfer, [`TRANSFER_TIME_MAX`], has passed. BOSH
+    /// has no such limit, so this never completes if the connection is serving BOSH at that moment.
     async fn transfer_timeout(&self) {
         sleep(TRANSFER_TIME_MAX).await;
         if self.is_bosh.load(Ordering::Relaxed) {
@@ -80,8 +81,9 @@ impl HttpConnectionUse {
         }
     }
 
-    /// Waits until this node stops. Returns if the connection then serves BOSH and has no
-    /// unanswered request, so that the caller can close it. Otherwise never returns.
+    /// Completes when this node shuts down, provided that the connection is then an idle BOSH
+    /// connection (one with no unanswered request). The caller then closes the connection. For any
+    /// other connection, this never completes.
     async fn stopped_while_idle(&self, bosh: &BoshSessions) {
         bosh.stopped().await;
         if !self.is_bosh.load(Ordering::Relaxed) || self.progress.waits_for_server() {
@@ -92,8 +94,11 @@ impl HttpConnectionUse {
 
 impl PendingClient<'_> {
     /// Answers the first HTTP request of a connection. Returns `Ok` if the request has started a
-    /// WebSocket. A file transfer or BOSH request continues in [`PendingClient::close`]. After any
-    /// other request, the connection is closed.
+    /// WebSocket.
+    ///
+    /// Any other request ends the negotiation with an error. If it was for a file transfer or for
+    /// BOSH, [`PendingClient::close`] goes on serving the connection. Otherwise the connection is
+    /// closed.
     pub(super) async fn serve_http(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,
@@ -182,7 +187,7 @@ impl PendingClient<'_> {
 }
 
 impl C2sListener {
-    /// Answers a request, and records in `usage` what the connection is used for. `address`: the
+    /// Answers a request, and records in `usage` what the connection is used for. `address` is the
     /// remote end of the connection, which may be a proxy.
     async fn answer_http_request(
         &self,

@@ -1,4 +1,4 @@
-//! Detects HTTP connections without progress, so that they can be closed in favour of others.
+//! Detects stalled HTTP connections, so that they can be closed to make room for others.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// A connection must transfer at least [`MOVED_BYTES_MIN`] bytes in each interval of this length.
-/// Unmeasured defaults: even the slowest phones reach 1 KiB a second, and few lose their network
-/// for more than a minute.
+/// Both values are unmeasured defaults: even the slowest phones reach 1 KiB a second, and few lose
+/// their network for more than a minute.
 const INTERVAL: Duration = Duration::from_secs(60);
 const MOVED_BYTES_MIN: u64 = 60 << 10;
 
-/// Maximum number of bytes of a file that wait in the kernel to be sent. Waiting bytes already
-/// count as transferred, so a large number would hide a lack of progress.
+/// Maximum number of unsent bytes of a download in the kernel's send buffer. These bytes already
+/// count as transferred, so a large buffer would hide a stalled connection.
 pub(super) const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// Counts what one HTTP connection transfers, to detect whether it makes progress.
@@ -28,8 +28,8 @@ impl HttpProgress {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Sets whether the client is waiting for this node. While it is, a lack of progress does not
-    /// count.
+    /// Sets whether the client is waiting for this node. While the client waits, the connection is
+    /// not considered stalled.
     pub(super) fn set_waits_for_server(&self, is_waiting: bool) {
         self.waits_for_server.store(is_waiting, Ordering::Relaxed);
     }
@@ -39,8 +39,8 @@ impl HttpProgress {
         self.waits_for_server.load(Ordering::Relaxed)
     }
 
-    /// Counts an answered request as enough progress for one [`INTERVAL`], so that the connection
-    /// may wait for the next request.
+    /// Records that a request was answered. This counts as enough progress for one [`INTERVAL`], so
+    /// the connection stays open while it waits for the next request.
     pub(super) fn count_request(&self) {
         self.bytes.fetch_add(MOVED_BYTES_MIN, Ordering::Relaxed);
     }

@@ -59,8 +59,8 @@ pub(super) fn refuse(status: StatusCode, why: &str) -> Response<String> {
     answer
 }
 
-/// Whether web pages of the request's origin may connect. This protects only users of browsers:
-/// other clients send no origin, or any that they like.
+/// Whether web pages of the request's origin may connect. This check only protects browser users,
+/// because other clients can omit or forge the `Origin` header.
 pub(super) fn is_allowed_origin<B>(request: &Request<B>, origins: &[String]) -> bool {
     let origin = request.headers().get(ORIGIN).map(HeaderValue::as_bytes);
     origin.is_none_or(|origin| {
@@ -116,8 +116,9 @@ fn answer_host_meta<B>(
     answer
 }
 
-/// Returns the WebSocket URL for the host in the `Host` header; `None`: the header is missing or
-/// invalid. The URL is always for TLS: a listener without TLS is behind a reverse proxy with TLS.
+/// Returns the WebSocket URL for the host in the `Host` header, or `None` if the header is missing
+/// or invalid. The scheme is always `wss`, because a listener without TLS is expected to run behind
+/// a reverse proxy that terminates TLS.
 fn host_websocket_url<B>(request: &Request<B>) -> Option<String> {
     let host = request.headers().get(HOST)?.to_str().ok()?;
     let host = PublicAddress::try_from(host.to_owned()).ok()?;
@@ -125,8 +126,8 @@ fn host_websocket_url<B>(request: &Request<B>) -> Option<String> {
     Some(format!("wss://{}{path}", host.as_str()))
 }
 
-/// URL for BOSH on the host and port of `websocket`, the URL of the WebSocket. `None`: `websocket`
-/// is not a URL.
+/// Derives the BOSH URL from the WebSocket URL `websocket`, keeping its host and port. Returns
+/// `None` if `websocket` is not a URL.
 fn default_bosh_url(websocket: &str) -> Option<String> {
     let (scheme, rest) = websocket.split_once("://")?;
     let host = rest.split(['/', '?']).next()?;
@@ -134,8 +135,8 @@ fn default_bosh_url(websocket: &str) -> Option<String> {
     Some(format!("{scheme}://{host}{}", super::bosh::PATH))
 }
 
-/// Returns the client's address. This is `peer`, or, if `peer` is a trusted proxy, the last address
-/// in `X-Forwarded-For` that is not a trusted proxy itself.
+/// Returns the client's IP address. Normally this is `peer`. If `peer` is a trusted proxy, it is
+/// the last address in `X-Forwarded-For` that is not itself a trusted proxy.
 pub(super) fn client_address<B>(request: &Request<B>, peer: IpAddr, trusted: &[Network]) -> IpAddr {
     let is_trusted = |address: IpAddr| trusted.iter().any(|network| network.contains(address));
     let mut forwarded: Vec<&str> =
@@ -157,9 +158,9 @@ fn parse_address(text: &str) -> Option<IpAddr> {
     Some(address.to_canonical())
 }
 
-/// The elements of a header whose value is a list, in order. An element that is not UTF-8 becomes
-/// an empty text. The others can still be used, for example an address that a proxy has appended to
-/// invalid text from the client.
+/// Returns the elements of a comma-separated header, in order. An element that is not valid UTF-8
+/// becomes an empty string and does not affect the other elements. So an address that a proxy has
+/// appended stays usable even if the client has sent invalid text before it.
 fn header_elements<'a, B>(
     request: &'a Request<B>,
     name: &HeaderName,

@@ -10,17 +10,18 @@ use crate::cli::import::source::{
 };
 use crate::xmpp::jid::BareJid;
 
-/// Maximum number of bytes of the file's first line that are searched for the separator of the
-/// columns.
+/// Maximum number of bytes at the start of the first line that are searched for the column
+/// separator.
 const FIRST_LINE_BYTES_MAX: u64 = 8 << 10;
 
 /// Characters that may separate the columns.
 const DELIMITERS: [u8; 4] = [b'\t', b';', b',', b' '];
 
-/// Finds out which character separates the columns. If the first line begins with an account, the
-/// separator is the character after the account. Otherwise, the line has the names of the columns,
-/// which may contain spaces, and the separator is the first of [`DELIMITERS`] that the line
-/// contains.
+/// Detects the column separator from the first line of the file.
+///
+/// If the line begins with an account, the separator is the character after the account. Otherwise
+/// the line is a header, whose column names may contain spaces. The entries of [`DELIMITERS`] are
+/// then tried in order, and the first one that occurs in the line is used.
 fn delimiter(line: &[u8]) -> u8 {
     let line = line.trim_ascii();
     let first = line.iter().position(|byte| DELIMITERS.contains(byte));
@@ -30,7 +31,7 @@ fn delimiter(line: &[u8]) -> u8 {
     }
 }
 
-/// Reads a list. A first line without an address is skipped: it has the names of the columns.
+/// Reads a list of accounts. If the first line has no address, it is skipped as a header.
 pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
     let mut text = open_text(path).map_err(ImportFileError::file(path))?;
     let mut first = Vec::new();

@@ -1,4 +1,5 @@
-//! Archived messages as the readers of all formats pass them on: as elements of XEP-0227.
+//! Converts archived messages to elements of XEP-0227, the common output format of all import
+//! readers.
 
 use crate::admin::import::PIE_MAM;
 use crate::xml::element::Element;
@@ -25,8 +26,8 @@ pub(super) struct ArchivedMessage {
     pub(super) message: Option<Element>,
 }
 
-/// An archived message as an element of XEP-0227. `id`: its id in the other server's archive.
-/// `stamp`: when it was archived (XEP-0082).
+/// Wraps an archived message in an element of XEP-0227. `id` is the message's id in the old
+/// server's archive. `stamp` is the time at which it was archived, in the format of XEP-0082.
 pub(super) fn archive_element(id: &str, stamp: String, message: Element) -> Element {
     let delay = Element::new("delay", DELAY).attr("stamp", stamp);
     let forwarded = Element::new("forwarded", FORWARD).child(delay).child(message);
@@ -34,10 +35,12 @@ pub(super) fn archive_element(id: &str, stamp: String, message: Element) -> Elem
     Element::new("archive", PIE_MAM).child(result)
 }
 
-/// Converts a message that a user has sent to a chat room to the form in which the room's archive
-/// returns it (XEP-0313 §6.1.2): from the occupant, with the real address of the sender in an
-/// element of XEP-0045. `nick` is empty if the room itself has sent the message; `sender` is `None`
-/// if the dump does not have the address. `None`: the message is not valid.
+/// Converts a message that was sent to a chat room into the form that the room's archive returns
+/// (XEP-0313 §6.1.2). In that form, `from` is the occupant JID, and an `<x/>` element of XEP-0045
+/// holds the sender's real address.
+///
+/// `nick` is empty if the room itself sent the message. `sender` is `None` if the dump does not
+/// contain the real address. Returns `None` if the message is not valid.
 pub(super) fn room_message(
     message: &Element,
     room: &str,
@@ -48,15 +51,15 @@ pub(super) fn room_message(
     let sent = Stanza::parse_bytes(message.to_bytes(CLIENT)).ok()?;
     let received = Stanza { from: Some(Jid::parse(&occupant).ok()?), to: None, ..sent };
     let received = Element::parse(&received.write(), CLIENT).ok()?;
-    // Never missing, because the last such element counts: otherwise that would be one that the
-    // sender has put into the message, with any address.
+    // This element is added even without an address, because the last such element counts. Without
+    // it, an element that the sender has put into the message could claim any address.
     let item = Element::new("item", MUC_USER);
     let item = sender.into_iter().fold(item, |item, sender| item.attr("jid", sender));
     Some(received.child(Element::new("x", MUC_USER).child(item)))
 }
 
-/// Removes the elements of XEP-0045 that state the sender's address from a message of a chat room.
-/// `None`: the message is not valid.
+/// Removes the sender's real address from a chat room message, by removing its `<x/>` elements of
+/// XEP-0045. Returns `None` if the message is not valid.
 pub(super) fn without_sender_address(message: Element) -> Option<Element> {
     if message.find("x", MUC_USER).is_none() {
         return Some(message);

@@ -1,6 +1,7 @@
-//! Reads the message archives in a dump of ejabberd or MongooseIM. They may be larger than memory,
-//! so they are read in a pass of their own after the other tables, and passed on in blocks
-//! (`AccountDataBlock`).
+//! Reads the message archives in a dump of ejabberd or MongooseIM. The archives may not fit in
+//! memory, so they are read in a separate pass after the other tables. Their messages are buffered
+//! in a block of limited size (`AccountDataBlock`), which is passed to the import's sink whenever
+//! it is full.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -15,16 +16,16 @@ use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord, Im
 use crate::cli::import::sql::{SqlRow, read_rows};
 use crate::xmpp::date::utc_millis;
 
-/// An [`AccountDataBlock`] is passed on when its data has more than this number of bytes.
-/// Unmeasured default.
+/// An [`AccountDataBlock`] is flushed when it holds more than this many bytes. This is an
+/// unmeasured default.
 const BLOCK_BYTES_MAX: usize = 64 << 20;
 
-/// The tables with archived messages: that of ejabberd, and those of MongooseIM.
+/// The tables that contain archived messages. The first is ejabberd's, and the other two are
+/// MongooseIM's.
 const ARCHIVE_TABLES: [&str; 3] = ["archive", "mam_message", "mam_muc_message"];
 
-/// Tables of ejabberd and MongooseIM that are not imported, each with the reason for the import's
-/// report. Tables that only matter while these servers run are missing here, and are skipped
-/// without a report.
+/// Tables of ejabberd and MongooseIM that are not imported, each with the reason that the import
+/// report gives. Tables that hold only runtime state are not listed here, and are skipped silently.
 const LEFT_TABLES: [(&str, &str); 6] = [
     ("sr_group", "`jabiru group add` creates shared groups"),
     ("push_session", "clients register again for push notifications"),
@@ -34,32 +35,32 @@ const LEFT_TABLES: [(&str, &str); 6] = [
     ("event_pusher_push_subscription", "clients register again for push notifications"),
 ];
 
-/// The bare JID of the account to which a row of a table belongs. `default_domain`: the domain of
-/// accounts in tables that do not name it. `None`: the user name or the domain is missing.
+/// Returns the bare JID of the account that a row belongs to. If the row names no domain,
+/// `default_domain` is used. Returns `None` if the user name or the domain is missing.
 pub(super) fn jid_of(row: &SqlRow<'_>, default_domain: Option<&str>) -> Option<String> {
     let name = row.get("username")?;
     if name.contains('@') {
         return Some(name.to_owned());
     }
     let domain = row.get("server_host").filter(|host| !host.is_empty());
-    // the column of MongooseIM; ejabberd has only a letter in one of this name
+    // MongooseIM has the domain in `server`; ejabberd's column of that name holds a single letter
     let domain = domain.or_else(|| row.get("server").filter(|server| server.len() > 1));
     let domain = domain.or(default_domain)?;
     Some(format!("{name}@{domain}"))
 }
 
-/// Collects records of several accounts and chat rooms, because a dump has the rows in any order.
-/// The records of each owner are then passed on together, sorted by a number such as the time of a
-/// message.
+/// Buffer that groups records by the account or chat room that owns them, because the rows of a
+/// dump come in any order. When the buffer is flushed, each owner's records are passed on together,
+/// sorted by a key such as the time of the message.
 #[derive(Default)]
 pub(super) struct AccountDataBlock {
     records: BTreeMap<DataOwner, Vec<(u64, ImportOrigin, ImportRecord)>>,
     bytes: usize,
 }
 
-/// Reads the archives in a dump of ejabberd or MongooseIM. Each table that is not supported is
-/// reported once as left out. `mongooseim_owners`: the addresses of MongooseIM's accounts and chat
-/// rooms, by the ids that stand for them in the tables of its archives.
+/// Reads the archives in a dump of ejabberd or MongooseIM. Each unsupported table is reported once
+/// as skipped. MongooseIM's archive tables refer to accounts and chat rooms by id, and
+/// `mongooseim_owners` maps these ids to addresses.
 pub(super) fn read(
     path: &Path,
     domain: Option<&str>,
@@ -100,8 +101,8 @@ pub(super) fn read(
 }
 
 impl AccountDataBlock {
-    /// Adds a record of `owner`, whose size is `bytes`. The records of an owner are sorted by
-    /// `number`. If the block is full, passes all its data to `sink`.
+    /// Adds a record that belongs to `owner`. `number` is the record's sort key, and `bytes` is its
+    /// size. If the block is then full, flushes it to `sink`.
     pub(super) fn add(
         &mut self,
         owner: DataOwner,
@@ -139,7 +140,8 @@ impl AccountDataBlock {
     }
 }
 
-/// The message in a row of ejabberd's table `archive`. `None`: its owner is not known.
+/// The message in a row of ejabberd's table `archive`. Returns `None` if the owner of the archive
+/// is unknown.
 fn ejabberd_message(row: &SqlRow<'_>, domain: Option<&str>) -> Option<ArchivedMessage> {
     let jid = jid_of(row, domain)?;
     let message = parse_message(row.text("xml"), &jid, row.text("peer"));

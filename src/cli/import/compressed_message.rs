@@ -1,6 +1,8 @@
-//! Reads the messages that ejabberd has archived in SQL. With the option `compress_xml: true` of
-//! `mod_mam`, they are no XML: numbers stand for frequent elements and attributes, and for the
-//! addresses of both parties, as `xml_compress.erl` defines.
+//! Reads the messages that ejabberd has archived in SQL.
+//!
+//! If the option `compress_xml: true` of `mod_mam` is set, messages are stored in a compressed
+//! format, which ejabberd defines in `xml_compress.erl`. In this format, one-byte codes ("numbers")
+//! replace frequent elements and attributes, and the addresses of the two parties.
 
 use crate::xml::element::Element;
 use crate::xml::escape::{escape_text, write_attribute};
@@ -14,24 +16,25 @@ use AttributeValue::{Fixed, Owner, OwnerAndText, Peer, PeerAndText, Text};
 /// First character of a compressed message.
 const COMPRESSED: char = '\u{1}';
 
-/// Maximum depth of elements: more than any server accepts from a client.
+/// Maximum nesting depth of elements. It is higher than any server accepts from a client.
 const DEPTH_MAX: usize = 256;
 
-/// Maximum size in bytes of the XML of a message: more than any server accepts from a client.
+/// Maximum size in bytes of the XML of a message. It is larger than any server accepts from a
+/// client.
 const XML_BYTES_MAX: usize = 8 << 20;
 
 const OMEMO: &str = "eu.siacs.conversations.axolotl";
 const ENCRYPTION: &str = "urn:xmpp:eme:0";
 const ADDRESSES: &str = "http://jabber.org/protocol/address";
 
-/// The text for which the number 9 stands.
+/// The text that the code 9 represents.
 const OMEMO_HINT: &str = "I sent you an OMEMO encrypted message but your client doesn’t seem to \
                           support that. Find more information on https://conversations.im/omemo";
 
-/// The value of an attribute for which a number stands.
+/// How to build the value of an attribute that is compressed to a code.
 #[derive(Clone, Copy)]
 enum AttributeValue {
-    /// The text that follows the number of the attribute.
+    /// The text that is stored after the attribute's code.
     Text,
     /// Always this text.
     Fixed(&'static str),
@@ -39,20 +42,20 @@ enum AttributeValue {
     Owner,
     /// The address of the other party of the conversation.
     Peer,
-    /// The bare address of the archive's owner, and then the text that follows the number of the
-    /// attribute.
+    /// The bare address of the archive's owner, followed by the text that is stored after the
+    /// attribute's code.
     OwnerAndText,
-    /// The address of the other party of the conversation, and then the text that follows the
-    /// number of the attribute.
+    /// The address of the other party of the conversation, followed by the text that is stored
+    /// after the attribute's code.
     PeerAndText,
 }
 
-/// An attribute for which a number stands: its name and its value.
+/// The name and the value of an attribute that is compressed to a code.
 type KnownAttribute = (&'static str, AttributeValue);
 
-/// The elements for which a number stands. Each entry has the number, name and namespace of the
-/// element, and the attributes for which numbers stand in this element: 3 for the first, 4 for the
-/// second, and so on.
+/// The elements that are compressed to a code. Each entry has the element's code, name and
+/// namespace, and a list of its compressed attributes. An attribute's code is given by its position
+/// in that list: 3 for the first, 4 for the second, and so on.
 const ELEMENTS: &[(u8, &str, &str, &[KnownAttribute])] = &[
     (5, "key", OMEMO, &[("prekey", Fixed("true")), ("prekey", Text), ("rid", Text)]),
     (
@@ -143,9 +146,9 @@ struct Decompressor<'a> {
     xml: Vec<u8>,
 }
 
-/// Parses a message from the table `archive`, compressed or not. `owner`: the bare address of the
-/// account or chat room whose archive has it. `peer`: the other party, as the table names it.
-/// `None`: the message is not valid.
+/// Parses a compressed or uncompressed message from the table `archive`. `owner` is the bare
+/// address of the account or chat room that owns the archive. `peer` is the address of the other
+/// party, as stored in the table. Returns `None` if the message is not valid.
 pub(super) fn parse_message(stored: &str, owner: &str, peer: &str) -> Option<Element> {
     let Some(rest) = stored.strip_prefix(COMPRESSED) else {
         return Element::parse(stored.as_bytes(), CLIENT).ok();
@@ -157,7 +160,8 @@ pub(super) fn parse_message(stored: &str, owner: &str, peer: &str) -> Option<Ele
 }
 
 impl<'a> Decompressor<'a> {
-    /// Takes a number, which is one byte. `None`: the message ends here, or its XML is too long.
+    /// Reads one byte as a number. Returns `None` at the end of the message, or if the XML written
+    /// so far is too long.
     fn number(&mut self) -> Option<u8> {
         if self.xml.len() > XML_BYTES_MAX {
             return None;
@@ -167,8 +171,9 @@ impl<'a> Decompressor<'a> {
         number.bytes().next()
     }
 
-    /// Takes a text, which begins with its length in bytes. The length has up to three numbers with
-    /// six bits each, the lowest bits first. If a number contains the bit 64, another one follows.
+    /// Reads a string that is prefixed with its length in bytes. The length takes up to three
+    /// bytes. Each of them holds six bits of the length, least significant first, and has the bit
+    /// 0x40 set if another byte follows.
     fn text(&mut self) -> Option<&'a str> {
         let mut length = 0;
         for shift in [0, 6, 12] {
@@ -183,8 +188,8 @@ impl<'a> Decompressor<'a> {
         Some(text)
     }
 
-    /// Converts an element or a text that begins with `number`. `outer_ns`: the namespace of the
-    /// element that contains the new one.
+    /// Converts one element or text node to XML. `number` is its code, which the caller has already
+    /// read. `outer_ns` is the namespace of the parent element.
     fn node(&mut self, number: u8, outer_ns: &str, depth: usize) -> Option<()> {
         match number {
             1 => escape_text(self.text()?, &mut self.xml),

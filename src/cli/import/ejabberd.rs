@@ -20,9 +20,9 @@ use crate::xmpp::namespaces::{
     BLOCKING, CLIENT, DATA, MUC_ADMIN, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER, VCARD,
 };
 
-/// Tables whose rows are kept in memory: a dump has the tables in any order, and the data of one
-/// account must be passed on together. The archives are not among them: `archives` reads them in a
-/// second pass.
+/// Tables whose rows are collected in memory before they are imported. This is necessary because
+/// the data of an account must be sent together, but the tables of a dump come in any order. The
+/// archive tables are not listed here: the module `archives` reads them in a second pass.
 const TABLES: [&str; 21] = [
     "users",
     "rosterusers",
@@ -48,19 +48,20 @@ const TABLES: [&str; 21] = [
     "mam_config",
 ];
 
-/// Maximum size of the rows of [`TABLES`] in memory, in bytes; a larger dump is refused. The
-/// operator can instead let ejabberd export XEP-0227, which is read piece by piece.
+/// Maximum total size in bytes of the rows of [`TABLES`] that are held in memory. A larger dump is
+/// refused. The operator can then export the data from ejabberd in the format of XEP-0227, which is
+/// read incrementally.
 pub(super) const TABLES_BYTES_MAX: usize = 4 << 30;
 
 /// The data of one account.
 #[derive(Default)]
 struct EjabberdAccount {
-    /// Where the dump has the row of the account or chat room itself. `None`: the dump has only
-    /// other data of the account.
+    /// Position in the dump of the row that defines the account or chat room. `None` if the dump
+    /// contains data of the account, but no such row.
     origin: Option<ImportOrigin>,
     password: Option<String>,
-    /// Data of the account. The records are sorted by the number: for offline messages the sequence
-    /// number or the time, otherwise 0.
+    /// The account's data, each record with a sort key. For an offline message, the key is its
+    /// sequence number or its time. For other records, the key is 0.
     records: Vec<(u64, ImportOrigin, ImportRecord)>,
     contacts: BTreeMap<String, (ImportOrigin, Element)>,
     /// The roster groups of each contact.
@@ -93,18 +94,19 @@ struct EjabberdReader {
     pubsub_nodes: HashMap<String, (String, String)>,
     node_options: BTreeMap<String, (ImportOrigin, Element)>,
     pubsub_items: Vec<PubsubItemRow>,
-    /// The origin, the owner and the name of each privacy list, by its id in ejabberd.
+    /// Maps ejabberd's id of each privacy list to the list's position in the dump, its owner and
+    /// its name.
     privacy_lists: BTreeMap<String, (ImportOrigin, String, String)>,
     privacy_rules: Vec<PrivacyRuleRow>,
-    /// The origin, the address and the options of each chat room of MongooseIM, by its id.
+    /// Maps the id of each MongooseIM chat room to the room's position in the dump, its address and
+    /// its options.
     mongooseim_rooms: BTreeMap<String, (ImportOrigin, String, String)>,
     /// The affiliations of each chat room of MongooseIM, by the id of the room.
     affiliations: HashMap<String, Vec<ErlangTerm>>,
-    /// The addresses of MongooseIM's accounts and chat rooms, by the ids that stand for them in the
-    /// tables of its archives.
+    /// Maps the ids in MongooseIM's archive tables to the addresses of accounts and chat rooms.
     archive_owners: HashMap<String, String>,
-    /// For each account, by its id in `archive_owners`: its rows in the table `mam_config`, and the
-    /// place of the first of these rows in the dump.
+    /// Each account's rows from the table `mam_config`, with the position of the first row in the
+    /// dump. The key is the account's id, as in `archive_owners`.
     archive_preferences: BTreeMap<String, (ImportOrigin, PreferenceRows)>,
     bytes: usize,
     /// Whether the dump has an account whose domain is unknown. The import then fails, because the
@@ -227,8 +229,8 @@ impl EjabberdReader {
         Ok(())
     }
 
-    /// Adds rows without an address to the accounts that they belong to. Such a row has only an id
-    /// from another table, for example that of a PEP node.
+    /// Assigns the remaining rows to their accounts, once all tables have been read. These rows do
+    /// not name an account, but only an id from another table, such as the id of a PEP node.
     fn assign_rows(&mut self) {
         let accounts = &mut self.accounts;
         for (id, (origin, jid, options)) in std::mem::take(&mut self.mongooseim_rooms) {
@@ -412,7 +414,8 @@ fn skipped(what: &str, why: &str) -> ImportRecord {
     ImportRecord::Skipped { what: what.into(), why: why.into() }
 }
 
-/// Adds a chat room. `options`: as ejabberd writes them; `None`: they cannot be read.
+/// Adds a chat room to `accounts`. `options` are the room's options in ejabberd's format, or `None`
+/// if they could not be parsed.
 fn add_room(
     accounts: &mut BTreeMap<String, EjabberdAccount>,
     jid: String,
@@ -434,7 +437,8 @@ fn add_room(
     room.records.extend(records.into_iter().map(|record| (0, origin.clone(), record)));
 }
 
-/// The SCRAM keys of an account; empty: the password is stored as text.
+/// Returns the SCRAM keys in a row of the table `users`. The list is empty if the password is
+/// stored as plain text.
 fn password_keys(row: &SqlRow<'_>) -> Vec<Element> {
     if let Some(details) = row.get("pass_details").filter(|details| !details.is_empty()) {
         return mongooseim::password_keys(details);
@@ -447,7 +451,7 @@ fn password_keys(row: &SqlRow<'_>) -> Vec<Element> {
     keys.into_iter().collect()
 }
 
-/// The archive preferences in a row of `archive_prefs`. `None`: they are not valid.
+/// The archive preferences in a row of `archive_prefs`. Returns `None` if they are not valid.
 fn archive_preferences(row: &SqlRow<'_>) -> Option<Element> {
     let default = ArchivePolicy::of_word(row.text("def"))?;
     let always = ErlangTerm::parse(row.text("always"))?;
@@ -457,7 +461,8 @@ fn archive_preferences(row: &SqlRow<'_>) -> Option<Element> {
     Some(preferences_element(default, always.chain(never)))
 }
 
-/// The bare address in a tuple `{NAME, DOMAIN, RESOURCE}`; `None`: the term is no such tuple.
+/// Returns the bare address in a tuple `{NAME, DOMAIN, RESOURCE}`, or `None` if the term is not
+/// such a tuple.
 fn bare_address(tuple: &ErlangTerm) -> Option<String> {
     let [name, domain, ..] = tuple.parts() else { return None };
     Some(match (name.text().unwrap_or_default(), domain.text().unwrap_or_default()) {
@@ -466,9 +471,10 @@ fn bare_address(tuple: &ErlangTerm) -> Option<String> {
     })
 }
 
-/// The message that has set the subject of a chat room; `None`: the room has no subject.
+/// Builds the message that sets the subject of a chat room, from the room's options. Returns `None`
+/// if the room has no subject.
 fn subject_message(room: &str, options: &ErlangTerm) -> Option<Element> {
-    // texts in several languages, `{text, LANGUAGE, TEXT}`; older versions and MongooseIM have one
+    // a list of `{text, LANGUAGE, TEXT}`; older versions and MongooseIM store a single text
     let subject = options.get("subject")?;
     let subject = match subject.parts().first() {
         Some(text) => text.parts().last()?.text()?,

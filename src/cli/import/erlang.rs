@@ -1,13 +1,13 @@
-//! Reads Erlang terms: in text form, in which ejabberd stores the options of a chat room in SQL,
-//! and in Erlang's external format, in which MongooseIM stores archived messages.
+//! Reads Erlang terms in two formats. ejabberd uses the text format to store the options of a chat
+//! room in SQL. MongooseIM uses Erlang's binary "external format" to store archived messages.
 
 use miniz_oxide::inflate::decompress_to_vec_zlib_with_limit;
 
 /// Maximum depth of nested lists and tuples.
 const DEPTH_MAX: usize = 64;
 
-/// Maximum size in bytes of a term in the external format: more than any server accepts from a
-/// client.
+/// Maximum size in bytes of a term in the external format. It is larger than any server accepts
+/// from a client.
 const BINARY_BYTES_MAX: usize = 8 << 20;
 
 /// First byte of every term in the external format.
@@ -45,8 +45,8 @@ impl ErlangTerm {
         }
     }
 
-    /// In a list of pairs, the value of the pair that begins with `name`; `None` if there is no
-    /// such pair.
+    /// Treats this term as a list of `{Key, Value}` pairs, and returns the value for the key
+    /// `name`. Returns `None` if there is no such pair.
     pub(super) fn get(&self, name: &str) -> Option<&Self> {
         self.parts().iter().find_map(|pair| match pair.parts() {
             [key, value] if key.text() == Some(name) => Some(value),
@@ -62,8 +62,8 @@ impl ErlangTerm {
     }
 
     /// Decodes a term from Erlang's external format, as `term_to_binary` writes it. A map becomes a
-    /// list of pairs. `None`: the term is not valid or has a type that stored messages do not have,
-    /// such as a number.
+    /// list of pairs. Returns `None` if the term is not valid. Types that do not occur in stored
+    /// messages, such as numbers, are not supported and also give `None`.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.strip_prefix(&[FORMAT_VERSION])?;
         let Some(compressed) = bytes.strip_prefix(&[COMPRESSED]) else {
@@ -88,15 +88,15 @@ impl<'a> ErlangDecoder<'a> {
         Some(taken)
     }
 
-    /// Takes an unsigned integer of `bytes` bytes in big-endian order. `None`: fewer bytes are
-    /// left.
+    /// Reads a big-endian unsigned integer that is `bytes` bytes long. Returns `None` if not enough
+    /// data is left.
     fn number(&mut self, bytes: usize) -> Option<usize> {
         let bytes = self.take(bytes)?.iter();
         Some(bytes.fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
-    /// Takes a text that begins with its length, a number of `length_bytes` bytes. `None`: the data
-    /// ends within the text.
+    /// Reads a string that is prefixed with its length. The prefix is `length_bytes` bytes long.
+    /// Returns `None` if not enough data is left.
     fn text(&mut self, length_bytes: usize) -> Option<String> {
         let length = self.number(length_bytes)?;
         Some(String::from_utf8_lossy(self.take(length)?).into_owned())
@@ -200,7 +200,7 @@ impl ErlangParser<'_> {
     }
 
     /// Parses a binary: `<<"text">>`, `<<"text"/utf8>>`, or its bytes as numbers, such as
-    /// `<<104,105>>`. `None`: the next term is not a valid binary.
+    /// `<<104,105>>`. Returns `None` if the next term is not a valid binary.
     fn binary(&mut self) -> Option<ErlangTerm> {
         if !self.take("<<") {
             return None;

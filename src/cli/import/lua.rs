@@ -1,4 +1,5 @@
-//! Reads the values in the files of Prosody: Lua literals. Code is not executed.
+//! Parses the Lua literals in Prosody's data files, without executing any code. A file contains
+//! either a single value, `return { … };`, or a list of items, each written as `item({ … });`.
 
 use std::str::FromStr;
 
@@ -41,8 +42,8 @@ pub(super) struct LuaError {
 pub(super) struct LuaParser<'a> {
     text: &'a [u8],
     at: usize,
-    /// The position and the line where the latest item begins. Lines are counted from there,
-    /// because counting them from the start of the file each time would be slow.
+    /// The byte offset and the line number at which the most recent item begins. Lines are counted
+    /// from there, because counting them from the start of the file each time would be slow.
     item_start: (usize, u64),
 }
 
@@ -89,20 +90,20 @@ impl LuaTable {
         self.named().find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
-    /// The value under the key `false`, where Prosody stores what applies to the whole table.
-    /// `None` if there is none.
+    /// Returns the value under the key `false`, or `None` if there is none. Prosody uses this key
+    /// for data about the table as a whole, such as a default setting.
     pub(super) fn common_value(&self) -> Option<&LuaValue> {
         let found = self.named.iter().find(|(name, _)| *name == LuaValue::Boolean(false));
         found.map(|(_, value)| value)
     }
 
-    /// The attributes of the whole table, which Prosody stores under the key `false`; `None`: the
-    /// table has none.
+    /// Returns the table of metadata that Prosody stores under the key `false`, or `None` if there
+    /// is none.
     pub(super) fn metadata(&self) -> Option<&Self> {
         self.common_value()?.table()
     }
 
-    /// All values with a text as key.
+    /// All entries whose key is a string.
     pub(super) fn named(&self) -> impl Iterator<Item = (&str, &LuaValue)> {
         self.named.iter().filter_map(|(name, value)| Some((name.text()?, value)))
     }
@@ -140,7 +141,8 @@ impl<'a> LuaParser<'a> {
         }
     }
 
-    /// Reads the next table of a file that contains many: `item({ … });`. `None` at the end.
+    /// Reads the next `item({ … });` of a list file, and returns its table. Returns `None` at the
+    /// end of the file.
     ///
     /// # Errors
     /// The next item does not have this form, or its table is not valid.
@@ -160,8 +162,8 @@ impl<'a> LuaParser<'a> {
         }
     }
 
-    /// After an error in an item, continues with the next line that begins an item. `false`: there
-    /// is none.
+    /// Recovers from an error in an item by moving to the next line that begins an item. Returns
+    /// `false` if there is no such line.
     pub(super) fn skip_damaged_item(&mut self) -> bool {
         let (start, _) = self.item_start;
         let rest = self.text.get(start..).unwrap_or_default();
@@ -191,7 +193,8 @@ impl<'a> LuaParser<'a> {
         }
     }
 
-    /// Takes these bytes if they are next, after white space and comments; `false` if they are not.
+    /// Skips white space and comments, then consumes `expected` if it comes next. Returns whether
+    /// it was consumed.
     fn take(&mut self, expected: &[u8]) -> bool {
         let is_next = self.peek().is_some()
             && self.text.get(self.at..).is_some_and(|rest| rest.starts_with(expected));
@@ -224,8 +227,8 @@ impl<'a> LuaParser<'a> {
         }
     }
 
-    /// Takes the letters, digits and characters `_.+-` that follow: a word such as `true`, or a
-    /// number.
+    /// Reads a word such as `true`, or a number. It consists of letters, digits and the characters
+    /// `_.+-`.
     fn word(&mut self) -> &'a [u8] {
         let rest = self.text.get(self.at..).unwrap_or_default();
         let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(byte);
@@ -270,7 +273,7 @@ impl<'a> LuaParser<'a> {
         String::from_utf8(self.word().to_vec()).ok()
     }
 
-    /// Takes a text in quotes, with the escape sequences of Lua 5.1.
+    /// Reads a quoted string, and resolves the escape sequences of Lua 5.1.
     fn quoted(&mut self, quote: u8) -> Result<String, LuaError> {
         self.at += 1;
         let mut bytes = Vec::new();

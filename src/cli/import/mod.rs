@@ -3,6 +3,10 @@
 //! This process reads the files and sends their contents to the node, which stores them
 //! (`admin::import`). Data that was already imported is skipped, so an interrupted import can be
 //! started again.
+//!
+//! The data of an account is sent in one or more parts (`ImportPart`), each small enough for one
+//! request. A request carries a batch of parts, and several worker threads send requests in
+//! parallel. Chat rooms are sent in the same way as accounts.
 
 mod account_list;
 mod archived_message;
@@ -46,14 +50,15 @@ const WORKERS: usize = 8;
 /// may be twice as long, and must not exceed [`LINE_BYTES_MAX`].
 const REQUEST_BYTES: usize = LINE_BYTES_MAX / 3;
 
-/// Maximum size in bytes of a chat room's configuration with its affiliations, as JSON. They must
-/// be in a single request. The rest of [`LINE_BYTES_MAX`] is for the address and the other fields
-/// of the request.
+/// Maximum size in bytes of the JSON that holds a chat room's configuration and affiliations, which
+/// must fit in a single request. The limit is slightly below [`LINE_BYTES_MAX`], to leave room for
+/// the other fields of the request.
 const ROOM_JSON_BYTES_MAX: usize = LINE_BYTES_MAX - (16 << 10);
 
-/// Maximum size in bytes of an account's data that waits until the account's SCRAM keys are read.
-/// If more data comes before the keys, the node refuses the account. Unmeasured default: more than
-/// accounts have besides their archives.
+/// Maximum number of bytes of an account's data that are held back until its SCRAM keys have been
+/// read, because the first request for an account must contain the keys. If more data precedes the
+/// keys in the file, the node refuses the account. This is an unmeasured default, chosen to exceed
+/// the size of an account without its archive.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of accounts in one request. It is small so that each request is answered in time,
@@ -63,8 +68,8 @@ const REQUEST_ACCOUNTS_MAX: usize = 64;
 /// Maximum time that the node may take to answer one request.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Maximum number of lines about skipped data that are printed. The file of `--report` has all
-/// lines.
+/// Maximum number of messages about skipped data that are printed on the terminal. The file given
+/// with `--report` receives all of them.
 const SKIPPED_SHOWN_MAX: usize = 20;
 
 /// Interval between two lines about the progress.
@@ -79,7 +84,7 @@ pub struct ImportArgs {
     /// MongooseIM, SQLite databases of ejabberd and Prosody, or the data folder of Prosody.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// The domain of the accounts in a SQL dump that does not name it.
+    /// The domain of the accounts, for a SQL dump that does not contain it.
     #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
     /// Change nothing; show what would be imported.
@@ -90,8 +95,10 @@ pub struct ImportArgs {
     report: Option<PathBuf>,
 }
 
-/// The contents of one request: accounts, or parts of their data. `origins` has the places in the
-/// file for each entry of `parts`: first that of the account, then that of each element.
+/// The contents of one request: parts of the data of one or more accounts.
+///
+/// `origins[i]` lists the file positions for `parts[i]`. The first is the position of the account,
+/// and the rest are the positions of the part's elements.
 #[derive(Debug, Default)]
 struct ImportBatch {
     parts: Vec<ImportPart>,
@@ -107,19 +114,21 @@ struct ImportRunReport {
     created_count: usize,
     existing_count: usize,
     /// Accounts that are not imported, because the node refuses them or their entry in the file is
-    /// invalid. An account without an address is named by its place in the file.
+    /// invalid. If an account has no address, its position in the file is stored instead.
     refused_accounts: HashSet<String>,
-    /// Accounts for which the files have data but no password, and whose passwords the node does
-    /// not check with an external service.
+    /// Accounts that are skipped because they have data in the files but no way to log in: the
+    /// files have no password for them, and the node has no external authentication service for
+    /// them.
     unclaimed_accounts: HashSet<String>,
-    /// Domains for which accounts without a password need no explanation: either the files have
-    /// passwords of other accounts of the domain, or the node does not serve the domain.
+    /// Domains that are exempt from the final warning that the files contain no passwords for a
+    /// domain. A domain is exempt if the files have a password for one of its accounts, or if the
+    /// node does not serve it.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
 
-/// Collects the data of one account at a time, and passes it to the worker that sends this account
-/// to the node.
+/// Collects the data of one account at a time, and passes it to the worker thread that is
+/// responsible for sending that account to the node.
 struct ImportDispatcher<'a> {
     worker_queues: Vec<(SyncSender<ImportBatch>, ImportBatch)>,
     current_account: Option<(ImportPart, Vec<ImportOrigin>, usize)>,
@@ -129,7 +138,7 @@ struct ImportDispatcher<'a> {
     waiting_bytes: usize,
     /// Accounts read so far, with the number of their archived messages.
     archived_counts: HashMap<String, u64>,
-    /// Accounts of which only data was read so far, but no password or keys.
+    /// Accounts for which data has been read, but no password or SCRAM keys yet.
     without_password: HashSet<String>,
     /// Chat rooms whose archives are left out, because the rooms themselves are not in the files.
     missing_rooms: HashSet<String>,
@@ -322,13 +331,14 @@ fn send_batches(
     Exit::Done
 }
 
-/// For each account, what the node has returned for its latest part: a ticket, and the times of the
-/// last messages. The next part of the account must contain both.
+/// Maps each account to the values that the node returned for the account's latest part. These are
+/// a ticket, which allows the import of the account to continue, and the times of the last imported
+/// messages. Both must be sent back with the account's next part.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending. Leaves out further parts of accounts that the node
-/// has refused. Adds to each other part what the node has returned for the previous part of the
-/// same account.
+/// Prepares the parts of a batch for sending. If the node has refused an account, its remaining
+/// parts are dropped. Every other part gets its account's entry from `tickets`, which holds the
+/// values that the node returned for the previous part.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,
@@ -461,8 +471,7 @@ impl<'a> ImportDispatcher<'a> {
         self.add_or_continue(element)
     }
 
-    /// Adds the data that was held back (`waiting`) to the data that is sent for the current
-    /// account.
+    /// Moves the elements that were held back in `waiting` into the parts of the current account.
     fn add_waiting(&mut self) -> Result<(), ImportFileError> {
         self.waiting_bytes = 0;
         std::mem::take(&mut self.waiting)
@@ -579,13 +588,15 @@ impl ImportRunReport {
         }
     }
 
-    /// Whether a part of an account was refused, so that its further parts are left out as well.
+    /// Whether the node has rejected an earlier part of this account. If so, the account's
+    /// remaining parts are not sent.
     fn is_left_out(&self, account: &str) -> bool {
         self.refused_accounts.contains(account) || self.unclaimed_accounts.contains(account)
     }
 
-    /// Records the node's result for one part of an account. `origins` says where the files have
-    /// the account, and then where they have each element of this part.
+    /// Records the node's result for one part of an account. The first entry of `origins` is the
+    /// file position of the account. The remaining entries are the positions of the part's
+    /// elements.
     fn record_result(&mut self, result: ImportResult, origins: &[ImportOrigin]) {
         let Some((first, element_origins)) = origins.split_first() else { return };
         if result.outcome != ImportOutcome::Unclaimed || result.is_foreign {
@@ -626,15 +637,16 @@ impl ImportRunReport {
         }
     }
 
-    /// Domains of which the files have accounts, but not a single password. The old server probably
-    /// let an external service check the passwords, so the operator is told to configure the
-    /// external service for this server as well.
+    /// Returns the domains for which the files contain accounts but no password at all. The old
+    /// server probably used an external authentication service for them, so the operator is told to
+    /// configure that service here too.
     fn domains_without_passwords(&self) -> BTreeSet<&str> {
         let domains = self.unclaimed_accounts.iter().map(|account| domain_of(account));
         domains.filter(|domain| !self.settled_domains.contains(*domain)).collect()
     }
 
-    /// Records that a file was read to its end. If nothing was found in it, reports that.
+    /// Called after a file has been read completely. Prints a warning, and adds it to the report,
+    /// if the file contained no records.
     fn record_file(&mut self, path: &Path, has_records: bool) {
         if !has_records {
             let line = format!("{}: no accounts, chat rooms or data of them", path.display());

@@ -1,5 +1,5 @@
-//! Converts those values in the SQL tables of MongooseIM whose format differs from ejabberd's:
-//! passwords, stored and archived messages, chat rooms and published items.
+//! Converts the values in MongooseIM's SQL tables that have a different format than in ejabberd:
+//! passwords, offline and archived messages, chat rooms and published items.
 
 use std::collections::HashMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -23,8 +23,8 @@ use crate::xmpp::stanza::Stanza;
 /// Length of the name of a hash function in `pass_details`, such as `===SHA1===`.
 const HASH_NAME_BYTES: usize = 10;
 
-/// The SCRAM keys in the column `pass_details` of the table `users`; empty if the column is not
-/// valid. It has one of these forms:
+/// Parses the SCRAM keys in the column `pass_details` of the table `users`. Returns an empty list
+/// if the value is not valid. The value has one of these forms:
 ///
 /// - `==MULTI_SCRAM==,ITERATIONS,===SHA1===SALT|STORED_KEY|SERVER_KEY,==SHA256==…`
 /// - `==SCRAM==,STORED_KEY,SERVER_KEY,SALT,ITERATIONS` (SHA-1; versions up to 3.6)
@@ -48,7 +48,7 @@ pub(super) fn password_keys(details: &str) -> Vec<Element> {
     hashes.split(',').filter_map(of_hash).collect()
 }
 
-/// The message in a row of `offline_message`. `None`: its XML or its time is not valid.
+/// The message in a row of `offline_message`. Returns `None` if its XML or its time is not valid.
 pub(super) fn stored_message(row: &SqlRow<'_>) -> Option<Element> {
     let message = Element::parse(row.text("packet").as_bytes(), CLIENT).ok()?;
     let message = match message.attribute("from") {
@@ -61,9 +61,10 @@ pub(super) fn stored_message(row: &SqlRow<'_>) -> Option<Element> {
     Some(offline_message(message, Some(stamp), &to))
 }
 
-/// The message in a row of `mam_muc_message`, which has the archives of chat rooms, or of
-/// `mam_message`, which has those of accounts. `owners`: the addresses of all accounts and rooms,
-/// by their ids in these tables. `None`: the owner of the archive is not among them.
+/// Reads an archived message from a row of `table`, which is either `mam_muc_message` (archives of
+/// chat rooms) or `mam_message` (archives of accounts). `owners` maps the ids in these tables to
+/// the addresses of accounts and rooms. Returns `None` if the owner of the archive is not in
+/// `owners`.
 pub(super) fn archived_message(
     table: &str,
     row: &SqlRow<'_>,
@@ -86,9 +87,9 @@ pub(super) fn archived_message(
     Some(ArchivedMessage { owner, micros, message })
 }
 
-/// Completes a message from the archive of `account` with its sender and recipient. MongooseIM
-/// stores only the address of the contact and the direction, in columns of `row`. `None`: the
-/// message or an address is not valid.
+/// Sets `from` and `to` on a message from the archive of `account`. They are derived from the
+/// columns of `row`, in which MongooseIM stores the contact's address and the direction of the
+/// message. Returns `None` if the message or an address is not valid.
 fn exchanged_message(message: &Element, account: &str, row: &SqlRow<'_>) -> Option<Element> {
     let account = BareJid::parse(account).ok()?;
     let contact = expand_address(row.text("remote_bare_jid"), &account);
@@ -103,9 +104,9 @@ fn exchanged_message(message: &Element, account: &str, row: &SqlRow<'_>) -> Opti
     Element::parse(&Stanza { from, to, ..message }.write(), CLIENT).ok()
 }
 
-/// Expands a bare address that MongooseIM has shortened in the archive of `account`. It is empty
-/// for the account itself, a local part for another account of the same domain, and `DOMAIN:NAME`
-/// for other domains.
+/// Expands a bare address that MongooseIM has shortened in the archive of `account`. The short form
+/// is empty for the account itself. For another account of the same domain, it is the local part.
+/// For an address in another domain, it is `DOMAIN:NAME`.
 fn expand_address(short: &str, account: &BareJid) -> String {
     match short.split_once(':') {
         Some(("", "")) => account.domain().to_owned(),
@@ -118,10 +119,11 @@ fn expand_address(short: &str, account: &BareJid) -> String {
     }
 }
 
-/// The rows of `mam_config` that belong to one account: pairs of an address and a letter.
+/// One account's archive preferences, as rows of `mam_config`. Each row has an address and a letter
+/// that says when to archive: `A` (always), `N` (never) or `R` (roster contacts only).
 pub(super) type PreferenceRows = Vec<(String, String)>;
 
-/// Converts archive preferences. The row without an address has the default.
+/// Converts archive preferences. The row with an empty address holds the default policy.
 pub(super) fn archive_preferences(rows: PreferenceRows) -> Element {
     let default = rows.iter().find(|(address, _)| address.is_empty());
     let default = match default.map(|(_, letter)| letter.as_str()) {
@@ -133,8 +135,8 @@ pub(super) fn archive_preferences(rows: PreferenceRows) -> Element {
     preferences_element(default, exceptions.map(|(address, letter)| (address, letter == "A")))
 }
 
-/// The message in the column `message` of an archive: by default a compressed Erlang term,
-/// otherwise XML. `None`: the message is not valid.
+/// Parses the column `message` of an archive table. MongooseIM stores a compressed Erlang term
+/// there by default, but can also store XML. Returns `None` if the message is not valid.
 fn archived_element(stored: &str) -> Option<Element> {
     let bytes = match stored.strip_prefix("\\x") {
         Some(digits) => decode_hex(digits)?,
@@ -148,8 +150,9 @@ fn archived_element(stored: &str) -> Option<Element> {
     Element::parse(&text, CLIENT).ok()
 }
 
-/// Writes XML that is stored as an Erlang term: `{xmlel, NAME, ATTRIBUTES, CHILDREN}`, or text as
-/// `{xmlcdata, TEXT}` or `{xmlcdata, TEXT, STYLE}`. `None`: the term is neither.
+/// Converts an Erlang term to XML and appends it to `out`. An element is stored as
+/// `{xmlel, NAME, ATTRIBUTES, CHILDREN}`. Text is stored as `{xmlcdata, TEXT}` or
+/// `{xmlcdata, TEXT, STYLE}`. Returns `None` for any other term.
 fn write_xml(node: &ErlangTerm, out: &mut Vec<u8>) -> Option<()> {
     match node.parts() {
         [kind, name, attributes, children] if kind.text() == Some("xmlel") => {
@@ -169,8 +172,8 @@ fn write_xml(node: &ErlangTerm, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Combines the options in a row of `muc_rooms` and the affiliations of the room into one term, as
-/// ejabberd writes it. `None`: the options cannot be read.
+/// Converts a room's options (from `muc_rooms`) and its affiliations into the single term that
+/// ejabberd would store for the room. Returns `None` if the options cannot be parsed.
 pub(super) fn room_options(options: &str, affiliations: Vec<ErlangTerm>) -> Option<ErlangTerm> {
     let pair = |name: String, value| ErlangTerm::Tuple(vec![ErlangTerm::Word(name), value]);
     let value = |value| match value {
@@ -183,7 +186,7 @@ pub(super) fn room_options(options: &str, affiliations: Vec<ErlangTerm>) -> Opti
     Some(ErlangTerm::List(options.chain([affiliations]).collect()))
 }
 
-/// The affiliation in a row of `muc_room_aff`, as ejabberd writes it.
+/// Converts a row of `muc_room_aff` to an affiliation in ejabberd's format.
 pub(super) fn affiliation(row: &SqlRow<'_>) -> ErlangTerm {
     let word = match row.text("aff") {
         "1" => "owner",

@@ -27,13 +27,15 @@ const INCLUDE: &str = "http://www.w3.org/2001/XInclude";
 /// Maximum depth of files that include other files.
 const INCLUDES_MAX: usize = 4;
 
-/// Maximum depth of elements: more than any server accepts from a client.
+/// Maximum nesting depth of elements. It is higher than any server accepts from a client.
 const DEPTH_MAX: usize = 256;
 
-/// Maximum number of bytes of text in one element: more than any server accepts from a client.
+/// Maximum number of bytes of text in one element. It is larger than any server accepts from a
+/// client.
 const ELEMENT_BYTES_MAX: usize = 8 << 20;
 
-/// Where in a document of XEP-0227 the reader is: the element whose children it reads.
+/// The reader's position in an XEP-0227 document, given as the element whose children are being
+/// read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PieLevel {
     /// No element: the start of the file.
@@ -98,8 +100,8 @@ struct PieReader {
     include_depth: usize,
 }
 
-/// What follows in the current element: the start tag of a child, or the end of the element.
-/// `is_empty`: the child has no content and no end tag, as in `<a/>`.
+/// The next thing inside the current element: either the start tag of a child, or the element's
+/// end. `is_empty` is true if the child is self-closing, as in `<a/>`.
 enum NextChild {
     Element { element: Element, is_empty: bool },
     End,
@@ -196,8 +198,8 @@ impl PieReader {
         })
     }
 
-    /// Reads the rest of an element after its start tag. `is_empty`: there is no rest, as in
-    /// `<a/>`.
+    /// Reads the content and the end tag of the element whose start tag is `start`. If `is_empty`
+    /// is true, the tag was self-closing (`<a/>`) and nothing is read.
     fn read_element(&mut self, start: Element, is_empty: bool) -> Result<Element, ImportFileError> {
         if is_empty {
             return Ok(start);
@@ -230,8 +232,8 @@ impl PieReader {
         }
     }
 
-    /// Skips the rest of an element after its start tag. `is_empty`: there is no rest, as in
-    /// `<a/>`.
+    /// Skips the content and the end tag of an element whose start tag has just been read. If
+    /// `is_empty` is true, the tag was self-closing (`<a/>`) and nothing is skipped.
     fn skip_element(&mut self, is_empty: bool) -> Result<(), ImportFileError> {
         let mut depth = usize::from(!is_empty);
         while depth > 0 {
@@ -244,8 +246,8 @@ impl PieReader {
         Ok(())
     }
 
-    /// Reads the children of the current element, which `level` names, and passes their data to
-    /// `sink`.
+    /// Reads the children of the current element, and passes their data to `sink`. `level` says
+    /// which element the current one is.
     fn read_children(
         &mut self,
         level: &PieLevel,
@@ -305,8 +307,8 @@ impl PieReader {
         if is_empty { Ok(()) } else { self.read_children(level, sink) }
     }
 
-    /// Reads a child of `<user/>` after its start tag, and passes it to `sink`; long lists entry by
-    /// entry.
+    /// Reads the rest of a child of `<user/>`, whose start tag is `start`, and passes it to `sink`.
+    /// A list, such as a roster or an archive, is passed one entry at a time.
     fn read_account_data(
         &mut self,
         start: Element,
@@ -371,7 +373,7 @@ impl PieReader {
     }
 
     /// Reads a file that another one includes. Its elements are handled as if they stood in place
-    /// of the `<include/>`. `level`: the element that contains the `<include/>`.
+    /// of the `<include/>`. `level` is the element that contains the `<include/>`.
     fn read_as_included(
         &mut self,
         level: &PieLevel,

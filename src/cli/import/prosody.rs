@@ -36,18 +36,18 @@ const PEP_PREFIX: &str = "pep_";
 /// Character between the namespace and the name of an attribute in Prosody's files.
 const NS_DIVIDER: char = '\u{1}';
 
-/// The stores of accounts that are read and contain single values, such as a contact in a roster.
+/// The imported stores that hold one Lua table per account, such as the account's roster.
 pub(super) const ACCOUNT_VALUES: [&str; 8] =
     ["accounts", "roster", "vcard", "private", "blocklist", "privacy", "pep", "archive_prefs"];
 
-/// The stores of accounts that are read and contain lists of messages.
+/// The imported stores that hold a list of messages per account.
 const ACCOUNT_LISTS: [&str; 2] = ["offline", "archive"];
 
 /// The store with the archives of chat rooms.
 pub(super) const ROOM_ARCHIVES: &str = "muc_log";
 
-/// Stores that are not imported, each with the reason for the import's report. Stores that only
-/// matter while Prosody runs are missing here, and are skipped without a report.
+/// Stores that are not imported, each with the reason that the import report gives. Stores that
+/// hold only runtime state are not listed here, and are skipped silently.
 pub(super) const LEFT_STORES: [(&str, &str); 3] = [
     ("cloud_notify", "clients register again for push notifications"),
     ("uploads", "uploaded files are not supported"),
@@ -92,9 +92,9 @@ pub(super) fn read_all(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), Imp
     host_folders(path).try_for_each(|path| read_host(&path, sink))
 }
 
-/// The local part of an account's or room's address, decoded from the name of its file; `None` if
-/// the name is not valid. A dot in the local part is written as `%2e`, so a real dot starts the
-/// file extension.
+/// Decodes the local part of an account's or room's address from its file name. Returns `None` if
+/// the name is not valid. Prosody writes a dot in the local part as `%2e`, so a literal dot always
+/// starts the file extension.
 fn decoded_name(path: &Path) -> Option<String> {
     decode_percent(path.file_stem()?.to_str()?).map(String::from)
 }
@@ -161,8 +161,9 @@ fn read_host(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileErr
     Ok(())
 }
 
-/// Finds the accounts of a host. An account has a file with the same name in each store. The result
-/// has this name without its extension, and the path of one of the files.
+/// Finds the accounts of a host by listing the files in its stores. An account's files have the
+/// same name in every store. The result maps this name, without the extension, to the path of one
+/// of the account's files.
 fn account_files(host_folder: &Path) -> BTreeMap<String, PathBuf> {
     let mut accounts = BTreeMap::new();
     let stores = ACCOUNT_VALUES.iter().chain(&ACCOUNT_LISTS);
@@ -185,8 +186,8 @@ struct ProsodyAccount<'a, 'b> {
     sink: &'a mut ImportSink<'b>,
 }
 
-/// Reads a file with one table. `None` if there is no file, or no valid table in it. A syntax error
-/// is reported to `sink`.
+/// Reads a file that contains one Lua table. Returns `None` if the file does not exist or contains
+/// no valid table. A syntax error is also reported to `sink`.
 fn read_table(path: &Path, sink: &mut ImportSink<'_>) -> Result<Option<LuaTable>, ImportFileError> {
     if !path.exists() {
         return Ok(None);
@@ -323,10 +324,12 @@ impl ProsodyListEntry {
         matches!(store, "offline" | "archive" | ROOM_ARCHIVES) || store.starts_with(PEP_PREFIX)
     }
 
-    /// Converts an entry in a store of the account or chat room `jid` to XEP-0227.
-    /// `shows_addresses`: whether `jid` is a chat room whose occupants see each other's real
-    /// addresses. `None`: the store is not supported, or an archived message is not valid or has no
-    /// time.
+    /// Converts this entry to XEP-0227. `store` is the store that it comes from, and `jid` is the
+    /// account or chat room that owns it. `shows_addresses` says whether `jid` is a non-anonymous
+    /// chat room.
+    ///
+    /// Returns `None` if the store is not supported. Also returns `None` for an archived message
+    /// that is invalid or has no timestamp.
     pub(super) fn into_element(
         self,
         store: &str,
@@ -340,8 +343,8 @@ impl ProsodyListEntry {
             }
             "archive" | ROOM_ARCHIVES => {
                 let id = self.key.unwrap_or_default();
-                // Prosody adds the sender's address only if the room shows it. In other rooms, the
-                // sender has put the address into the message, and it may be any. Prosody does not
+                // Prosody adds the sender's address only in non-anonymous rooms. In other rooms,
+                // any such address was put there by the sender and may be forged. Prosody does not
                 // return it to clients either.
                 let message = match store == ROOM_ARCHIVES && !shows_addresses {
                     true => without_sender_address(self.stanza)?,
@@ -360,8 +363,8 @@ impl ProsodyListEntry {
     }
 }
 
-/// The records with which the data of an account begins: its address with its password, and its
-/// SCRAM keys. `account` is its table in the store `accounts`.
+/// Returns the first records of an account: one with its address and password, and one with its
+/// SCRAM keys if it has any. `account` is the account's table in the store `accounts`.
 pub(super) fn account_records(jid: String, account: &LuaTable) -> Vec<ImportRecord> {
     let password = account.get("password").and_then(LuaValue::text).map(ToOwned::to_owned);
     let keys = scram_credentials(account).map(ImportRecord::Data);
@@ -441,8 +444,9 @@ fn encode_store(name: &str) -> String {
     name.bytes().map(part).collect()
 }
 
-/// The SCRAM keys that Prosody stores with `authentication = "internal_hashed"`: the keys in
-/// hexadecimal, the salt as plain text. `None`: they are missing or not valid.
+/// Converts the SCRAM keys that Prosody stores with `authentication = "internal_hashed"`. Prosody
+/// writes the keys in hexadecimal and the salt as plain text. Returns `None` if the keys are
+/// missing or not valid.
 fn scram_credentials(account: &LuaTable) -> Option<Element> {
     let text = |name: &str| account.get(name).and_then(LuaValue::text);
     let stored = decode_hex(text("stored_key")?)?;
@@ -460,8 +464,8 @@ fn scram_credentials(account: &LuaTable) -> Option<Element> {
     )
 }
 
-/// Converts a stanza of Prosody: a table with `name`, `attr` and the list of its contents. `None`:
-/// the table is not valid.
+/// Converts a stanza from Prosody's format, which is a table with `name`, `attr` and a list of
+/// children. Returns `None` if the table is not valid.
 fn stanza_element(table: &LuaTable) -> Option<Element> {
     table_element(table, CLIENT, true)
 }
@@ -515,7 +519,8 @@ fn active_privacy_list(table: &LuaTable) -> Option<Element> {
     Some(Element::new("query", PRIVACY).child(default).child(list))
 }
 
-/// Converts the archive preferences of an account. `true` means that messages are archived.
+/// Converts the archive preferences of an account. In `table`, the value `true` means that messages
+/// are archived.
 fn archive_preferences(table: &LuaTable) -> Element {
     let default = match table.common_value() {
         Some(LuaValue::Boolean(true)) => ArchivePolicy::Always,
@@ -536,8 +541,8 @@ pub(super) fn storage_time(seconds: f64) -> Option<String> {
     Some(utc(UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).unwrap_or_default())?))
 }
 
-/// Adds the recipient `to` and the time of storage to an offline message. Those that the message
-/// already has stay as they are.
+/// Adds the recipient `to` and a `<delay/>` element with the time `stamp` to an offline message. An
+/// existing `to` attribute or `<delay/>` element is kept.
 pub(super) fn offline_message(message: Element, stamp: Option<String>, to: &str) -> Element {
     let message = if message.attribute("to").is_some() { message } else { message.attr("to", to) };
     let has_delay = message.find("delay", DELAY).is_some();
@@ -575,8 +580,8 @@ fn node_form(options: &LuaTable) -> Element {
     })
 }
 
-/// Whether all occupants of a chat room see each other's real addresses. `room`: its table in the
-/// store `config`.
+/// Whether all occupants of a chat room see each other's real addresses. `room` is the room's table
+/// in the store `config`.
 pub(super) fn shows_addresses(room: &LuaTable) -> bool {
     let whois = room.get("_data").and_then(|data| data.table()?.get("whois")?.text());
     whois == Some("anyone")
