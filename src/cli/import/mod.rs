@@ -336,8 +336,8 @@ fn send_batches(
 /// messages. Both must be sent back with the account's next part.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending. If the node has refused an account, its remaining
-/// parts are dropped. Every other part gets its account's entry from `tickets`, which holds the
+/// Prepares the parts of a batch for sending. If the node has refused an account, its later parts
+/// are dropped. Each part that is sent gets its account's entry from `tickets`, which holds the
 /// values that the node returned for the previous part.
 fn parts_to_send(
     parts: Vec<ImportPart>,
