@@ -57,14 +57,15 @@ pub async fn run(admin: &Admin, request: AbuseRequest) -> ControlResponse {
     }
 }
 
-/// Formats the duration of a block for the end of a sentence: ` for 2h`. Empty if the block does
-/// not end by itself.
+/// Formats the duration of a block as text to append to a sentence, such as ` for 2h`. Returns an
+/// empty string if the block has no time limit.
 pub(super) fn duration_text(duration: Option<Span>) -> String {
     duration.map_or_else(String::new, |duration| format!(" for {duration}"))
 }
 
-/// Blocks a server, an account on another server, or an address or network of clients. The block
-/// ends after `duration`; `None`: only when it is removed. Returns the parsed `target`.
+/// Blocks `target`: a server, an account on another server, or the IP address or network of
+/// clients. The block ends after `duration`. If `duration` is `None`, the block lasts until it is
+/// removed. Returns the parsed `target`.
 ///
 /// # Errors
 ///
@@ -122,9 +123,9 @@ impl From<StoredAbuseReport> for AbuseReportInfo {
     }
 }
 
-/// Returns a page of at most `limit` reports, the oldest first, beginning with the id `from`;
-/// empty: with the oldest report. Also returns the id with which the next page begins; `None`: this
-/// is the last page.
+/// Returns a page of at most `limit` reports, oldest first. The page starts at the report with the
+/// id `from`, or at the oldest report if `from` is empty. Also returns the id at which the next
+/// page starts, or `None` if this is the last page.
 ///
 /// # Errors
 ///

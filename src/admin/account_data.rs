@@ -30,8 +30,8 @@ use crate::xmpp::stanza::Stanza;
 /// node.
 const VCARD_BYTES_MAX: usize = 256 << 10;
 
-/// Parses `text`, the address of an account, and checks that the account exists. If not, returns
-/// the error response for the operator.
+/// Parses `text` as the bare JID of an account, and checks that the account exists. If either step
+/// fails, returns the error response for the operator.
 fn existing_account(admin: &Admin, text: &str) -> Result<BareJid, ControlResponse> {
     let jid = parse_bare_jid(text)?;
     match admin.modules.accounts.exists(&jid) {
@@ -41,7 +41,7 @@ fn existing_account(admin: &Admin, text: &str) -> Result<BareJid, ControlRespons
     }
 }
 
-/// Lists the roster of an account, including pending subscription requests. `text`: the account's
+/// Lists the roster of an account, including pending subscription requests. `text` is the account's
 /// bare JID.
 pub fn list_roster(admin: &Admin, text: &str) -> ControlResponse {
     let contacts = existing_account(admin, text).map(|jid| admin.modules.contacts.all(&jid));
@@ -129,7 +129,7 @@ async fn try_add_contact(
     Ok(response)
 }
 
-/// Checks that a contact's name and groups keep to the limits of rosters, and have only characters
+/// Checks that a contact's name and groups are within the roster limits and contain only characters
 /// that XML allows. The error says what is wrong.
 pub(super) fn check_roster_item(limits: &Config, item: &RosterItem) -> Result<(), String> {
     let bytes_max = limits.roster_name_bytes_max;

@@ -47,8 +47,9 @@ pub async fn unban(admin: &Admin, account: &str) -> ControlResponse {
     }
 }
 
-/// Response of a command that has changed `account`. On success, the text consists of the address,
-/// `what` (for example "has a new password"), and the number of nodes that have stored the change.
+/// Builds the response to a command that changes `account`. On success, the response text consists
+/// of the account's address, the phrase `what` (for example "has a new password"), and the number
+/// of nodes that have stored the change.
 fn change_response(
     result: Result<AccountCommandDone, ActionError>,
     account: &str,
@@ -68,9 +69,11 @@ fn normalize(account: &str) -> String {
     accounts::parse_account(account).map_or_else(|_| account.to_owned(), |jid| jid.to_string())
 }
 
-/// Lists a page of accounts, beginning with the address `from`; empty: the first page. The other
-/// arguments restrict the list to one domain, to accounts that have been offline for at least the
-/// time `inactive`, and to accounts that lack keys for SCRAM-SHA-512.
+/// Lists a page of accounts. The page starts at the address `from`, which is empty for the first
+/// page. The other arguments are optional filters:
+/// - `domain` selects the accounts of one domain.
+/// - `inactive` selects accounts that have been offline for at least that long.
+/// - `lacks_sha512_keys` selects accounts that have no keys for SCRAM-SHA-512.
 pub async fn list(
     admin: &Admin,
     from: String,
@@ -86,8 +89,10 @@ pub async fn list(
     }
 }
 
-/// Counts accounts. The arguments restrict the count to one domain, to accounts that have been
-/// offline for at least the time `inactive`, and to accounts that lack keys for SCRAM-SHA-512.
+/// Counts accounts. The arguments are optional filters:
+/// - `domain` selects the accounts of one domain.
+/// - `inactive` selects accounts that have been offline for at least that long.
+/// - `lacks_sha512_keys` selects accounts that have no keys for SCRAM-SHA-512.
 pub async fn count(
     admin: &Admin,
     domain: Option<String>,
@@ -130,7 +135,8 @@ pub async fn check_password(admin: &Admin, account: &str, password: &str) -> Con
     }
 }
 
-/// Lists a page of banned accounts, beginning with the address `from`; empty: the first page.
+/// Lists a page of banned accounts. The page starts at the address `from`, which is empty for the
+/// first page.
 pub fn list_banned(admin: &Admin, from: &str) -> ControlResponse {
     let info = |(account, ban): (String, crate::session_manager::accounts::AccountBan)| {
         BannedAccount { account, since: utc(ban.since()), reason: ban.reason }
@@ -143,8 +149,8 @@ pub fn list_banned(admin: &Admin, from: &str) -> ControlResponse {
     }
 }
 
-/// Sends a command that changes an account to the account's home node, the only node that may
-/// change it. Returns the result.
+/// Sends `command` to the account's home node, and returns the result. The home node is the only
+/// node that may change the account.
 pub async fn send_command(
     admin: &Admin,
     account: &BareJid,

@@ -11,11 +11,12 @@ use crate::xmpp::date::utc;
 /// A certificate that the cluster orders by ACME.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AcmeCertificateInfo {
-    /// The domain of the certificate; an internationalised one in its ASCII form (`xn--`).
+    /// The domain of the certificate. An internationalised domain is given in its ASCII form
+    /// (`xn--`).
     pub domain: String,
     /// All domain names that the certificate covers once it is issued.
     pub names: Vec<String>,
-    /// When the present certificate expires, as XEP-0082 writes it; null if there is none yet.
+    /// When the present certificate expires, as an XEP-0082 timestamp; null if there is none yet.
     pub ends: Option<String>,
     /// Why the last order failed, and what to do; null if it did not fail.
     pub error: Option<String>,
@@ -59,8 +60,8 @@ impl AcmeCertificateInfo {
     }
 }
 
-/// The certificates that the cluster orders by ACME. Also empty if the store cannot be read; the
-/// status reports a failed store separately.
+/// Lists the certificates that the cluster orders by ACME. Returns an empty list if the store
+/// cannot be read, because the cluster status reports that failure separately.
 pub(super) fn list(admin: &Admin) -> Vec<AcmeCertificateInfo> {
     admin.acme.statuses().unwrap_or_default().into_iter().map(Into::into).collect()
 }

@@ -20,7 +20,7 @@ use crate::util::unix_time::now_millis;
 /// Interval between two samples of this node's counters of stanzas and logins.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Number of samples of the counters from one count of the sessions to the next.
+/// Sessions are counted less often than the counters are sampled: once per this many samples.
 const SESSION_COUNT_EVERY: u32 = 2;
 
 /// Maximum number of samples in memory. They span one minute: 13 samples have 12 intervals.
@@ -112,8 +112,8 @@ impl Admin {
     }
 }
 
-/// How much work waits on this node: the name of each queue, and the number of its unfinished
-/// items.
+/// Returns the name of each work queue on this node, with the number of unfinished items in that
+/// queue.
 pub(super) fn queue_lengths(admin: &Admin) -> [(&'static str, usize); 5] {
     let UnfinishedWork {
         accounts,
@@ -131,9 +131,9 @@ pub(super) fn queue_lengths(admin: &Admin) -> [(&'static str, usize); 5] {
     ]
 }
 
-/// Records this node's counters every `SAMPLE_INTERVAL`, and less often the number of sessions on
-/// each node. Logs when this machine is about to run out of disk space, memory or file descriptors.
-/// Never returns.
+/// Samples this node's counters every `SAMPLE_INTERVAL`. At a longer interval, it also records the
+/// number of sessions on each node. Logs a warning when this machine is about to run out of disk
+/// space, memory or file descriptors. Never returns.
 pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -160,8 +160,9 @@ pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
     }
 }
 
-/// Asks the other nodes for their session histories. Adds the longest one to the history of this
-/// node, which is empty after a restart. Returns whether any node has answered.
+/// Restores the history of session counts, which this node loses when it restarts. Asks the other
+/// nodes for their histories, and prepends the older samples of the longest one to this node's
+/// history. Returns whether any node answered.
 async fn adopt_longest_history(admin: &Admin) -> bool {
     let first = |history: &SessionHistory| history.day.first().map_or(u64::MAX, |first| first.at);
     let reports = request_reports(admin, WITH_HISTORY).await;

@@ -12,16 +12,16 @@ use crate::admin::gone_nodes::GoneNode;
 use crate::admin::machine::MachineResources;
 use crate::admin::node_report::NodeReport;
 
-/// There is an alarm if less than this share of a disk is free, in percent. The same value is in
-/// `config/alerts.yml`.
+/// An alarm is raised if less than this percentage of a disk is free. `config/alerts.yml` uses the
+/// same value.
 const DISK_FREE_MIN: u64 = 10;
 
-/// There is an alarm if more than this share of the file descriptors is in use, in percent. The
-/// same value is in `config/alerts.yml`.
+/// An alarm is raised if more than this percentage of the file descriptors is in use.
+/// `config/alerts.yml` uses the same value.
 const DESCRIPTORS_USED_MAX: u64 = 80;
 
-/// There is an alarm if less than this share of the memory is available, in percent. The same value
-/// is in `config/alerts.yml`.
+/// An alarm is raised if less than this percentage of the memory is available. `config/alerts.yml`
+/// uses the same value.
 const MEMORY_AVAILABLE_MIN: u64 = 5;
 
 /// A problem that an operator has to solve.
@@ -31,8 +31,9 @@ pub struct Alarm {
     /// Whether people cannot use the service, or soon will not be able to. Other alarms can wait
     /// for working hours.
     pub is_critical: bool,
-    /// Whether the alarm may be false, because the nodes reported at different times. Such an alarm
-    /// needs attention only if it lasts for more than some seconds.
+    /// Whether this may be a false alarm, caused by comparing reports that the nodes made at
+    /// slightly different times. Such an alarm needs attention only if it lasts longer than a few
+    /// seconds.
     pub may_pass: bool,
     /// Names of the nodes that have the problem, separated by commas; empty if the problem does not
     /// concern particular nodes.
@@ -51,10 +52,13 @@ impl Alarm {
     }
 }
 
-/// All alarms: critical alarms first, and among equally urgent alarms the oldest first. `faults`:
-/// alarms about differences between the nodes. `gone`: nodes that belong to the cluster but are not
-/// connected. `certificates`: faults of certificates. `ordered`: the certificates that the cluster
-/// orders by ACME.
+/// Collects all alarms of the cluster. Critical alarms come first, and alarms of equal urgency are
+/// sorted oldest first. The alarms come from these sources:
+/// - `faults` are the alarms that were found by comparing the nodes' reports.
+/// - `gone` are the nodes that belong to the cluster but are not connected.
+/// - `certificates` are the faults of TLS certificates.
+/// - `ordered` are the certificates that the cluster orders by ACME.
+/// - `reports` are the nodes' reports about their own state.
 pub(super) fn all<'a>(
     faults: Vec<Alarm>,
     gone: &[GoneNode],
@@ -122,8 +126,8 @@ fn resource_alarms(node: &str, machine: &MachineResources) -> Vec<Alarm> {
 /// Logs each alarm of this machine once, when it begins.
 #[derive(Debug, Default)]
 pub(super) struct MachineAlarmLog {
-    /// The alarms that were logged and still last. Each is identified by its [`Alarm::cure`],
-    /// because the numbers in [`Alarm::words`] change.
+    /// The alarms that have been logged and are still active. Each is identified by its advice text
+    /// ([`Alarm::cure`]), because its description ([`Alarm::words`]) contains numbers that change.
     cures: BTreeSet<String>,
 }
 
@@ -140,7 +144,8 @@ impl MachineAlarmLog {
     }
 }
 
-/// One alarm for each configured seed of a node (`[cluster] seeds`) that does not answer.
+/// Returns one alarm for each seed address that the reporting node cannot reach. Seeds are the
+/// addresses of other nodes that are configured in `[cluster] seeds`.
 pub(super) fn seed_alarms(report: &NodeReport) -> Vec<Alarm> {
     let name = &report.name;
     let alarm = |(seed, why): &(String, String)| {
@@ -182,8 +187,8 @@ fn descriptor_alarm(node: &str, machine: &MachineResources) -> Option<Alarm> {
     (used > DESCRIPTORS_USED_MAX).then(|| Alarm::new(node, words, cure))
 }
 
-/// `part` in percent of `whole`, a size such as that of the disk. `None` if `whole` is 0, which
-/// means that the size is unknown.
+/// Returns `part` as a percentage of `whole`. Returns `None` if `whole` is 0, which means that the
+/// total (such as the size of the disk) is unknown.
 fn percent(part: u64, whole: u64) -> Option<u64> {
     part.saturating_mul(100).checked_div(whole)
 }

@@ -1,8 +1,9 @@
-//! Tokens of the HTTP API. A token allows what its scopes say, until it expires. The hashes of all
-//! tokens are in durable rows, so every node accepts every token.
+//! Tokens of the HTTP API. A token grants a set of permissions (scopes) until it expires. The
+//! hashes of all tokens are stored in rows that are replicated to all nodes, so every node accepts
+//! every token.
 //!
-//! The rows are in the settings table, because nodes with an older version, which does not know API
-//! tokens, keep unknown rows in that table.
+//! The rows are in the settings table, because nodes that run an older version without API tokens
+//! preserve unknown rows in that table.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -36,8 +37,9 @@ const ID_BYTES: usize = 6;
 /// hash, so the hash needs no salt and no iterations.
 const SECRET_BYTES: usize = 32;
 
-/// Maximum number of tokens. When it is reached, a new token replaces all expired ones. If none has
-/// expired, no token can be created. Unmeasured default: more than an operator has scripts.
+/// Maximum number of stored tokens. At this limit, creating a token first removes all expired
+/// tokens, and fails if none has expired. This is an unmeasured default, chosen to be higher than
+/// the number of scripts that an operator normally has.
 const TOKENS_MAX: usize = 1_000;
 
 /// Maximum length of a token's name in bytes.
@@ -123,7 +125,7 @@ struct StoredApiToken {
     /// SHA-256 of the secret.
     secret_hash: Vec<u8>,
     name: String,
-    /// Names of scopes; unknown ones, from newer versions, grant nothing.
+    /// Names of the token's scopes. An unknown name, written by a newer version, grants nothing.
     scopes: Vec<String>,
     /// When the token was created, in seconds since 1970.
     created: u64,
@@ -140,9 +142,9 @@ pub struct ApiTokenInfo {
     pub name: String,
     /// Names of the token's scopes.
     pub scopes: Vec<String>,
-    /// When the token was created, as XEP-0082 writes it.
+    /// When the token was created, as an XEP-0082 timestamp.
     pub made: String,
-    /// When the token expires, as XEP-0082 writes it.
+    /// When the token expires, as an XEP-0082 timestamp.
     pub ends: String,
     /// Whether the token has expired.
     pub has_ended: bool,
@@ -193,8 +195,8 @@ impl StoredApiToken {
     }
 }
 
-/// Creates a token, and returns it as clients send it. It cannot be shown again, because only a
-/// hash of its secret is stored.
+/// Creates a token, and returns the string that clients must send with their requests. This string
+/// cannot be retrieved later, because only a hash of the token's secret is stored.
 ///
 /// # Errors
 ///
@@ -307,7 +309,8 @@ impl StoredApiToken {
     }
 }
 
-/// Splits a token into its id and its secret. `None`: the text does not have the form of a token.
+/// Splits a token into its id and its secret. Returns `None` if the text is not a well-formed
+/// token.
 fn split_token(token: &str) -> Option<(&str, &str)> {
     let (id, secret) = token.strip_prefix(PREFIX)?.split_once('_')?;
     let is_id = id.len() == 2 * ID_BYTES && id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -318,7 +321,7 @@ fn row_key(id: &str) -> Vec<u8> {
     key_of(SETTING_NAME, id.as_bytes())
 }
 
-/// Formats a time, in seconds since 1970, as XEP-0082 writes it.
+/// Formats a time, in seconds since 1970, as an XEP-0082 timestamp.
 pub(super) fn format_timestamp(seconds: u64) -> String {
     utc(system_time(Duration::from_secs(seconds)))
 }

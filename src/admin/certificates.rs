@@ -21,8 +21,8 @@ use crate::util::unix_time::since_1970;
 use crate::xmpp::date::utc;
 use crate::xmpp::jid::Domain;
 
-/// Certificates that expire within this time are reported. Automatic renewal takes place a month
-/// before expiry, so it must have failed for these certificates.
+/// A certificate that expires within this time is reported as a fault. Automatic renewal normally
+/// happens a month before expiry, so it must have failed if so little time is left.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// Interval at which a node checks its certificates.
@@ -55,20 +55,21 @@ pub struct CertificateWatch {
     domains: Vec<Domain>,
     /// Trusted certificate authorities of this system; read at the first use.
     roots: OnceLock<Roots>,
-    /// The certificate files whose remaining validity the metrics show. If a file is no longer in
-    /// use, the next update of the metrics sets its value to NaN, so that it raises no alarm.
+    /// The certificate files that currently have a metric for their remaining validity. When one of
+    /// these files is no longer in use, the next update sets its metric to NaN, so that the stale
+    /// value does not trigger an alert.
     files_in_metric: Mutex<BTreeSet<String>>,
 }
 
 impl CertificateWatch {
-    /// The file with the certificate that clients of this domain get. `None`: there is no
-    /// certificate for them.
+    /// Returns the path of the certificate file that is presented to clients of `domain`. Returns
+    /// `None` if there is no certificate for that domain.
     pub(super) fn file_for(&self, domain: &str) -> Option<String> {
         self.certificates.certificate_for(domain).map(|(path, _)| path.display().to_string())
     }
 
-    /// Creates the watch for the given certificates. `domains`: the domains of this server, which
-    /// the certificates must cover.
+    /// Creates a checker for `certificates`. `domains` are this server's domains, which the
+    /// certificates must cover.
     pub fn new(certificates: Arc<Certificates>, domains: Vec<Domain>) -> Self {
         Self { certificates, domains, roots: OnceLock::new(), files_in_metric: Mutex::default() }
     }
@@ -97,8 +98,9 @@ impl CertificateWatch {
         faults
     }
 
-    /// Finds the faults of the certificate in the file `path`, which contains `chain`. Returns each
-    /// as a text for operators, with `true` if the fault is that the certificate has expired.
+    /// Finds the faults of the certificate `chain`, which was read from the file `path`. Returns
+    /// each fault as a message for operators and a flag. The flag is `true` if the fault is that
+    /// the certificate has expired.
     fn chain_faults(
         &self,
         path: &Path,
@@ -143,12 +145,13 @@ impl CertificateWatch {
         faults
     }
 
-    /// Whether an intermediate certificate is missing from the file with this `chain`. This can be
-    /// found out only if the last certificate in the file names the URL of its issuer's
-    /// certificate, as those of public authorities usually do.
+    /// Whether `chain` lacks an intermediate certificate. This can be detected only if the last
+    /// certificate in the chain contains the URL of its issuer's certificate, as certificates from
+    /// public authorities usually do.
     ///
-    /// `at`: a time at which the certificate is valid. With the current time, an expired
-    /// certificate would fail the check for another reason.
+    /// The chain is verified as of the time `at`, which must be within the certificate's validity
+    /// period. The current time is not used, because an expired certificate would then fail
+    /// verification for an unrelated reason.
     fn lacks_intermediate(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
         let Some(Ok((_, last))) = chain.last().map(|last| parse_x509_certificate(last)) else {
             return false;
@@ -165,8 +168,8 @@ impl CertificateWatch {
                 == Err(S2sCertificateError::UntrustedIssuer)
     }
 
-    /// Finds the domains whose clients get a certificate that is valid only for other names.
-    /// Returns one fault for each certificate.
+    /// Finds the domains that are served with a certificate that does not cover them. Returns one
+    /// fault for each such certificate.
     fn uncovered_domains(&self) -> Vec<CertificateFault> {
         let mut uncovered: BTreeMap<PathBuf, Vec<&str>> = BTreeMap::new();
         for domain in &self.domains {
@@ -236,7 +239,8 @@ impl CertificateWatch {
     }
 }
 
-/// First second of a certificate's validity, and the first second after it. `None`: the certificate
+/// Returns the start and the end of a certificate's validity period. The end is exclusive: it is
+/// the first second in which the certificate is no longer valid. Returns `None` if the certificate
 /// cannot be parsed.
 fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
@@ -260,8 +264,8 @@ fn names_issuer_url(certificate: &X509Certificate<'_>) -> bool {
     })
 }
 
-/// Lists each fault once, with the names of all nodes that have it. `reports`: the name and the
-/// faults of each node.
+/// Lists each fault once, with the names of all nodes that have it. `reports` yields the name and
+/// the faults of each node.
 pub(super) fn merge_faults(
     reports: impl Iterator<Item = (String, Vec<CertificateFault>)>,
 ) -> Vec<ClusterCertificateFault> {

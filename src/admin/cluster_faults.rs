@@ -10,15 +10,18 @@ use crate::cluster::node::NodeId;
 use crate::units::Span;
 use crate::util::unix_time::now_millis;
 
-/// Maximum difference between the clocks of two nodes; a larger one is reported as a fault.
-/// Unmeasured default: users hardly notice a smaller difference in the times of their messages.
+/// Maximum difference between the clocks of two nodes; a larger one is reported as a fault. This is
+/// an unmeasured default, chosen because users hardly notice a smaller error in the timestamps of
+/// their messages.
 pub(super) const CLOCK_OFF_MAX: Duration = Duration::from_secs(5);
 
 /// Compares the reports of the nodes, and returns an alarm for each fault, such as clocks or
-/// settings that differ. `own`: the report of this node. `received`: those of the other nodes.
-/// `silent`: the names of the nodes that sent no report. Each comes with the time at which this
-/// node last received data from it, in milliseconds since 1970, or `None` if the two nodes have no
-/// direct connection.
+/// settings that differ.
+///
+/// `own` is the report of this node, and `received` are the reports of the other nodes. `silent`
+/// lists the nodes that sent no report. Each entry holds the node's name and the time at which data
+/// was last received from that node, in milliseconds since 1970. The time is `None` if there is no
+/// direct connection to the node.
 pub(super) fn faults(
     own: &NodeReport,
     received: &[ReceivedReport],
@@ -77,8 +80,9 @@ pub(super) fn faults(
     faults
 }
 
-/// Alarms for nodes that no longer acknowledge what other nodes send to them, so that stanzas wait.
-/// The reports contain only the ids of such nodes; `members` has their names.
+/// Returns alarms for nodes that have stopped acknowledging what other nodes send them, which
+/// leaves stanzas waiting in queues. The reports identify these nodes only by id, so their names
+/// are looked up in `members`.
 pub(super) fn stuck_delivery_alarms(
     own: &NodeReport,
     received: &[ReceivedReport],
@@ -100,8 +104,8 @@ pub(super) fn stuck_delivery_alarms(
     queues.map(alarm).collect()
 }
 
-/// Notes for operators about conditions that are not faults of the cluster as a whole: for example
-/// that the cookie, the secret that all nodes share, is being changed.
+/// Returns notes for operators about conditions that are not faults of the cluster as a whole. An
+/// example is that the cluster's shared secret (the cookie) is being changed.
 pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String> {
     let reports = || received.iter().map(|received| &received.report).chain([own]);
     let current_cookie = |report: &NodeReport| report.cookies.first().cloned().unwrap_or_default();

@@ -1,4 +1,6 @@
-//! Commands for the external components of all nodes: list them, drain an instance.
+//! Commands that list and drain the external components of all nodes. An instance is one connection
+//! of a component, and several instances can serve the same domain. While an instance is being
+//! drained, new traffic goes to the other instances.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,9 +28,9 @@ use crate::session_manager::session::SessionRef;
 enum ComponentNodeRequest {
     /// List the instances that are connected to the receiver of the request.
     List,
-    /// Start to drain an instance, which means that new traffic goes to other instances. If
-    /// `drains` is `false`, end the drain. `number` identifies the instance on the receiver's node.
-    /// The answer is `false` if the instance is no longer connected.
+    /// Start draining an instance, or stop draining it if `drains` is `false`. `number` identifies
+    /// the instance on the node that receives the request. That node answers `false` if the
+    /// instance is no longer connected.
     Drain { number: InstanceNumber, drains: bool },
 }
 
@@ -117,8 +119,8 @@ impl Admin {
             Ok(ComponentNodeRequest::Drain { number, drains }) => {
                 serde_json::to_vec(&self.set_draining(number, drains))
             }
-            // A newer version's request: without an answer, the other node reports this node as
-            // silent.
+            // The request comes from a newer version. It gets no answer, so the other node reports
+            // this node as not answering.
             Err(_) => return,
         };
         request.answer(answer.unwrap_or_default().into());

@@ -14,9 +14,9 @@ pub struct Config {
     /// Path of the Unix socket for operators' commands. Only the user that runs the server can use
     /// it.
     pub socket: PathBuf,
-    /// Addresses of the HTTP server for health checks, readiness, metrics and the status page. Only
-    /// the page has authentication, so only monitoring systems and operators should be able to
-    /// reach these addresses.
+    /// Addresses of the HTTP server for health checks, readiness, metrics and the status page.
+    /// Everything except the status page is served without authentication. These addresses should
+    /// therefore be reachable only by monitoring systems and operators.
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub http_listen: Vec<SocketAddr>,
     /// Who may use the status page.

@@ -63,7 +63,8 @@ pub enum ControlRequest {
     },
     /// List accounts.
     UserList {
-        /// Where the page begins: `next` of the previous response. Empty for the first page.
+        /// The position at which the page starts, taken from `next` in the previous response. It is
+        /// empty for the first page.
         from: String,
         /// Only accounts of this domain.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,7 +112,8 @@ pub enum ControlRequest {
     },
     /// List a page of the banned accounts.
     Bans {
-        /// Where the page begins: `next` of the previous response. Empty for the first page.
+        /// The position at which the page starts, taken from `next` in the previous response. It is
+        /// empty for the first page.
         from: String,
     },
     /// List the roster of an account.
@@ -187,9 +189,9 @@ pub enum ControlRequest {
         /// A bare or full JID.
         address: String,
     },
-    /// Back up all durable rows to a file. `jabiru backup` opens the file and passes its descriptor
-    /// with this request. Older versions of `jabiru` pass no descriptor; then the node opens the
-    /// file itself.
+    /// Back up all persistent data (the durable rows) to a file. `jabiru backup` opens the file and
+    /// passes its descriptor with this request. Older versions of `jabiru` pass no descriptor; then
+    /// the node opens the file itself.
     Backup {
         /// Absolute path of the backup to write.
         file: PathBuf,
@@ -203,9 +205,10 @@ pub enum ControlRequest {
         /// Whether to replace rows that have changed since the backup. Otherwise they stay as they
         /// are.
         overwrite: bool,
-        /// Whether to restore also rows that were removed since the backup, and rows that may be
-        /// outdated, for example offline messages that the user has read in the meantime. Sent only
-        /// if it is `true`, because nodes of older versions refuse requests with unknown fields.
+        /// Whether to also restore rows that were removed since the backup, and rows that may be
+        /// outdated, such as offline messages that the user has since read. This field is
+        /// serialised only if it is `true`, because nodes that run an older version refuse requests
+        /// with unknown fields.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         everything: bool,
     },
@@ -216,9 +219,9 @@ pub enum ControlRequest {
     },
     /// Make this new node the first of a cluster.
     Bootstrap,
-    /// Remove a node from the cluster. It can come back only by `Join`.
+    /// Remove a node from the cluster. The node can only rejoin through the `Join` command.
     Leave {
-        /// Name of the node; without it, this node.
+        /// Name of the node to remove. If it is `None`, this node is removed.
         node: Option<String>,
     },
     /// List the nodes of the cluster: running, missing and removed.
@@ -240,21 +243,22 @@ pub enum ControlRequest {
     Abuse(AbuseRequest),
     /// Drain this node: send new clients to other nodes.
     Drain {
-        /// How long until this node tells its remaining clients to reconnect; `None`: they stay.
+        /// How long until this node tells its remaining clients to reconnect. If it is `None`, they
+        /// stay connected.
         deadline: Option<Span>,
     },
     /// End the drain of this node, so that it accepts new clients again.
     Undrain,
     /// List the components of all nodes.
     Components,
-    /// Start or end the drain of a component instance, during which new traffic goes to other
-    /// instances.
+    /// Start or stop draining a component instance. While an instance is being drained, new traffic
+    /// goes to the other instances.
     ComponentDrain {
         /// One of the component's domains.
         domain: String,
         /// Name of the component instance.
         instance: String,
-        /// `true`: start draining; `false`: stop draining.
+        /// `true` starts draining the instance, and `false` stops draining it.
         drains: bool,
     },
     /// Stop this node gracefully.
@@ -265,17 +269,20 @@ pub enum ControlRequest {
     Export {
         /// Bare JID of an account or a chat room.
         account: String,
-        /// Where the page begins: `next` of the previous response. `None` for the first page.
+        /// The position at which the page starts, taken from `next` in the previous response. It is
+        /// `None` for the first page.
         from: Option<ExportCursor>,
     },
     /// List a page of the persistent chat rooms.
     RoomList {
-        /// Where the page begins: `next` of the previous response. Empty for the first page.
+        /// The position at which the page starts, taken from `next` in the previous response. It is
+        /// empty for the first page.
         from: String,
     },
     /// Import accounts and chat rooms of another server.
     Import {
-        /// The accounts and chat rooms, each with its data or a part of it.
+        /// The data to import. Each entry holds all or some of the data of one account or chat
+        /// room.
         parts: Vec<ImportPart>,
         /// Whether to write nothing, and only report what the import would do.
         is_dry: bool,
@@ -322,9 +329,9 @@ pub enum ControlResponse {
         /// Description of the error.
         message: String,
     },
-    /// The command is not finished yet: the client must send it again to get the result. Only
-    /// `Join` gets this response: a node that was removed from the cluster restarts before it joins
-    /// again.
+    /// The command has not finished yet, and the client must send it again to get the result. Only
+    /// `Join` gets this response, because a node that was removed from the cluster has to restart
+    /// before it can rejoin.
     Again {
         /// Description of the progress.
         message: String,
@@ -347,7 +354,8 @@ pub enum ControlResponse {
     Sessions {
         /// At most as many sessions as the command's `limit`, sorted by full JID.
         sessions: Vec<SessionInfo>,
-        /// Number of all sessions that match the command, without its `limit`.
+        /// Total number of sessions that match the command, including those that its `limit` left
+        /// out.
         count: usize,
     },
     /// Connected components.
@@ -413,8 +421,8 @@ pub enum ControlResponse {
     },
     /// Result of an import.
     Imported {
-        /// One result for each part in the request, in the same order. A part is an account or chat
-        /// room, or a piece of its data.
+        /// One result for each entry in the request's `parts`, in the same order. Each of those
+        /// entries holds all or some of the data of one account or chat room.
         taken: Vec<ImportResult>,
     },
     /// Streams from and to other servers.
@@ -473,17 +481,18 @@ pub enum ControlResponse {
 pub struct NodeInfo {
     /// The name of the node.
     pub node: String,
-    /// `serving`, `joining`, `draining` (new clients are sent to other nodes) or `leaving`.
-    /// `silent`: the node does not answer. `gone`: the node is missing. `removed`: it was removed
-    /// from the cluster.
+    /// The state of the node. A node that answers is `serving`, `joining`, `draining` (it sends new
+    /// clients to other nodes) or `leaving`. Otherwise, the state is `silent` if the node does not
+    /// answer, `gone` if it is missing from the cluster, or `removed` if an operator has removed
+    /// it.
     pub state: String,
-    /// The address at which other nodes connect to the node. If the node does not run, its last
-    /// known address.
+    /// The address at which other nodes connect to the node. If the node is not running, this is
+    /// its last known address.
     pub address: String,
     /// The software version of the node; empty if the node runs but does not answer.
     pub version: String,
-    /// If the node was removed from the cluster: when, and on which node an operator ran the
-    /// command. Otherwise `None`.
+    /// When the node was removed from the cluster, and on which node the operator ran the command.
+    /// It is `None` if the node has not been removed.
     pub removed: Option<Removal>,
 }
 
@@ -514,7 +523,7 @@ pub struct SessionInfo {
     /// Remote address of the client; null if the node of the session did not report it.
     #[serde(default)]
     pub address: Option<String>,
-    /// Whether the connection is lost, while the client may still resume the session.
+    /// Whether the client has lost its connection but can still resume the session.
     #[serde(default)]
     pub is_away: bool,
 }
@@ -524,13 +533,13 @@ pub struct SessionInfo {
 pub struct UserInfo {
     /// The account's bare JID.
     pub account: String,
-    /// When the account was created, as XEP-0082 writes it; null if unknown.
+    /// When the account was created, as an XEP-0082 timestamp; null if unknown.
     pub made: Option<String>,
     /// Whether the account has a session.
     pub is_online: bool,
-    /// When the account's last session ended, as XEP-0082 writes it; null if none has ended yet.
+    /// When the account's last session ended, as an XEP-0082 timestamp; null if none has ended yet.
     pub last: Option<String>,
-    /// When the account was banned, as XEP-0082 writes it; null if it is not banned.
+    /// When the account was banned, as an XEP-0082 timestamp; null if it is not banned.
     pub banned: Option<String>,
 }
 
@@ -539,7 +548,7 @@ pub struct UserInfo {
 pub struct BannedAccount {
     /// The account's bare JID.
     pub account: String,
-    /// When the account was banned, as XEP-0082 writes it.
+    /// When the account was banned, as an XEP-0082 timestamp.
     pub since: String,
     /// Reason; may be empty.
     pub reason: String,
@@ -559,8 +568,8 @@ pub struct RosterContact {
     /// Pending subscription requests: empty, `out` (sent by the account), `in` (sent by the
     /// contact) or `both`.
     pub pending: String,
-    /// Whether the roster contains the contact. `false`: the contact has only sent a subscription
-    /// request.
+    /// Whether the roster contains the contact. If it is `false`, the contact is listed only
+    /// because it has sent a subscription request.
     pub is_in_roster: bool,
 }
 
@@ -579,8 +588,9 @@ pub enum GroupRequest {
     Add {
         /// The name of the group.
         group: String,
-        /// The name that rosters show for the group (default: its own name), and the groups whose
-        /// members appear in the rosters of its members (default: only the group itself).
+        /// The settings of the group: the name that rosters show for it, and which groups its
+        /// members see in their rosters. By default, rosters show the group's own name, and the
+        /// members see only each other.
         rules: GroupSettings,
         /// The first members: accounts (`user@domain` or `Name <user@domain>`), and domains with
         /// all their accounts.
@@ -620,17 +630,17 @@ pub enum GroupRequest {
 pub enum InvitationsRequest {
     /// Create an invitation.
     Invite {
-        /// Domain of the new account. `None`: the domain of the account that becomes its contact,
-        /// or the only domain of the server.
+        /// Domain of the new account. If it is `None`, it defaults to the domain of `contact`, or
+        /// else to the server's only domain.
         domain: Option<String>,
-        /// Username of the new account; `None`: the invited person chooses it.
+        /// Username of the new account. If it is `None`, the invited person chooses the username.
         account: Option<String>,
         /// Account that becomes a contact of the new one.
         contact: Option<String>,
         /// Whether several accounts can be created with the invitation. Must be `false` if the
-        /// invitation is for a certain username.
+        /// invitation is for a specific username.
         is_reusable: bool,
-        /// How long the invitation is valid; `None`: the configured time.
+        /// How long the invitation is valid. If it is `None`, the configured lifetime applies.
         life: Option<Span>,
     },
     /// List the invitations.
@@ -664,7 +674,7 @@ pub struct NewInvitation {
     /// The address of the invitation's web page; null if browsers cannot reach the web pages of the
     /// account's domain.
     pub page: Option<String>,
-    /// When the invitation expires, as XEP-0082 writes it.
+    /// When the invitation expires, as an XEP-0082 timestamp.
     pub ends: String,
 }
 
@@ -678,10 +688,11 @@ pub struct InvitationInfo {
     /// Username of the new account; null if the invited person chooses it, or if the invitation
     /// cannot be used to create an account.
     pub account: Option<String>,
-    /// The account that invites; null: an operator.
+    /// The inviting account. It is null if an operator created the invitation without naming a
+    /// contact.
     pub inviter: Option<String>,
-    /// Whether the invitation can be used to create an account. If not, it only makes its user a
-    /// contact of the inviter.
+    /// Whether the invitation can be used to create an account. If not, it only makes the invited
+    /// person a contact of the inviter.
     pub registers: bool,
     /// Whether the invitation can be used several times.
     pub is_reusable: bool,
@@ -689,40 +700,40 @@ pub struct InvitationInfo {
     pub state: String,
     /// The accounts that have used the invitation.
     pub used_by: Vec<String>,
-    /// When the invitation was created, as XEP-0082 writes it.
+    /// When the invitation was created, as an XEP-0082 timestamp.
     pub made: String,
-    /// When the invitation expires, as XEP-0082 writes it.
+    /// When the invitation expires, as an XEP-0082 timestamp.
     pub ends: String,
 }
 
 /// A registration that waits for an administrator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PendingRegistration {
-    /// Bare JID of the wanted account.
+    /// Bare JID of the requested account.
     pub account: String,
     /// The IP address of the client that sent the registration.
     pub address: String,
-    /// When the account was requested, as XEP-0082 writes it.
+    /// When the account was requested, as an XEP-0082 timestamp.
     pub since: String,
 }
 
-/// Command that deletes old messages or unused accounts. The node works on it for some seconds and
+/// Command that deletes old messages or unused accounts. The node works on it for a few seconds and
 /// then answers, even if it has not finished. The client repeats the command until
 /// [`PurgeResult::next`] is `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PurgeRequest {
-    /// Which messages to delete. `None`: delete accounts that are no longer used, instead of
-    /// messages.
+    /// Which messages to delete. If it is `None`, unused accounts are deleted instead of messages.
     pub messages: Option<StoredMessageKind>,
-    /// Only messages that were stored, or accounts that were last online, longer ago than this.
+    /// Minimum age of the data to delete. A message is deleted if it is older than this. An account
+    /// is deleted if it has been offline for longer than this.
     pub age: Span,
     /// Only accounts and rooms of this domain.
     pub domain: Option<String>,
     /// Only count what would be deleted.
     pub is_dry: bool,
-    /// Where to continue: [`PurgeResult::next`] of the last response.
-    /// Empty: at the beginning.
+    /// The position at which to continue, taken from [`PurgeResult::next`] of the previous
+    /// response. It is empty for the first request.
     pub from: String,
 }
 
@@ -756,7 +767,7 @@ pub enum ServersRequest {
         domain: String,
         /// Reason of the block; may be empty.
         reason: String,
-        /// How long the server stays blocked; `None`: until it is unblocked.
+        /// How long the server stays blocked. If it is `None`, the block lasts until it is removed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         life: Option<Span>,
     },
@@ -779,16 +790,16 @@ pub struct S2sStreamInfo {
     pub ours: Option<String>,
     /// Name of the node that has the stream.
     pub node: String,
-    /// `to` (outgoing) or `from` (incoming). If one stream carries both directions: `to+from` if
-    /// this side opened it, `from+to` if the other server did.
+    /// The direction of the stream: `to` (outgoing) or `from` (incoming). A bidirectional stream is
+    /// `to+from` if this server opened it, and `from+to` if the other server opened it.
     pub direction: String,
     /// `opening`, `open` or `failed`.
     pub state: String,
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
     /// Whether this server has verified that the other server's certificate is valid for the remote
-    /// domain. `None` if the stream is only incoming: `proof` then says how the other server
-    /// authenticated.
+    /// domain. It is `None` for a stream that is only incoming. In that case, `proof` says how the
+    /// other server authenticated.
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -800,8 +811,8 @@ pub struct S2sStreamInfo {
     pub stanzas: u64,
     /// Bytes that wait to be sent.
     pub queue: usize,
-    /// Whether this server reads from the stream more slowly, because the other server exceeds its
-    /// rate limit.
+    /// Whether this server is throttling the stream, because the other server exceeds its rate
+    /// limit.
     #[serde(default)]
     pub is_held: bool,
     /// Why the stream could not be opened.
@@ -817,7 +828,7 @@ pub struct ServerBlockInfo {
     pub domain: String,
     /// When the server was blocked (XEP-0082).
     pub since: String,
-    /// When the block ends; null: never.
+    /// When the block ends. It is null if the block is permanent.
     #[serde(default)]
     pub until: Option<String>,
     /// Reason; may be empty.
@@ -834,7 +845,7 @@ pub enum AbuseRequest {
         target: String,
         /// Reason of the block; may be empty.
         reason: String,
-        /// How long the block lasts; `None`: until the target is unblocked.
+        /// How long the block lasts. If it is `None`, the block lasts until it is removed.
         life: Option<Span>,
     },
     /// Unblock a target.
@@ -863,9 +874,9 @@ pub struct BlockInfo {
     pub target: String,
     /// Kind of the blocked target: `server`, `account` or `address`.
     pub kind: String,
-    /// When the target was blocked, as XEP-0082 writes it.
+    /// When the target was blocked, as an XEP-0082 timestamp.
     pub since: String,
-    /// When the block ends; null: never.
+    /// When the block ends. It is null if the block is permanent.
     pub until: Option<String>,
     /// Reason; may be empty.
     pub reason: String,
@@ -876,7 +887,7 @@ pub struct BlockInfo {
 pub struct AbuseReportInfo {
     /// The id of the report.
     pub id: String,
-    /// When the report was made, as XEP-0082 writes it.
+    /// When the report was made, as an XEP-0082 timestamp.
     pub time: String,
     /// The account that has made the report.
     pub reporter: String,
@@ -893,8 +904,7 @@ pub struct AbuseReportInfo {
 /// A reported message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReportedMessage {
-    /// The address that has assigned the message's id. The archive of this address contains the
-    /// message.
+    /// The JID of the entity that assigned the stanza id. The message is in that entity's archive.
     pub by: String,
     /// The message's stanza id (XEP-0359).
     pub id: String,
@@ -911,9 +921,9 @@ pub struct ComponentInstanceInfo {
     pub node: String,
     /// Title of the instance in service discovery; may be empty.
     pub title: String,
-    /// `serving`, `draining` or `standing by`. An instance stands by if the domain has more
-    /// instances than buckets (groups of users whose stanzas go to the same instance), so that it
-    /// gets none.
+    /// The state of the instance: `serving`, `draining` or `standing by`. A domain's traffic can be
+    /// divided into buckets, each of which goes to one instance. If there are more instances than
+    /// buckets, an instance without a bucket is `standing by`.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,
@@ -921,7 +931,8 @@ pub struct ComponentInstanceInfo {
     /// instances.
     pub weight: u8,
     /// Number of buckets that are assigned to the instance. A bucket is a group of senders or
-    /// recipients whose stanzas all go to one instance. `None`: the domain has no buckets.
+    /// recipients whose stanzas all go to one instance. The value is `None` if the domain does not
+    /// use buckets.
     pub buckets: Option<usize>,
     /// Details from the instance's node; `None` if that node did not answer.
     pub busy: Option<ComponentInstanceDetails>,
@@ -963,25 +974,26 @@ pub struct ContactSettings {
 pub struct OfflineMessageInfo {
     /// The sender of the message.
     pub from: String,
-    /// When the message was stored, as XEP-0082 writes it.
+    /// When the message was stored, as an XEP-0082 timestamp.
     pub when: String,
     /// The size of the message in bytes.
     pub bytes: usize,
 }
 
-/// Position at which the next page of an export begins. The first page has all data except offline
-/// messages, published items (PEP) and archived messages. These follow on further pages, in the
-/// order of the variants.
+/// Position at which the next page of an export begins. The first page contains everything except
+/// offline messages, published items (PEP) and archived messages. Later pages contain those three
+/// kinds of data, in that order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExportCursor {
-    /// The page begins at the offline message with this key; empty: at the first one.
+    /// The page begins at the offline message with this key. If the key is empty, the page begins
+    /// at the first offline message.
     Offline(Vec<u8>),
-    /// The page begins at the PEP node that follows the one with this name; empty: at the first
-    /// one.
+    /// The page begins at the first PEP node after the node with this name. If the name is empty,
+    /// the page begins at the very first PEP node.
     Published(String),
-    /// The page begins at the archived message with this key, or at the next one if it was deleted;
-    /// empty: at the first one.
+    /// The page begins at the archived message with this key, or at the next message if that one
+    /// was deleted. If the key is empty, the page begins at the first archived message.
     Archive(Vec<u8>),
 }
 

@@ -23,16 +23,16 @@ pub struct Config {
     pub directory: Option<String>,
     /// Mail addresses that the authority may write to.
     pub contact: Vec<String>,
-    /// The names that need a certificate. Empty: all domains that clients and other servers connect
-    /// to.
+    /// The names that need a certificate. If the list is empty, certificates are ordered for all
+    /// domains that clients and other servers connect to.
     pub domains: Vec<Domain>,
     /// How the authority checks that a name belongs to this cluster.
     pub challenge: ChallengeKind,
     /// Addresses on which a node answers the authority's `http-01` requests.
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
-    /// PEM file with the root certificates that are trusted for connections to the authority.
-    /// Empty: the root certificates of the system.
+    /// PEM file with the root certificates that are trusted for connections to the authority. If
+    /// the path is empty, the system's root certificates are used.
     pub roots: PathBuf,
     /// Id of an existing account with the authority (external account binding, RFC 8555 §7.3.4).
     pub external_account: Option<String>,
@@ -84,7 +84,7 @@ impl Config {
         }
     }
 
-    /// The settings that must be equal on all nodes; nodes compare a hash of them.
+    /// The settings that must be the same on all nodes. The nodes compare a hash of these settings.
     pub fn shared(&self) -> impl Serialize + '_ {
         (self.enabled, &self.directory, &self.domains, self.challenge)
     }
@@ -94,8 +94,8 @@ impl Config {
         [("acme.retry_interval", self.retry_interval.get().as_secs(), 1..=86_400)]
     }
 
-    /// The mistakes that keep this section from working: for each, the configuration key and a
-    /// message.
+    /// Returns the configuration errors that keep this section from working. Each error is a pair
+    /// of the configuration key and a message.
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let mut faults = Vec::new();
         if !self.enabled {
@@ -138,8 +138,8 @@ fn is_https(text: &str) -> bool {
     uri.is_some_and(|uri| uri.scheme_str() == Some("https") && uri.host().is_some())
 }
 
-/// The domain in ASCII, as it is written in DNS. `None` if the domain cannot be a name in DNS, for
-/// example because it is an IP address. The authority could not check such a domain.
+/// Converts a domain to the ASCII form that DNS uses. Returns `None` if the domain is not a valid
+/// DNS name, for example because it is an IP address. The authority cannot validate such a domain.
 pub fn dns_name(domain: &Domain) -> Option<String> {
     let is_address = domain.as_str().trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let name = idna::domain_to_ascii(domain.as_str()).ok()?;

@@ -25,21 +25,24 @@ use tokio::time::timeout;
 use crate::util::error_chain::error_chain;
 use crate::util::unix_time::since_1970;
 
-/// Time limit for one request with its answer. Unmeasured default.
+/// Time limit for sending one request and receiving its response. This is an unmeasured default.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum size of an answer. Unmeasured default: far more than a certificate chain needs.
+/// Maximum size of a response in bytes. This is an unmeasured default, chosen to be far larger than
+/// a certificate chain.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
-/// The longest pause that an authority can ask for; a longer one is shortened to this. Unmeasured
-/// default: the rate limits of Let's Encrypt last a week.
+/// Upper limit for the pause that an authority asks for with `Retry-After`. A longer pause is
+/// shortened to this value. This is an unmeasured default, chosen because the rate limits of Let's
+/// Encrypt last a week.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-/// When the authority accepts requests again, in seconds since 1970; 0: now.
+/// The time at which the authority will accept requests again, in seconds since 1970. The value 0
+/// means that there is no need to wait.
 pub(super) type SharedRetryAfter = Arc<Mutex<u64>>;
 
-/// HTTPS client for the ACME authority. It trusts only the root certificates that [`Self::new`]
-/// gets.
+/// HTTPS client for the ACME authority. It trusts only the root certificates that are passed to
+/// [`Self::new`].
 pub(super) struct AcmeHttpClient {
     client: Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
     retry_after: SharedRetryAfter,
@@ -117,8 +120,9 @@ impl HttpClient for AcmeHttpClient {
     }
 }
 
-/// When the authority accepts requests again according to the header `Retry-After` (RFC 9110
-/// §10.2.3), in seconds since 1970. 0: the header is missing, invalid or in the past.
+/// Reads the `Retry-After` header (RFC 9110 §10.2.3), and returns the time at which the authority
+/// will accept requests again, in seconds since 1970. Returns 0 if the header is missing, is
+/// invalid or names a time in the past.
 fn retry_after(headers: &HeaderMap, now: SystemTime) -> u64 {
     let text = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let pause = match text.trim().parse() {

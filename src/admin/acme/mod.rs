@@ -1,6 +1,7 @@
-//! Certificates from an authority that speaks ACME (RFC 8555). One node orders the certificates for
-//! the whole cluster: the home node of the rows that store them. Every node writes the certificates
-//! into files in its data directory, from which [`Certificates`] reads them. Every node answers the
+//! Obtains certificates from an ACME authority (RFC 8555). The certificates are stored in rows that
+//! are replicated to all nodes. One node orders them for the whole cluster: the home node of these
+//! rows, which is the node that makes all changes to them. Every node writes the certificates to
+//! files in its data directory, where [`Certificates`] reads them. Every node answers the
 //! authority's challenges.
 //!
 //! The ACME client, which orders the certificates, is only compiled with the cargo feature `acme`.
@@ -46,15 +47,15 @@ use crate::xmpp::jid::Domain;
 /// Name of the folder with the ordered certificates, in the data directory.
 const FOLDER: &str = "acme";
 
-/// Topic number of the requests by which a node tells the others how to answer the authority's
-/// challenges.
+/// Identifies the type of node-to-node request in which one node tells the others how to answer the
+/// authority's challenges.
 const TOPIC: u8 = 31;
 
 /// How often a node checks for new certificates, and for certificates that are to be renewed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause before the next attempt if a certificate could not be written into its file. Unmeasured
-/// default.
+/// How long a node waits before it tries again after it has failed to write a certificate file.
+/// This is an unmeasured default.
 const WRITE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The folder with the ordered certificates; `None` if ACME is off.
@@ -62,9 +63,11 @@ pub fn folder(config: &Config, data_dir: &Path) -> Option<PathBuf> {
     config.enabled.then(|| data_dir.join(FOLDER))
 }
 
-/// Divides domains into certificates. A domain and its subdomains get one common certificate. Other
-/// domains get their own, so a name that the authority cannot check delays only one certificate.
-/// Returns the names in each certificate, by the topmost domain among them.
+/// Decides which domains share a certificate. Returns a map from the topmost domain of each
+/// certificate to all names in that certificate.
+///
+/// A domain shares one certificate with its subdomains. Unrelated domains get separate
+/// certificates, so that a name that the authority cannot validate delays only one certificate.
 pub fn certificates_for(domains: &[Domain]) -> BTreeMap<String, BTreeSet<String>> {
     let mut names: Vec<String> = domains.iter().filter_map(dns_name).collect();
     names.sort_by_key(String::len);
@@ -82,7 +85,7 @@ pub fn certificates_for(domains: &[Domain]) -> BTreeMap<String, BTreeSet<String>
 /// Checks that the files named in the section `[acme]` can be read and have valid contents.
 ///
 /// # Errors
-/// What is wrong, with the name of the file.
+/// Returns a message that names the file and says what is wrong with it.
 #[cfg(feature = "acme")]
 pub fn check(config: &Config) -> Result<(), String> {
     if !config.enabled {
@@ -94,8 +97,9 @@ pub fn check(config: &Config) -> Result<(), String> {
     key.transpose().map(drop)
 }
 
-/// The state of all certificates, read from the files in the data directory. For use while the node
-/// does not run. `domains` are the domains that need a certificate if the configuration names none.
+/// Reads the state of all certificates from the files in the data directory. Use this function when
+/// the node is not running. `domains` are the domains that need a certificate if `config` lists no
+/// domains.
 pub fn installed_certificates(
     config: &Config,
     domains: &[Domain],
@@ -119,16 +123,16 @@ pub fn installed_certificates(
 /// The state of an ordered certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateStatus {
-    /// The domain of the certificate. All other names in the certificate are below this domain.
+    /// The domain of the certificate. All other names in the certificate are subdomains of it.
     pub domain: String,
-    /// All names that the certificate is to have.
+    /// All names that the certificate should cover.
     pub names: Vec<String>,
     /// When the present certificate expires, in seconds since 1970. `None` if there is none yet.
     pub expires_at: Option<u64>,
     /// Why the last order failed, if it did.
     pub error: Option<String>,
-    /// When a failed order is repeated, in seconds since 1970. `None` if the last order has not
-    /// failed, or is being repeated.
+    /// Time of the next attempt after a failed order, in seconds since 1970. It is `None` if the
+    /// last order did not fail, or if the next attempt is already running.
     pub retry_at: Option<u64>,
 }
 
@@ -153,7 +157,8 @@ pub enum RenewError {
 #[derive(Debug)]
 pub struct Acme {
     config: Config,
-    /// The names of each certificate, by its domain (see [`certificates_for`]).
+    /// Maps the topmost domain of each certificate to all names in that certificate (see
+    /// [`certificates_for`]).
     certificate_names: BTreeMap<String, BTreeSet<String>>,
     folder: PathBuf,
     certificates: Arc<Certificates>,
@@ -163,7 +168,7 @@ pub struct Acme {
 
 impl Acme {
     /// Creates the certificate manager. It orders nothing until `order_when_due` runs. `domains`
-    /// are the domains that need a certificate if the configuration names none.
+    /// are the domains that need a certificate if `config` lists no domains.
     pub fn new(
         config: &Config,
         domains: &[Domain],
@@ -211,9 +216,9 @@ impl Acme {
         Ok(self.certificate_names.iter().map(state).collect())
     }
 
-    /// Requests a new certificate for `domain`, or for all domains if it is `None`, even if the
-    /// present one is young or an order has just failed. Returns the domains for which a
-    /// certificate was requested.
+    /// Requests a new certificate for `domain`, or for all domains if `domain` is `None`. The
+    /// request applies even if the current certificate is not due for renewal, or if an order has
+    /// just failed. Returns the domains for which a certificate was requested.
     ///
     /// # Errors
     /// [`RenewError`].
@@ -333,8 +338,9 @@ impl Acme {
     }
 }
 
-/// Handles a request in which another node tells this one how to answer the authority's challenges.
-/// The authority may connect to any node. Returns the request if it has another topic.
+/// Handles a request in which another node tells this node how to answer the authority's
+/// challenges. All nodes need this information, because the authority may connect to any of them.
+/// If `request` is about something else, it is returned unhandled.
 pub fn answer(certificates: &Certificates, request: NodeRequest) -> Option<NodeRequest> {
     if request.topic != TOPIC {
         return Some(request);
@@ -346,7 +352,8 @@ pub fn answer(certificates: &Certificates, request: NodeRequest) -> Option<NodeR
     None
 }
 
-/// The data of a certificate that decide when it must be renewed: its validity and its names.
+/// The parts of a certificate that determine when it must be renewed: its validity period and its
+/// names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LeafCertificate {
     /// Start of the validity, in seconds since 1970.
@@ -381,8 +388,8 @@ impl LeafCertificate {
     }
 }
 
-/// Writes a file that only the user of this process can read, or replaces it. After a crash, the
-/// file contains either the old or the new text.
+/// Creates or replaces a file, and makes it readable only by the user that runs this process. The
+/// write is atomic: after a crash, the file contains either the old or the new text.
 fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
     if let Some(folder) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;

@@ -1,7 +1,8 @@
-//! Makes one order (RFC 8555 §7.4): opens the account, answers the challenges for all names, and
-//! fetches the certificate.
+//! Carries out one ACME order (RFC 8555 §7.4): loads or creates the cluster's account at the
+//! certificate authority, answers the challenges for all names, and fetches the certificate.
 //!
-//! The cluster's cookie is a secret that all its nodes know.
+//! Private keys and account credentials are stored encrypted ("sealed") with the cluster's cookie,
+//! a secret that all nodes share.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -38,8 +39,8 @@ use crate::util::error_chain::error_chain;
 /// certificate.
 const POLLS: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(120));
 
-/// After the check of one name has failed, this node waits at most this long for the results of the
-/// other names. Unmeasured default.
+/// When one name has failed validation, this node waits at most this long for the authority to
+/// validate the remaining names of the order. This is an unmeasured default.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often this node asks the authority whether it has checked the names.
@@ -54,7 +55,7 @@ const TEXT_CHARACTERS_MAX: usize = 300;
 /// Prefix of the ACME error types (RFC 8555 §6.7).
 const PROBLEM: &str = "urn:ietf:params:acme:error:";
 
-/// Why an order has brought no certificate.
+/// Why an order did not produce a certificate.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AcmeOrderError {
     /// The names that the authority could not check or does not accept, each with the reason.
@@ -64,8 +65,8 @@ pub(super) enum AcmeOrderError {
 }
 
 impl AcmeOrderError {
-    /// A text for operators: the reason, and what they can do about it. This depends on
-    /// `challenge`, the way in which the authority checks names.
+    /// Returns a message that tells operators why the order failed and what they can do about it.
+    /// The advice depends on `challenge`, the method by which the authority validates names.
     pub(super) fn message(&self, challenge: ChallengeKind) -> String {
         let names = match self {
             Self::Other(reason) => return reason.clone(),
@@ -128,8 +129,8 @@ fn failed(error: impl std::fmt::Display) -> AcmeOrderError {
 
 impl Acme {
     /// Orders a certificate for `names`. `domain` is the domain under which the certificate is
-    /// stored. `replaced` is the present certificate, if there is one. If the authority asks for a
-    /// pause, its end is stored in `retry_after`.
+    /// stored. `replaced` is the present certificate, if there is one. If the authority asks the
+    /// client to wait, the time at which the wait ends is stored in `retry_after`.
     pub(super) async fn order(
         &self,
         (domain, names): (&str, &BTreeSet<String>),
@@ -212,8 +213,9 @@ impl Acme {
         }
     }
 
-    /// The cluster's account at the authority. Creates one if none is stored, or if `is_lost` is
-    /// `true`: the authority no longer knows the stored one.
+    /// Returns the cluster's account at the authority. Creates a new account if none is stored, or
+    /// if `is_lost` is `true`. The caller sets `is_lost` when the authority no longer knows the
+    /// stored account.
     pub(super) async fn account(
         &self,
         is_lost: bool,
@@ -246,8 +248,8 @@ impl Acme {
         Ok(account)
     }
 
-    /// Encrypts the stored account with the cluster's present cookie, if it is still encrypted with
-    /// an old one.
+    /// If the stored account credentials are still encrypted with an old cookie, re-encrypts them
+    /// with the cluster's current cookie.
     pub(super) async fn reseal_account(&self) -> Result<(), AcmeOrderError> {
         let directory = self.config.directory.as_deref().unwrap_or_default();
         let key = account_key(directory);
@@ -260,9 +262,9 @@ impl Acme {
         }
     }
 
-    /// Stores `secret`, the credentials of the cluster's account at the authority, encrypted with
-    /// the cluster's cookie. `key` is the key of the row, and `directory` the address of the
-    /// authority's directory.
+    /// Encrypts `secret` with the cluster's cookie, and stores it in the settings table under
+    /// `key`. `secret` holds the credentials of the cluster's account at the authority. `directory`
+    /// is the URL of the authority's ACME directory.
     async fn store_account(
         &self,
         key: Vec<u8>,
@@ -348,7 +350,7 @@ impl Acme {
 /// Reads the key of an existing account with the authority.
 ///
 /// # Errors
-/// What is wrong, with the name of the file.
+/// Returns a message that names the file and says what is wrong with it.
 pub(super) fn read_external_key(file: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let named = |error: &dyn std::fmt::Display| {
         format!("{} (acme.external_account_key_file): {error}", file.display())
@@ -385,8 +387,8 @@ async fn refused_names(order: &mut Order) -> Vec<(String, String)> {
     }
 }
 
-/// The id by which the authority recognises a certificate that is renewed (RFC 9773 §4.1). `None`
-/// if the certificate lacks the data for it.
+/// Returns the id that tells the authority which certificate is being renewed (RFC 9773 §4.1).
+/// Returns `None` if the certificate lacks the fields from which the id is built.
 pub(super) fn certificate_id(issued: &IssuedCertificate) -> Option<CertificateIdentifier<'static>> {
     let certificate = issued.certificate()?;
     CertificateIdentifier::try_from(&certificate).ok().map(CertificateIdentifier::into_owned)

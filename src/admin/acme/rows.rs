@@ -1,6 +1,9 @@
-//! Durable rows about ordered certificates. They are in the settings table, because nodes of older
-//! versions keep unknown rows there. The keys of all rows begin with `OWNER`, so all rows have the
-//! same home node. That node orders the certificates.
+//! The rows in which the cluster stores its ACME certificates and the state of their orders. Every
+//! node has a copy on disk. The rows are in the settings table, because nodes that run an older
+//! version preserve unknown rows in that table.
+//!
+//! Each row has a home node, which makes all changes to it. The keys of all these rows begin with
+//! `OWNER`, so they have the same home node. That node orders the certificates.
 //!
 //! The cluster's cookie is a secret that all its nodes know.
 
@@ -14,18 +17,18 @@ use crate::cluster::node::NodeId;
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 
-/// First part of the keys of all rows about certificates. The home node of this key orders the
-/// certificates.
+/// Common prefix of the keys of all rows in this module. The prefix determines the rows' home node,
+/// which is the node that orders the certificates.
 pub(super) const OWNER: &str = "ACME";
 
-/// Text in the key of a row with a certificate, between [`OWNER`] and the domain of the
-/// certificate.
+/// Marks a row that holds a certificate. The row's key consists of [`OWNER`], this text and the
+/// certificate's domain.
 const CERTIFICATE: &str = "certificate ";
-/// Text in the key of a row with an [`OrderAttempt`], between [`OWNER`] and the domain of the
-/// certificate.
+/// Marks a row that holds an [`OrderAttempt`]. The row's key consists of [`OWNER`], this text and
+/// the certificate's domain.
 const ATTEMPT: &str = "attempt ";
-/// Text in the key of the row with the cluster's account, between [`OWNER`] and the address of the
-/// authority's directory.
+/// Marks the row that holds the cluster's ACME account. The row's key consists of [`OWNER`], this
+/// text and the URL of the authority's directory.
 #[cfg(feature = "acme")]
 const ACCOUNT: &str = "account ";
 
@@ -43,19 +46,20 @@ pub(super) struct IssuedCertificate {
 /// The last attempt to order a certificate. New fields are only ever added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OrderAttempt {
-    /// The node that makes the order. If this node is no longer in the cluster while the attempt is
-    /// unfinished, a crash has interrupted the order.
+    /// The node that places the order. If the attempt is unfinished and that node is no longer in
+    /// the cluster, the order was interrupted by a crash.
     pub(super) node: NodeId,
     /// Whether the attempt has not finished yet.
     pub(super) is_running: bool,
     /// The address of the authority's directory.
     pub(super) directory: String,
-    /// The names that the certificate was to have.
+    /// The names for which the certificate was ordered.
     pub(super) names: Vec<String>,
     /// Failed attempts since the last success. A running attempt counts as failed until it
     /// succeeds.
     pub(super) failures: u32,
-    /// When the certificate may be ordered again, in seconds since 1970; 0: at once.
+    /// Earliest time at which the certificate may be ordered again, in seconds since 1970. The
+    /// value 0 means immediately.
     pub(super) retry_at: u64,
     /// Why the latest finished attempt failed; empty if none has failed since the last success.
     pub(super) error: String,
@@ -73,7 +77,7 @@ impl fmt::Debug for IssuedCertificate {
 
 /// Encoding and keys of the rows about certificates.
 pub(super) trait AcmeRow: Serialize + for<'a> Deserialize<'a> {
-    /// Text in the row's key between [`OWNER`] and the domain.
+    /// Marks the type of the row. A row's key consists of [`OWNER`], this text and the domain.
     const KEY_PREFIX: &'static str;
 
     /// Decodes a row. Additional fields that a newer version has written are ignored.

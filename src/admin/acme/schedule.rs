@@ -1,9 +1,12 @@
-//! Decides when certificates are ordered: at two thirds of their lifetime, when the authority
-//! suggests it (RFC 9773), or if names are missing. Failed orders are repeated after growing
-//! pauses.
+//! Decides when to order certificates from the ACME authority. A certificate is renewed after two
+//! thirds of its lifetime, at the time that the authority suggests (RFC 9773), or when it lacks a
+//! configured name. Failed orders are retried after increasing pauses.
 //!
-//! The home node of the rows about certificates makes the orders. If it makes none, the backup node
-//! does: the node that would replace it. The cluster's cookie is a secret that all its nodes know.
+//! Certificates are stored in replicated rows. Orders are placed by the home node, which is the
+//! node that makes all changes to these rows. If the home node leaves an order undone, the backup
+//! node places it. The backup node is the node that would take over if the home node failed.
+//!
+//! Private keys are stored encrypted with the cluster's cookie, a secret that all nodes share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -24,27 +27,29 @@ use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::metrics;
 use crate::util::unix_time::now_seconds;
 
-/// The longest pause after failed orders. It leaves time for many attempts, because a certificate
-/// is renewed when a third of its lifetime is left. Unmeasured default.
+/// Upper limit for the pause between failed orders. This is an unmeasured default. It leaves time
+/// for many attempts, because renewal starts when a third of the certificate's lifetime is left.
 const PAUSE_MAX: Duration = Duration::from_secs(6 * 3_600);
 
-/// Time limit for an order. Unmeasured default.
+/// Time limit for an order. This is an unmeasured default.
 const ORDER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How long a due order may wait for the home node. After that, the backup node makes the order,
-/// because the home node may run a version without ACME.
+/// How long the backup node waits for the home node to place an order that is due. After this time,
+/// the backup node places the order itself, because the home node may be running a version without
+/// ACME support.
 const HOME_NODE_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How long the set of nodes must have stayed the same before a node orders certificates. While a
-/// cluster starts, each of several nodes may take itself for the home node. Unmeasured default.
+/// How long the cluster membership must be stable before a node orders certificates. The wait is
+/// needed because, while a cluster starts, several nodes may each believe that they are the home
+/// node. This is an unmeasured default.
 const STABLE_MEMBERS_TIME: Duration = Duration::from_secs(2);
 
-/// Shortest pause between two requests that ask the authority when to renew a certificate. The
-/// authority suggests a pause with each answer; a shorter one is extended to this. Unmeasured
-/// default.
+/// Minimum interval at which the authority is asked when to renew a certificate. Each response says
+/// how long to wait before asking again, and a shorter wait is raised to this value. This is an
+/// unmeasured default.
 const ASK_INTERVAL_MIN: Duration = Duration::from_secs(3_600);
-/// Longest pause between two requests that ask the authority when to renew a certificate. A longer
-/// one that the authority suggests is shortened to this. Unmeasured default.
+/// Maximum interval at which the authority is asked when to renew a certificate. If the authority
+/// suggests a longer interval, this value is used instead. This is an unmeasured default.
 const ASK_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 
 /// Why a certificate is ordered.
@@ -62,8 +67,8 @@ enum RenewalReason {
 /// The authority's suggestion when to renew a certificate (RFC 9773).
 #[derive(Debug)]
 struct Suggestion {
-    /// When the certificate expires, in seconds since 1970. This time shows to which certificate
-    /// the suggestion belongs.
+    /// Expiry time of the certificate, in seconds since 1970. It identifies the certificate to
+    /// which the suggestion applies.
     not_after: u64,
     /// When to renew, in seconds since 1970. `None` if the authority has not suggested a time.
     renew_at: Option<u64>,
@@ -151,9 +156,10 @@ impl Acme {
         }
     }
 
-    /// Whether this node is responsible for an order. `due`: for how long the order has been due;
-    /// `None` if it is not. Normally, only the home node of the rows is responsible. If the order
-    /// has been due for longer than `HOME_NODE_TIME_MAX`, the backup node is responsible too.
+    /// Whether this node is responsible for placing an order. The home node always is. The backup
+    /// node is also responsible once the order has been due for longer than `HOME_NODE_TIME_MAX`.
+    ///
+    /// `due` is how long the order has been due, or `None` if it is not due.
     fn is_responsible(&self, due: Option<Duration>) -> bool {
         let members = self.durable.cluster().members();
         let home = members.home_node(OWNER.as_bytes());
@@ -169,9 +175,13 @@ impl Acme {
             && self.keyring.open(domain, &issued.key).is_some()
     }
 
-    /// Whether a certificate for `names` may be ordered now. After the last `attempt`, the next
-    /// order must wait until [`OrderAttempt::retry_at`], unless the settings have changed since the
-    /// attempt, or a crash has interrupted it. `is_alive` returns whether a node is in the cluster.
+    /// Whether a certificate for `names` may be ordered now. `attempt` is the previous attempt, if
+    /// there was one. Normally, a new order must wait until its [`OrderAttempt::retry_at`]. There
+    /// is no wait in two cases:
+    /// - The names or the configured authority have changed since the attempt.
+    /// - A crash interrupted the attempt, and it was not already a retry.
+    ///
+    /// `is_alive` returns whether a node is still in the cluster.
     fn may_order(
         &self,
         names: &BTreeSet<String>,
@@ -188,8 +198,8 @@ impl Acme {
         is_other || was_cut_off || attempt.retry_at <= now_seconds()
     }
 
-    /// Makes an order, and stores its result. `issued` is the present certificate, `before` the
-    /// last attempt to order one.
+    /// Places an order, and stores its result. `issued` is the current certificate. `before` is the
+    /// previous attempt to order a certificate.
     async fn attempt_order(
         &self,
         (domain, names): (&str, &BTreeSet<String>),
@@ -228,8 +238,8 @@ impl Acme {
             return;
         }
         metrics::count(metrics::ACME_ORDERS, "failed");
-        // an order without an error fails here only because its certificate could not be stored:
-        // that certificate is lost
+        // if there is no error, the order succeeded but its certificate could not be stored, so the
+        // certificate is lost
         let new = new.filter(|_| error.is_some());
         let error = error.unwrap_or_else(|| {
             AcmeOrderError::Other("the new certificate could not be stored".into())
@@ -255,9 +265,12 @@ impl Acme {
         );
     }
 
-    /// Orders a certificate. If the authority refuses some names, orders one without these names,
-    /// unless the present certificate is better (see [`LeafCertificate::is_better_than_partial`]).
-    /// The result can contain both a new certificate and the error about the refused names.
+    /// Orders a certificate. If the authority refuses some of the names, places a second order
+    /// without those names. The second order is skipped if it is better to keep the current
+    /// certificate (see [`LeafCertificate::is_better_than_partial`]).
+    ///
+    /// If the second order succeeds, returns both the new certificate and the error that lists the
+    /// refused names.
     async fn order_without_refused_names(
         &self,
         (domain, names): (&str, &BTreeSet<String>),
@@ -285,9 +298,9 @@ impl Acme {
         }
     }
 
-    /// Stores the result of an order: the new certificate, if there is one, and `attempt` in place
-    /// of the last attempt. If `attempt` is `None`, the last attempt is removed. Returns whether
-    /// the rows were written.
+    /// Stores the state of an order for `domain`. `new` is the newly issued certificate, if there
+    /// is one. `attempt` replaces the stored record of the last attempt. If `attempt` is `None`,
+    /// that record is removed. Returns whether the write succeeded.
     async fn store(
         &self,
         domain: &str,
@@ -308,15 +321,15 @@ impl Acme {
         written.is_ok()
     }
 
-    /// Encrypts the key of a certificate with the cluster's present cookie, if it is still
-    /// encrypted with an old one.
+    /// If a certificate's private key is still encrypted with an old cookie, re-encrypts it with
+    /// the cluster's current cookie.
     async fn reseal_key(&self, domain: &str, issued: &IssuedCertificate) {
         let opened = self.keyring.open(domain, &issued.key).filter(|opened| opened.is_old);
         let Some(key) = opened.and_then(|opened| self.keyring.seal(domain, &opened.secret)) else {
             return;
         };
-        // the account is encrypted before the key: once the key is encrypted with the present
-        // cookie, this function returns above
+        // the account is re-encrypted first, because this function returns early once the key uses
+        // the current cookie
         if let Err(error) = self.reseal_account().await {
             let error = error.message(self.config.challenge);
             warn!(error, "cannot store the account with the certificate authority");
@@ -362,7 +375,7 @@ impl Acme {
     }
 
     /// Asks the authority when to renew a certificate. Returns that time, in seconds since 1970,
-    /// and the pause until the next question.
+    /// and how long to wait before asking again.
     async fn fetch_suggestion(
         &self,
         issued: &IssuedCertificate,
@@ -383,8 +396,9 @@ impl Acme {
     }
 }
 
-/// Why a certificate is to be ordered; `None` if the present one, `leaf`, can stay in use.
-/// `suggested` is the time at which the authority suggests to renew it.
+/// Returns the reason to order a new certificate, or `None` if the current certificate can stay in
+/// use. `leaf` is the current certificate. `suggested` is the renewal time that the authority
+/// suggests, in seconds since 1970.
 fn reason(
     names: &BTreeSet<String>,
     leaf: Option<&LeafCertificate>,
@@ -400,10 +414,13 @@ fn reason(
     }
 }
 
-/// Whether the backup node may order a certificate that the home node has not ordered: only if the
-/// present one expires soon, or if an operator has requested a new one. In other cases, the home
-/// node may have settings by which no order is due. `leaf`: the present certificate, from any
-/// authority. `attempt`: the last attempt to order one.
+/// Whether an order is urgent enough for the backup node to place it instead of the home node. It
+/// is urgent if there is no certificate, if the certificate expires soon, or if an operator has
+/// requested a new one. The pause after the last attempt must also be over. Other orders are left
+/// to the home node, because its settings may differ and require no order.
+///
+/// `leaf` is the current certificate, whichever authority issued it. `attempt` is the last attempt
+/// to order a certificate.
 fn is_overdue(leaf: Option<&LeafCertificate>, attempt: Option<&OrderAttempt>) -> bool {
     let is_young = leaf.is_some_and(|leaf| now_seconds() < leaf.latest_renewal());
     match attempt {
@@ -419,18 +436,19 @@ impl LeafCertificate {
         self.not_after.saturating_sub(self.not_before)
     }
 
-    /// The latest time to renew the certificate, in seconds since 1970: a sixth of its lifetime is
-    /// left.
+    /// The deadline for renewing the certificate, in seconds since 1970. At that time, a sixth of
+    /// the certificate's lifetime is left.
     fn latest_renewal(&self) -> u64 {
         self.not_after.saturating_sub(self.lifetime() / 6)
     }
 
-    /// Whether to keep this certificate although its renewal is due. The authority refuses some of
-    /// the wanted `names`, so a new certificate would have only the names `rest`. The present
-    /// certificate is kept in two cases:
-    /// - It has a name that the new one would lack, and that the authority may accept later. This
-    ///   applies until [`Self::latest_renewal`], and not to a revoked certificate.
-    /// - It was to be replaced only because it lacks names, and the new one would add none.
+    /// Whether it is better to keep this certificate than to replace it with a partial one. `names`
+    /// are the wanted names. The authority has refused some of them, so a new certificate would
+    /// cover only the names in `rest`. This certificate is kept in two cases:
+    /// - It covers a refused name, which the authority may accept again later. This case applies
+    ///   only until [`Self::latest_renewal`], and never to a revoked certificate.
+    /// - The only reason to replace it is that it lacks names, and the new certificate would not
+    ///   add any of them.
     fn is_better_than_partial(
         &self,
         names: &BTreeSet<String>,
@@ -443,9 +461,9 @@ impl LeafCertificate {
         has_lost && may_wait || reason == RenewalReason::MissingNames && rest.is_subset(&self.names)
     }
 
-    /// Whether the authority has probably revoked the certificate, or will soon do so. This is
-    /// assumed if the authority suggests to renew it before two fifths of its lifetime have passed.
-    /// Let's Encrypt normally suggests half or two thirds.
+    /// Whether the authority has probably revoked the certificate, or is about to. This is assumed
+    /// if the `suggested` renewal time falls within the first two fifths of the certificate's
+    /// lifetime. Let's Encrypt normally suggests renewal after half or two thirds of the lifetime.
     fn is_probably_revoked(&self, suggested: Option<u64>) -> bool {
         let earliest_usual = self.not_before.saturating_add(self.lifetime() / 5 * 2);
         suggested.is_some_and(|time| time < earliest_usual)
@@ -461,9 +479,11 @@ impl LeafCertificate {
     }
 }
 
-/// Pause after the given number of failed orders: `first` after one, and twice as long after each
-/// further one, up to `PAUSE_MAX`. `random`, from 0 to 1, makes it longer by up to half, so that
-/// clusters whose orders failed at the same time do not repeat them at the same time.
+/// Returns how long to wait after `failures` failed orders. The pause is `first` after the first
+/// failure, and doubles with each further failure, up to `PAUSE_MAX`.
+///
+/// `random` is a number from 0 to 1 that adds up to 50 % of jitter, so that clusters whose orders
+/// failed at the same time do not retry at the same time.
 fn pause(first: Duration, failures: u32, random: f64) -> Duration {
     let doubled = first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)));
     doubled.min(PAUSE_MAX.max(first)).mul_f64(1.0 + random / 2.0)

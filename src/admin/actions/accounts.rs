@@ -1,4 +1,4 @@
-//! Actions on accounts. The home node of the account carries out changes.
+//! Actions on accounts. Each account has a home node, which carries out all changes to the account.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,8 +19,8 @@ use crate::store::change::{ChangeConfirmation, ChangeError};
 use crate::store::engine::StoreError;
 use crate::xmpp::jid::BareJid;
 
-/// Maximum size in bytes of the reason for a ban; a longer one is refused. Unmeasured default:
-/// enough for a sentence and a link.
+/// Maximum size in bytes of the reason for a ban. A longer reason is refused. This is an unmeasured
+/// default, chosen to fit a sentence and a link.
 const REASON_BYTES_MAX: usize = 1_023;
 
 /// State of an account, as operators see it.
@@ -42,9 +42,9 @@ pub struct AccountDetails {
 pub struct AccountFilter {
     /// Only accounts of this domain.
     pub domain: Option<String>,
-    /// Only accounts that have no session, and whose last session ended before this time. For an
-    /// account that has never had a session, the time of its creation counts; if that is unknown,
-    /// the account is excluded.
+    /// Selects only accounts that are offline and whose last session ended before this time. If an
+    /// account has never had a session, its creation time is used instead. If the creation time is
+    /// unknown too, the account is not selected.
     pub inactive_since: Option<SystemTime>,
     /// Only accounts without keys for SCRAM-SHA-512.
     pub lacks_sha512_keys: bool,
@@ -101,8 +101,8 @@ pub async fn set_password(
     store_password(modules, account, operation, AccountCommand::Password).await
 }
 
-/// Whether a login with this password would succeed; `false` also if the account does not exist or
-/// is banned.
+/// Whether a login with this password would succeed. Returns `false` if the password is wrong, or
+/// if the account does not exist or is banned.
 ///
 /// # Errors
 ///
@@ -133,8 +133,8 @@ pub async fn check_password(
 }
 
 /// Removes an account and all its data, and closes its sessions. If an external service checks the
-/// account's logins, that service is asked to remove the account as well. An LDAP directory does
-/// not remove accounts, so an account of a directory can log in again.
+/// account's logins, that service is asked to remove the account as well. Accounts are never
+/// removed from an LDAP directory, so a user who is still in the directory can log in again.
 ///
 /// # Errors
 ///
@@ -202,8 +202,8 @@ pub fn details(modules: &Modules, account: &str) -> Result<AccountDetails, Actio
     })
 }
 
-/// Returns a page of the accounts that `filter` selects: at most `limit`, sorted by address,
-/// beginning with the address `from`. Also returns the first account of the next page, if there is
+/// Returns a page of at most `limit` accounts that match `filter`. The page is sorted by address
+/// and starts at the address `from`. Also returns the first account of the next page, if there is
 /// one.
 ///
 /// # Errors
@@ -240,10 +240,12 @@ pub async fn count(modules: &Modules, filter: AccountFilter) -> Result<usize, Ac
     counted.await
 }
 
-/// Calls `take(Some(account), false)` for each account that `filter` selects, beginning with the
-/// address `from`. After the last account, calls `take(None, true)`, which must return a value. The
-/// first value that `take` returns ends the scan and is its result. Reads the store on a thread for
-/// blocking work.
+/// Visits the accounts that match `filter`, starting at the address `from`. The store is read on a
+/// blocking thread.
+///
+/// Calls `take(Some(account), false)` for each account. As soon as `take` returns `Some`, the scan
+/// stops and returns that value. After the last account, the scan calls `take(None, true)`, which
+/// must return `Some`.
 async fn scan<T: Send + 'static>(
     modules: &Modules,
     filter: AccountFilter,
@@ -332,10 +334,11 @@ fn created_at(
     Ok(created_at.and_then(|created_at| UNIX_EPOCH.checked_add(created_at)))
 }
 
-/// Creates an account or changes its password. If an external service manages the account, the
-/// service carries out `operation`, which contains the password. Otherwise, this node hashes the
-/// password, `command` makes a command from the hash, and the account's home node carries out this
-/// command.
+/// Creates an account or changes its password. `operation` contains the password.
+///
+/// If an external service manages the account, `operation` is forwarded to that service. Otherwise,
+/// this node hashes the password, passes the resulting credentials to `command`, and sends the
+/// returned command to the account's home node.
 async fn store_password(
     modules: &Modules,
     account: &str,
@@ -352,8 +355,9 @@ async fn store_password(
     send_command(modules, account, command(credentials)).await
 }
 
-/// Converts the result of a change that an external service has made. The change counts as
-/// confirmed by all nodes, because all nodes ask that service.
+/// Converts the result of an account change that was forwarded to an external authentication
+/// service. A successful change is reported as confirmed by all nodes, because all nodes use that
+/// same service.
 fn forwarded_result(
     modules: &Modules,
     account: BareJid,

@@ -1,4 +1,5 @@
-//! Blocks of other servers, of accounts on them, and of client addresses, for a time or for good.
+//! Actions that block other servers, accounts on other servers, and IP addresses of clients, either
+//! temporarily or permanently.
 
 use std::time::Duration;
 
@@ -11,11 +12,11 @@ use crate::session_manager::all_nodes;
 use crate::session_manager::session::SessionRef;
 use crate::store::change::ChangeError;
 
-/// Maximum size in bytes of the reason for a block; a longer one is refused. Equal to the maximum
-/// for the reason of a ban.
+/// Maximum size in bytes of the reason for a block. A longer reason is refused. The reason for
+/// banning an account has the same limit.
 const REASON_BYTES_MAX: usize = 1_023;
 
-/// The longest duration of a block that ends by itself: ten years. A block can also have no end.
+/// Maximum duration of a temporary block: ten years. Permanent blocks are not affected.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
 
 /// Parses what is to be blocked or unblocked: the domain of a server, an account on another server,
@@ -35,7 +36,8 @@ pub fn parse_target(text: &str) -> Result<BlockTarget, ActionError> {
 ///
 /// # Errors
 ///
-/// [`ActionError`]; also if this would block this service itself or one of its administrators.
+/// [`ActionError`]. In particular, a block is refused if it would affect this XMPP service itself
+/// or one of its administrators.
 pub async fn block(
     modules: &Modules,
     target: &BlockTarget,
@@ -78,8 +80,8 @@ pub fn all(modules: &Modules) -> Vec<(BlockTarget, BlockRow)> {
     AbuseFilter::of(modules).blocks.all()
 }
 
-/// Why a target cannot be blocked, or `None` if it can be. This service and its administrators must
-/// stay reachable.
+/// Returns the reason why `target` must not be blocked, or `None` if it may be blocked. A block
+/// must not cut off this XMPP service itself or its administrators.
 async fn reason_not_blockable(modules: &Modules, target: &BlockTarget) -> Option<String> {
     let own = &AbuseFilter::of(modules).local;
     match target {

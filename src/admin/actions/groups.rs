@@ -1,4 +1,6 @@
-//! Actions on shared groups: groups of accounts that the server puts into each other's rosters.
+//! Actions on shared groups: groups of accounts that the server puts into each other's rosters. A
+//! group and its members can come from three sources: the configuration file, operators' commands,
+//! and an LDAP directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +25,7 @@ pub struct GroupInfo {
     pub sees: BTreeSet<String>,
     /// Number of members. A domain counts as one member, however many accounts it has.
     pub count: usize,
-    /// Where the group is defined: `configuration`, `command`, `directory`; may be several.
+    /// Where the group is defined: one or more of `configuration`, `command` and `directory`.
     #[serde(default)]
     pub sources: Vec<String>,
 }
@@ -56,14 +58,15 @@ pub struct GroupMemberInfo {
 /// New properties of a shared group. `None` leaves a property unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSettings {
-    /// The name that rosters show for the group; empty: the group's own name.
+    /// The name that rosters show for the group. If it is empty, rosters show the group's own name.
     pub label: Option<String>,
-    /// The groups whose members appear in the rosters of this group's members; empty: only this
-    /// group.
+    /// The groups whose members appear in the rosters of this group's members. If the set is empty,
+    /// the members of this group see only each other.
     pub sees: Option<BTreeSet<String>>,
 }
 
-/// Lists all shared groups: those of the configuration, of commands and of a directory.
+/// Lists all shared groups, whether they are defined by the configuration, by commands or by an
+/// LDAP directory.
 ///
 /// # Errors
 ///
@@ -148,8 +151,8 @@ pub async fn add(
     .await
 }
 
-/// Changes the name that rosters show for a group, or the groups whose members appear in the
-/// rosters of its members.
+/// Changes the settings of a group: the name that rosters show for it, and which groups its members
+/// see in their rosters.
 ///
 /// # Errors
 ///
@@ -171,8 +174,8 @@ pub async fn set(
         .await
 }
 
-/// Removes a group that commands have created. Contacts that its members have added themselves stay
-/// in their rosters.
+/// Removes a group that was created by a command. Its members keep the contacts that they added to
+/// their rosters themselves.
 ///
 /// # Errors
 ///
@@ -276,9 +279,9 @@ fn shared_groups(modules: &Modules) -> &SharedGroups {
     modules.contacts.groups()
 }
 
-/// Calls `change` to edit the group definitions that operators have created by commands, and stores
-/// the result. Such a definition may also add members to a group that the configuration or a
-/// directory defines.
+/// Edits the group definitions that come from operators' commands: reads them, applies `change`,
+/// and stores the result. Besides whole groups, these definitions hold the members that commands
+/// have added to groups from the configuration or a directory.
 async fn change_commanded(
     modules: &Modules,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,

@@ -9,24 +9,25 @@ use crate::features::invitations::{CreatedInvitation, InviteError, InviteOptions
 use crate::router::extension::Modules;
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// An invitation to create an account, as an operator or an application describes it.
+/// The options with which an operator or an application creates an invitation to register an
+/// account.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperatorInvitation {
-    /// The domain of the new account. `None`: the domain of the account that becomes its contact,
-    /// or the only domain of the server.
+    /// The domain of the new account. If it is `None`, it defaults to the domain of `contact`, or
+    /// else to the server's only domain.
     pub domain: Option<String>,
-    /// The username of the new account, with or without the domain; `None`: the invited person
-    /// chooses.
+    /// The username of the new account, with or without the domain. If it is `None`, the invited
+    /// person chooses the username.
     pub account: Option<String>,
     /// An account that becomes a contact of the new one.
     pub contact: Option<String>,
     /// Whether several accounts can be created with the invitation. Must be `false` if the
-    /// invitation is for a certain username.
+    /// invitation is for a specific username.
     pub is_reusable: bool,
-    /// How long the invitation is valid; `None`: the configured time.
+    /// How long the invitation is valid. If it is `None`, the configured lifetime applies.
     pub lifetime: Option<Duration>,
-    /// Whether an application creates the invitation, through the HTTP API. Such an invitation
-    /// cannot be for the account of an administrator.
+    /// Whether the invitation is requested by an application through the HTTP API. An application
+    /// may not create an invitation for an administrator's username.
     pub is_by_application: bool,
 }
 

@@ -5,7 +5,8 @@ use crate::router::extension::Modules;
 use crate::session_manager::all_nodes::{self, AllNodesResult, Announcement};
 use crate::xmpp::jid::Domain;
 
-/// Maximum size in bytes of a text or a subject; a longer one is refused. Unmeasured default.
+/// Maximum size in bytes of the text or the subject of a message. A longer one is refused. This is
+/// an unmeasured default.
 const TEXT_BYTES_MAX: usize = 32 << 10;
 
 /// Sends a message to all available sessions of `domain`, or of all local domains if it is `None`.

@@ -1,5 +1,5 @@
 //! Actions of operators and administrators. The command line, the HTTP API and ad-hoc commands
-//! share one implementation of each action, and only word its result differently.
+//! share one implementation of each action, and differ only in how they present the result.
 
 pub mod accounts;
 pub mod blocks;
@@ -24,13 +24,13 @@ pub enum ActionError {
         /// What is wrong with the argument.
         message: String,
     },
-    /// The account's home node, which makes all changes of the account, refuses the action or does
-    /// not answer.
+    /// The account's home node refused the action or did not answer. The home node is the node that
+    /// makes all changes to the account.
     #[error("{account}: {reason}")]
     Account {
         /// The account on which the action failed.
         account: BareJid,
-        /// Why the home node refuses, or that it does not answer.
+        /// The reason for the refusal, or `NoAnswer` if the home node did not answer.
         reason: AccountCommandError,
     },
     /// The group, invitation or other object of the action does not exist.

@@ -1,7 +1,8 @@
 //! Deletion of old data: accounts that are no longer used, offline messages, and archives.
 //!
-//! A call works for a few seconds and returns where to continue, so that no caller runs into a
-//! timeout and an interrupted purge can go on.
+//! A purge may need several calls. Each call works for a few seconds and then returns the position
+//! at which the next call continues. This keeps callers from timing out, and lets them resume an
+//! interrupted purge.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,21 +22,22 @@ use crate::store::{DurableTables, Table, owner_of};
 use crate::util::unix_time::micros;
 use crate::xmpp::jid::BareJid;
 
-/// How long one call deletes data before it returns where to continue. Shorter than the timeouts of
-/// the `jabiru` command and of HTTP clients.
+/// How long one call deletes data before it returns the position at which to continue. This is
+/// shorter than the timeouts of the `jabiru` command and of HTTP clients.
 const WORK_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of accounts that [`purge_accounts`] reads at a time. Also the maximum number of
-/// accounts and rooms that [`purge_messages`] searches before it checks whether [`WORK_TIME`] has
-/// passed.
+/// Batch size of a purge. [`purge_accounts`] reads at most this many accounts at a time.
+/// [`purge_messages`] searches at most this many accounts and rooms before it checks whether
+/// [`WORK_TIME`] has passed.
 const BATCH_MAX: usize = 100;
 
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// [`PurgeResult::next`] begins with this character if [`purge_messages`] has searched the durable
-/// table of archived messages, but not yet the messages that archives store outside this table. No
-/// account or room name begins with this character.
+/// Prefix of [`PurgeResult::next`] that marks the second phase of an archive purge.
+/// [`purge_messages`] first searches the replicated archive table. In the second phase, it searches
+/// the archived messages that are stored outside that table. No account or room name begins with
+/// this character.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.
@@ -57,14 +59,15 @@ pub enum StoredMessageKind {
 /// Selects the old data to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PurgeOptions {
-    /// [`purge_accounts`] deletes accounts whose last session ended before this time;
-    /// [`purge_messages`] deletes messages that were stored before it.
+    /// The cutoff time. [`purge_accounts`] deletes accounts whose last session ended before this
+    /// time. [`purge_messages`] deletes messages that were stored before this time.
     pub before: SystemTime,
-    /// Only accounts and rooms of this domain; `None`: of all domains.
+    /// Restricts the purge to the accounts and rooms of this domain. `None` selects all domains.
     pub domain: Option<String>,
     /// Whether to delete nothing, and only return what would be deleted.
     pub is_dry_run: bool,
-    /// Where to continue: [`PurgeResult::next`] of the previous call. Empty: at the beginning.
+    /// The position at which to continue, taken from [`PurgeResult::next`] of the previous call. It
+    /// is empty for the first call.
     pub from: String,
 }
 
@@ -76,7 +79,8 @@ pub struct PurgeResult {
     pub owners: Vec<String>,
     /// Number of deleted messages; always 0 if accounts were deleted.
     pub messages: u64,
-    /// Where to continue; null: everything is done.
+    /// The position at which to continue: pass it as `from` in the next request. It is null if the
+    /// purge is complete.
     pub next: Option<String>,
 }
 
@@ -115,8 +119,8 @@ pub async fn purge_accounts(
     Ok(purged)
 }
 
-/// Removes an account if `filter` still selects it: the account may have been used since it was
-/// found. Returns whether it was removed.
+/// Removes an account if it still matches `filter`. The filter is checked again because the account
+/// may have been used since it was listed. Returns whether the account was removed.
 async fn remove_if_unused(
     modules: &Modules,
     filter: &AccountFilter,
@@ -208,9 +212,11 @@ pub async fn purge_messages(
     Ok(purged)
 }
 
-/// Asks the home node of `owner`, an account or a room, to delete its old messages in batches,
-/// until none is left or [`WORK_TIME`] has passed since `started`. Returns the number of deleted
-/// messages, and whether none is left.
+/// Deletes the old messages of `owner`, which is an account or a room. Repeatedly sends `command`
+/// to the node responsible for `owner`, which deletes one batch each time. Stops when no old
+/// messages are left, or when [`WORK_TIME`] has passed since `started`.
+///
+/// Returns the number of deleted messages, and whether all old messages are gone.
 async fn delete_old_messages(
     modules: &Modules,
     owner: &str,
@@ -239,14 +245,16 @@ struct OldMessageSearch {
     /// Messages are old if they were stored before this time, in microseconds since 1970.
     before: u64,
     domain: Option<String>,
-    /// `true`: only rooms; `false`: only accounts; `None`: both.
+    /// `Some(true)` selects only rooms, `Some(false)` selects only accounts, and `None` selects
+    /// both.
     is_room: Option<bool>,
     muc_domains: BTreeSet<Box<str>>,
 }
 
-/// Result of [`OldMessageSearch::next`]. The first value is an account or room and the number of
-/// its old messages; `None`: none was found yet. The second is the key where the search continues;
-/// `None`: the search is complete.
+/// Result of [`OldMessageSearch::next`], as a pair:
+/// - An account or room that has old messages, with the number of those messages. This is `None` if
+///   the step found no such account or room.
+/// - The key at which the search continues. This is `None` if the search is complete.
 type OldMessageSearchStep = (Option<(String, u64)>, Option<String>);
 
 impl OldMessageSearch {

@@ -30,7 +30,8 @@ pub fn online_accounts(modules: &Modules, domain: &str) -> HashSet<String> {
     names
 }
 
-/// Counts the sessions of a domain, available or not; `None`: of all domains.
+/// Counts the sessions of `domain`, or of all domains if it is `None`. Sessions count whether or
+/// not they are available.
 pub fn count(modules: &Modules, domain: Option<&str>) -> usize {
     let mut count = 0;
     modules.cluster.tables().sessions.for_each(|entry| {

@@ -7,7 +7,7 @@ use crate::admin::ad_hoc_commands::form::{DataForm, FormField, FormFieldType};
 use crate::admin::ad_hoc_commands::invitations::{self, AdHocInvitation};
 use crate::router::extension::Modules;
 
-/// `FORM_TYPE` of XEP-0133, which the forms of all commands for administrators have.
+/// The `FORM_TYPE` that XEP-0133 defines. The forms of all administrator commands use it.
 pub const ADMIN: &str = "http://jabber.org/protocol/admin";
 
 /// An ad-hoc command (XEP-0050).
@@ -17,7 +17,7 @@ pub struct AdHocCommand {
     pub node: &'static str,
     /// The command's name for users.
     pub name: &'static str,
-    /// Form to fill in; without it, the command runs at once.
+    /// The form that the user must fill in. A command without a form runs immediately.
     pub form: Option<DataForm>,
     /// What the command does.
     pub(super) task: AdHocTask,

@@ -1,4 +1,11 @@
 //! Carries out the ad-hoc commands that `administration` lists.
+//!
+//! A purge command deletes old accounts or messages, and may need several calls. Each call stops
+//! after a few seconds and asks the user whether to continue. Between calls, the command's progress
+//! is stored as extra entries among the values of the submitted form.
+//!
+//! The command `purge-messages` divides its work into parts. A part is one kind of stored message
+//! (such as offline messages) in one domain.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -25,16 +32,15 @@ use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::COMMANDS;
 
-/// Maximum number of entries in a list that a command returns, because a stanza has a size limit.
-/// Further ones are left out.
+/// Maximum number of entries in a list that a command returns. Further entries are left out,
+/// because the size of a stanza is limited.
 const LISTED_MAX: usize = 1_000;
 
-/// Name of the form value that says where the next call of a command continues
-/// (`PurgeOptions::from`). A command that deletes old data stops after some seconds, and asks the
-/// user whether to continue. Meanwhile, its state is in form values: see [`purge_outcome`].
+/// Name of the form value that holds the position at which the next call of a purge command
+/// continues (`PurgeOptions::from`). [`purge_outcome`] sets this value.
 const NEXT_FROM: &str = "next-from";
-/// Name of the form value that says with which of the [`purge_parts`] the next call of the command
-/// `purge-messages` continues, as an index.
+/// Name of the form value that holds the part at which the next call of `purge-messages` continues.
+/// The value is an index into the list that [`purge_parts`] returns.
 const NEXT_PART: &str = "next-part";
 /// Name of the form value that counts the accounts or messages that a command has deleted so far,
 /// in all its calls.
@@ -45,12 +51,12 @@ const PURGED_OWNERS: &str = "purged-owners";
 
 impl AdHocCommand {
     /// Runs the command for the local domain `domain`, with the `values` of the submitted form.
-    /// `admins`: the accounts of all administrators. The command that deletes inactive accounts
-    /// leaves them out.
+    /// `admins` are the accounts of all administrators, which are exempt when inactive accounts are
+    /// deleted.
     ///
     /// # Errors
     ///
-    /// The error for the client; nothing was changed.
+    /// Returns the stanza error to send to the client. In that case, nothing was changed.
     pub async fn run(
         &self,
         (modules, archive): (&Modules, &dyn MessageArchive),
@@ -202,14 +208,15 @@ fn purge_selection(domain: &str, values: &FormValues) -> Result<PurgeOptions, St
     })
 }
 
-/// Reads a number that the previous call of a command has left in the form value `var` (see
-/// [`purge_outcome`]). 0: there is none, because this is the first call.
+/// Reads the number that the previous call of a purge command stored in the form value `var` (see
+/// [`purge_outcome`]). Returns 0 on the first call, when there is no such value.
 fn number_of(values: &FormValues, var: &str) -> usize {
     value_of(values, var).parse().unwrap_or(0)
 }
 
-/// The chat room domains on which a command for the domain `domain` works: its subdomains, and
-/// those that are subdomains of no `served` domain.
+/// Returns the chat room domains that are affected by a command addressed to `domain`. These are
+/// the `muc_domains` that are subdomains of `domain`, plus those that are not a subdomain of any
+/// domain in `served`.
 fn room_domains<'a>(
     domain: &str,
     served: &BTreeSet<Box<str>>,
@@ -224,8 +231,8 @@ fn room_domains<'a>(
     muc_domains.iter().map(|name| &**name).filter(belongs).collect()
 }
 
-/// Divides what the command `purge-messages` deletes into parts: each is a kind of messages, and
-/// the domain to which they belong. `messages`: the user's choice in the form field `messages`,
+/// Divides the work of the command `purge-messages` into parts. Each part is a pair of a message
+/// kind and a domain. `messages` is the option that the user chose in the form field of that name,
 /// such as `archives`.
 fn purge_parts(
     messages: &str,
@@ -247,10 +254,9 @@ fn purge_parts(
     }
 }
 
-/// Deletes the old messages that `parts` selects (see [`purge_parts`]), one part after the other,
-/// beginning with the index `first_part`. Stops at a part that [`purge::purge_messages`] cannot
-/// finish within its time limit. Returns what was deleted, and the index of the last part on which
-/// it has worked.
+/// Deletes the old messages of each of the `parts` in turn (see [`purge_parts`]), starting at the
+/// index `first_part`. Stops early if [`purge::purge_messages`] cannot finish a part within its
+/// time limit. Returns what was deleted, and the index of the last part that was worked on.
 async fn purge_messages(
     (modules, archive): (&Modules, &dyn MessageArchive),
     parts: Vec<(StoredMessageKind, String)>,
@@ -272,9 +278,11 @@ async fn purge_messages(
     Ok((total, last_part))
 }
 
-/// The outcome of one call of a command that deletes old data. `purged`: what was deleted, and the
-/// index of the last part on which the call has worked. `what`: the noun in the text for the user,
-/// `accounts` or `messages`. If there is more to delete, the outcome lets the user continue.
+/// Builds the outcome that the user sees after one call of a purge command. If there is more to
+/// delete, the outcome saves the progress and asks the user to continue.
+///
+/// `purged` holds what this call deleted, and the index of the last part that it worked on. `what`
+/// names the deleted items in the text for the user: `accounts` or `messages`.
 fn purge_outcome(
     purged: Result<(PurgeResult, usize), ActionError>,
     values: &FormValues,
@@ -375,9 +383,9 @@ async fn add_or_set_password(
     }
 }
 
-/// Applies `task` to each account in the form, and lists the errors of those for which it failed.
-/// `outcome`: the word that tells the user what has happened to the other accounts, such as
-/// `deleted`.
+/// Applies `task` to each account listed in the form. Returns a note with the number of successes
+/// and the error of each failure. `outcome` is the word that describes a success in that note, such
+/// as `deleted`.
 async fn for_each(
     modules: &Modules,
     values: &FormValues,

@@ -6,7 +6,8 @@ use crate::xml::element::Element;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::DATA;
 
-/// Maximum number of values in a field; a form with more is invalid. Unmeasured default.
+/// Maximum number of values in a field. A form that exceeds it is invalid. This is an unmeasured
+/// default.
 const VALUES_MAX: usize = 1_000;
 
 /// Type of a field (XEP-0004 §3.3).
@@ -191,7 +192,8 @@ pub fn notice(form_type: &str, title: &str, text: &str) -> Element {
         .child(field("text", "fixed", &[text]))
 }
 
-/// A result form. `fields`: the name, the type and the values of each field.
+/// Builds a form of type `result`. `fields` contains the name, the type and the values of each
+/// field.
 pub fn result(form_type: &str, fields: &[(&str, FormFieldType, Vec<String>)]) -> Element {
     let form = Element::new("x", DATA).attr("type", "result").child(field(
         "FORM_TYPE",

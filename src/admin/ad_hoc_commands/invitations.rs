@@ -20,10 +20,10 @@ pub(super) const SUBSCRIPTION: &str = "roster-subscription";
 /// What an invitation is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdHocInvitation {
-    /// Becoming a contact of the inviting user. If that user may invite people to create accounts,
-    /// the invited person can also create one.
+    /// The invited person becomes a contact of the inviting user. If the inviting user is allowed
+    /// to invite new users, the invited person can also create an account.
     Contact,
-    /// Creating an account.
+    /// The invited person creates an account.
     Account,
 }
 
@@ -35,8 +35,8 @@ pub(super) fn may_invite_to_register(modules: &Modules, user: &AdHocUser) -> boo
     }
 }
 
-/// Creates an invitation. The outcome tells the user the address of the invitation, or why none was
-/// created.
+/// Creates an invitation. The outcome contains the invitation's URI, or the reason why the
+/// invitation could not be created.
 pub(super) async fn invite(
     modules: &Modules,
     (domain, user): (&str, &AdHocUser),

@@ -54,12 +54,14 @@ enum Action {
 }
 
 impl Commands {
-    /// Creates the extension. `admins`: the accounts that may use the commands for administrators.
+    /// Creates the extension. `admins` are the accounts that may use the commands for
+    /// administrators.
     pub fn new(admins: impl IntoIterator<Item = BareJid>) -> Self {
         Self { admins: admins.into_iter().collect(), sessions: AdHocSessions::default() }
     }
 
-    /// The sender of a request; `None` if it may not use any command.
+    /// Identifies the user who sent `request`. Returns `None` if the sender is not allowed to use
+    /// any command.
     fn authorized_user(&self, cx: &IqContext<'_>, request: &Stanza) -> Option<AdHocUser> {
         let (account, host) = (request.from.as_ref()?.bare(), request.to.as_ref()?.domain());
         let is_admin = self.admins.contains(&account);
@@ -212,8 +214,8 @@ impl Extension for Commands {
     }
 }
 
-/// Adds the service discovery information of a command to `query`, or that of the list of commands
-/// if `command` is `None` (XEP-0050 §2.2, §2.3).
+/// Adds the service discovery information for `command` to `query`. If `command` is `None`, adds
+/// the information for the command list instead (XEP-0050 §2.2, §2.3).
 fn info_of(query: Element, command: Option<&AdHocCommand>) -> Element {
     let kind = if command.is_some() { "command-node" } else { "command-list" };
     let identity = Element::new("identity", DISCO_INFO)

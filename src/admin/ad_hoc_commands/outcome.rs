@@ -6,14 +6,15 @@ use crate::xml::element::Element;
 /// Result of an ad-hoc command.
 #[derive(Debug, Default)]
 pub struct AdHocOutcome {
-    /// Form with the data that the command returns; `None`: it returns only the note.
+    /// A form with the data that the command returns. It is `None` if the command returns only a
+    /// note.
     pub form: Option<Element>,
     /// Text that the client shows to the user; may be empty.
     pub note: String,
     /// Whether the command succeeded.
     pub note_type: NoteType,
-    /// Set if the command has done only a part of its work. If the user wants it to continue, it
-    /// runs again with these values.
+    /// Set if the command has done only part of its work. If the user chooses to continue, the
+    /// command runs again with these form values.
     pub next_values: Option<FormValues>,
 }
 
@@ -30,8 +31,8 @@ pub enum NoteType {
 }
 
 impl AdHocOutcome {
-    /// Outcome of a command that failed. Reported as a note, not as a stanza error: the request
-    /// itself was valid, and some clients do not show errors.
+    /// Creates the outcome of a command that failed. The failure is reported as a note rather than
+    /// a stanza error, because the request itself was valid and some clients do not show errors.
     pub(super) fn failed(note: impl Into<String>) -> Self {
         Self { note: note.into(), note_type: NoteType::Error, ..Self::default() }
     }

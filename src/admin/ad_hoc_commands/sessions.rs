@@ -8,23 +8,25 @@ use std::time::{Duration, Instant};
 use crate::admin::ad_hoc_commands::form::FormValues;
 use crate::xmpp::jid::Jid;
 
-/// Maximum number of waiting commands on this node; further ones are refused. Unmeasured default:
-/// far more than people have open.
+/// Maximum number of waiting commands on this node. Further commands are refused. This is an
+/// unmeasured default, chosen to be far higher than the number of forms that users normally have
+/// open.
 const WAITING_MAX: usize = 1_000;
 
-/// Number of places among the [`WAITING_MAX`] that are reserved for administrators, so that other
-/// users cannot occupy all of them. Unmeasured default.
+/// How many of the [`WAITING_MAX`] slots for waiting commands are reserved for administrators, so
+/// that other users cannot fill all slots. This is an unmeasured default.
 const ADMIN_RESERVED: usize = 100;
 
-/// Maximum number of waiting commands of one account; a further one replaces the account's oldest.
-/// Unmeasured default.
+/// Maximum number of waiting commands per account. At the limit, a new command replaces the
+/// account's oldest one. This is an unmeasured default.
 const PER_ACCOUNT_MAX: usize = 10;
 
-/// Time limit for filling in a form. Unmeasured default.
+/// Time limit for filling in a form. This is an unmeasured default.
 const FILL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// A waiting command is forgotten this long after its start. Until then, a form that is submitted
-/// after [`FILL_TIME_MAX`] gets the error `session-expired`.
+/// How long after its start a waiting command is forgotten. A command expires earlier, after
+/// [`FILL_TIME_MAX`], but is remembered until this time so that a late form gets the error
+/// `session-expired`.
 const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The commands on this node that wait for their forms.
@@ -38,15 +40,15 @@ struct AdHocSession {
     user: Jid,
     node: &'static str,
     started: Instant,
-    /// Set if the command has done only a part of its work, and the user is asked whether it is to
-    /// continue. The next part runs with these values.
+    /// Set if the command has done only part of its work and has asked the user whether to
+    /// continue. If the user continues, the command runs again with these form values.
     next_values: Option<FormValues>,
 }
 
 /// Why a command cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdHocSessionError {
-    /// No command is waiting that has this id, user and service discovery node.
+    /// No waiting command matches the given id, user and service discovery node.
     Unknown,
     /// The user has not submitted the form in time.
     Expired,
@@ -118,8 +120,8 @@ impl AdHocSessions {
         }
     }
 
-    /// Stores the values with which a command that has done a part of its work will continue. The
-    /// time limit for the user begins again.
+    /// Records that the command `id` has done only part of its work, and stores the form values for
+    /// its next run. Restarts the time limit for the user's response.
     pub fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(session) = waiting.get_mut(id) {
@@ -128,8 +130,8 @@ impl AdHocSessions {
         }
     }
 
-    /// The values with which a command that has done a part of its work will continue. `None`: the
-    /// command has not begun its work, and waits for its form.
+    /// Returns the form values that were stored for the next run of the partly finished command
+    /// `id`. Returns `None` if the command has not run yet and is still waiting for its form.
     pub fn next_values(&self, id: &str) -> Option<FormValues> {
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.get(id)?.next_values.clone()

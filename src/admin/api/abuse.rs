@@ -37,7 +37,7 @@ struct BlockList {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct AbuseReportQuery {
-    /// Start with this report: `next` of the previous page.
+    /// The report at which the page starts. Use the value of `next` from the previous page.
     from: Option<String>,
     /// Maximum number of reports on the page.
     #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -60,8 +60,8 @@ pub(super) struct BlockTerms {
     /// Reason; may be empty.
     #[serde(default)]
     pub(super) reason: String,
-    /// How long the block lasts: a whole number and `s`, `m`, `h` or `d`. Without it, the block
-    /// lasts until it is removed.
+    /// How long the block lasts: a whole number followed by `s`, `m`, `h` or `d`. If this field is
+    /// omitted, the block lasts until it is removed.
     #[serde(default, rename = "for")]
     #[schema(value_type = Option<String>, example = "2h")]
     pub(super) duration: Option<Span>,
@@ -78,8 +78,8 @@ async fn blocks(State(admin): State<Arc<Admin>>) -> axum::Json<BlockList> {
     axum::Json(BlockList { blocks: abuse::list_blocks(&admin) })
 }
 
-/// Blocks another server, an account on another server, or the address or network of clients, on
-/// all nodes. Sessions from a blocked address end.
+/// Blocks a target on all nodes. The target is another server, an account on another server, or the
+/// IP address or network of clients. Sessions from a blocked address are closed.
 #[utoipa::path(
     put, path = "/api/v1/blocks/{target}", tag = "abuse", request_body = BlockTerms,
     operation_id = "add_block",

@@ -35,11 +35,11 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
 struct AccountListQuery {
     /// Only accounts of this domain.
     domain: Option<String>,
-    /// Only accounts without a session for at least this many days. For an account that was never
-    /// used, the time counts from its creation.
+    /// Only accounts that have been offline for at least this many days. For an account that was
+    /// never used, the days are counted from its creation.
     #[param(minimum = 0, maximum = 36500)]
     inactive_days: Option<u32>,
-    /// Start with this account: `next` of the previous page.
+    /// The account at which the page starts. Use the value of `next` from the previous page.
     from: Option<String>,
     /// Maximum number of accounts on the page.
     #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -100,16 +100,16 @@ struct BanReason {
 #[derive(Serialize, ToSchema)]
 struct AccountInfo {
     account: String,
-    /// When the account was created, as XEP-0082 writes it; null if unknown.
+    /// When the account was created, as an XEP-0082 timestamp; null if unknown.
     #[schema(format = DateTime)]
     made: Option<String>,
     /// Whether the account has a session.
     is_online: bool,
-    /// When the account's last session ended, as XEP-0082 writes it; null if unknown.
+    /// When the account's last session ended, as an XEP-0082 timestamp; null if unknown.
     #[schema(format = DateTime)]
     last: Option<String>,
-    /// Status text of the account's last unavailable presence; empty if it had none, null if
-    /// unknown.
+    /// Status text of the account's last unavailable presence. It is empty if that presence had no
+    /// status text, and null if the presence is unknown.
     last_status: Option<String>,
     /// The ban, if the account is banned.
     banned: Option<BanInfo>,
@@ -333,8 +333,8 @@ fn refuse_administrator(admin: &Admin, account: &str) -> Result<(), Problem> {
     }
 }
 
-/// Normalises the address of an account in a URL path. An address that is invalid cannot have an
-/// account, so the response is the same as for an account that does not exist: status 404.
+/// Parses and normalises the account address from a URL path. An invalid address results in status
+/// 404, the same as an account that does not exist.
 pub(super) fn parse_path_account(account: &str) -> Result<String, Problem> {
     let parsed = accounts::parse_account(account).map(|account| account.to_string());
     parsed.map_err(|error| Problem::new(StatusCode::NOT_FOUND, error))

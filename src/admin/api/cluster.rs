@@ -1,5 +1,6 @@
-//! `/cluster`, `/events`, `/nodes` and `/counts`: state of the nodes, what happened to them,
-//! drains, and numbers of accounts and sessions.
+//! `/cluster`, `/events`, `/nodes` and `/counts`: the state and event history of the nodes,
+//! draining of nodes, and the numbers of accounts and sessions. A node that is being drained sends
+//! new clients to other nodes.
 
 use std::sync::Arc;
 
@@ -53,7 +54,8 @@ struct EventList {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct DrainQuery {
-    /// Seconds until the remaining clients are told to reconnect; without it they stay connected.
+    /// Seconds until the node tells its remaining clients to reconnect. If this parameter is
+    /// omitted, they stay connected.
     #[param(minimum = 0, maximum = 604800)]
     deadline_seconds: Option<u64>,
 }

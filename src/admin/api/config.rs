@@ -16,7 +16,8 @@ pub struct Config {
     /// Addresses that accept HTTPS, with the certificates of `[[tls]]`.
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub tls_listen: Vec<SocketAddr>,
-    /// Requests per second for each token on each node; 0: no limit.
+    /// Maximum number of requests per second that each node accepts for each token. The value 0
+    /// means no limit.
     pub requests_per_second_max: u32,
 }
 
@@ -26,15 +27,16 @@ impl Default for Config {
             enabled: false,
             listen: vec![SocketAddr::from(([127, 0, 0, 1], 5282))],
             tls_listen: Vec::new(),
-            // unmeasured default: scripts that go through thousands of accounts take a minute
+            // this is an unmeasured default; at this rate, a script can process thousands of
+            // accounts in a minute
             requests_per_second_max: 100,
         }
     }
 }
 
 impl Config {
-    /// Warnings for the operator: one for each address of `listen` that other hosts can reach,
-    /// because clients would send their tokens to it unencrypted.
+    /// Returns a warning for each address in `listen` that other hosts can reach. These addresses
+    /// have no TLS, so clients would send their tokens unencrypted.
     pub fn notes(&self) -> Vec<String> {
         let plain =
             self.listen.iter().filter(|address| self.enabled && !address.ip().is_loopback());

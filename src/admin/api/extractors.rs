@@ -18,8 +18,8 @@ use crate::admin::api::problem::Problem;
 /// Maximum size of a request body in bytes. No field is longer than a few thousand bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// Time limit for receiving the body of a request. Unmeasured default, the same as for the headers
-/// of a request.
+/// Time limit for receiving the body of a request. This is an unmeasured default, equal to the time
+/// limit for the headers.
 const BODY_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Value of the only parameter in a URL path, such as `{account}`.
@@ -115,8 +115,9 @@ async fn read_body(mut body: Body) -> Result<Vec<u8>, Problem> {
     Ok(bytes)
 }
 
-/// Describes a deserialisation error. The name of a missing or unknown field comes from serde's
-/// message, because the path of the error does not contain it.
+/// Converts a deserialisation error to an API error that names the invalid field. If a field is
+/// missing or unknown, its name is taken from serde's error message, because the error's path does
+/// not contain it.
 fn field_problem<E: std::fmt::Display>(error: &serde_path_to_error::Error<E>) -> Problem {
     let (path, detail) = (error.path().to_string(), error.inner().to_string());
     let named = detail.starts_with("missing field") || detail.starts_with("unknown field");

@@ -39,8 +39,8 @@ struct NewGroup {
     /// The name that rosters show for the group; by default the group's own name.
     #[serde(default)]
     label: Option<String>,
-    /// The groups whose members appear in the rosters of this group's members; by default only this
-    /// group.
+    /// The groups whose members appear in the rosters of this group's members. By default, the
+    /// members of this group see only each other.
     #[serde(default)]
     sees: Option<BTreeSet<String>>,
     /// The members of the group. Each is an account (`user@domain`, or `Name <user@domain>` with
@@ -54,11 +54,12 @@ struct NewGroup {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct GroupChanges {
-    /// The name that rosters show for the group; empty: the group's own name; null: unchanged.
+    /// The name that rosters show for the group. If it is empty, rosters show the group's own name.
+    /// Null leaves the setting unchanged.
     #[serde(default)]
     label: Option<String>,
-    /// The groups whose members appear in the rosters of this group's members; empty: only this
-    /// group; null: unchanged.
+    /// The groups whose members appear in the rosters of this group's members. If the list is
+    /// empty, the members of this group see only each other. Null leaves the setting unchanged.
     #[serde(default)]
     sees: Option<BTreeSet<String>>,
 }
@@ -120,8 +121,8 @@ async fn show(
     Ok(axum::Json(groups::show(&admin.modules, &group)?))
 }
 
-/// Changes the name that rosters show for a group, or the groups whose members appear in the
-/// rosters of its members.
+/// Changes the settings of a group: the name that rosters show for it, and which groups its members
+/// see in their rosters.
 #[utoipa::path(
     put, path = "/api/v1/groups/{group}", tag = "groups", request_body = GroupChanges,
     operation_id = "change_group",
@@ -142,7 +143,7 @@ async fn set(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes a group. Contacts that its members have added themselves stay in their rosters.
+/// Removes a group. Its members keep the contacts that they added to their rosters themselves.
 #[utoipa::path(
     delete, path = "/api/v1/groups/{group}", tag = "groups",
     operation_id = "remove_group",

@@ -43,17 +43,18 @@ struct RegistrationList {
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 struct InvitationOptions {
-    /// The domain of the new account; null: the domain of the account that becomes its contact, or
-    /// the only domain of the server.
+    /// The domain of the new account. If it is null, it defaults to the domain of `contact`, or
+    /// else to the server's only domain.
     domain: Option<String>,
-    /// The username of the new account; null: the invited person chooses one.
+    /// The username of the new account. If it is null, the invited person chooses the username.
     account: Option<String>,
     /// An account that becomes a contact of the new one.
     contact: Option<String>,
     /// Whether several accounts can be created with the invitation. Must be false if the invitation
-    /// is for a certain username.
+    /// is for a specific username.
     is_reusable: bool,
-    /// How long the invitation is valid; null: as configured.
+    /// How long the invitation is valid, in seconds. If it is null, the configured lifetime
+    /// applies.
     valid_seconds: Option<u32>,
 }
 
@@ -68,7 +69,8 @@ async fn list(State(admin): State<Arc<Admin>>) -> Result<axum::Json<InvitationLi
     Ok(axum::Json(InvitationList { invitations: admin_invitations::list(&admin)? }))
 }
 
-/// Creates an invitation to create an account. Its links are shown only once.
+/// Creates an invitation to register an account. The invitation's links appear only in this
+/// response, and cannot be retrieved later.
 #[utoipa::path(
     post, path = "/api/v1/invitations", tag = "invitations", request_body = InvitationOptions,
     operation_id = "add_invitation",

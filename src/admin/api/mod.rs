@@ -1,5 +1,6 @@
 //! HTTP API (`/api/v1`) through which applications administer the server. Each request carries a
-//! token, whose scopes determine what it may do.
+//! token, whose scopes determine what the request may do. The status page, a web page for
+//! operators, uses the same API.
 
 pub mod config;
 
@@ -56,9 +57,9 @@ const LIST_LIMIT_MAX: usize = 1_000;
 /// Maximum value of parameters that are a number of days: a hundred years.
 const DAYS_MAX: u32 = 36_500;
 
-/// What the status page may do without a token, if it is opened on this machine. This is little,
-/// because any program on this machine can send requests without a token. So can other hosts,
-/// through a proxy or port forwarder on this machine that hides their addresses.
+/// The scopes that the status page gets without a token when it is opened on this machine. They are
+/// kept minimal, because any program on this machine can send such requests. Other hosts can send
+/// them too, if a proxy or port forwarder on this machine hides their addresses.
 const LOCAL_SCOPES: [Scope; 1] = [Scope::ClusterRead];
 
 /// The only scopes that the status page can use. Other scopes of the user's token have no effect on
@@ -72,7 +73,7 @@ const PAGE_SCOPES: [Scope; 5] = [
 ];
 
 /// Maximum number of API requests per second from status pages, for each token or client address.
-/// Unmeasured default: a page sends one or two.
+/// This is an unmeasured default. A page normally sends one or two requests per second.
 const PAGE_REQUESTS_PER_SECOND_MAX: u32 = 100;
 
 /// State of the middleware that checks every request.
@@ -80,8 +81,8 @@ struct ApiMiddlewareState {
     admin: Arc<Admin>,
     scopes: RequiredScopes,
     rate_limiter: ApiRateLimiter,
-    /// `Some`: the requests come from the status page, and the value says who may use it. `None`:
-    /// the requests come from applications, which always need a token.
+    /// If this middleware serves the status page, the value says who may use the page. It is `None`
+    /// if the middleware serves applications, which always need a token.
     page_access: Option<PageAccess>,
 }
 
@@ -96,8 +97,8 @@ pub(super) fn page_routes(admin: &Arc<Admin>, access: PageAccess) -> Router {
     build_router(admin, ApiRateLimiter::new(PAGE_REQUESTS_PER_SECOND_MAX), Some(access))
 }
 
-/// Response to a request of the status page while this node is starting. `why`: what the node still
-/// waits for.
+/// Builds the response that the status page gets while this node is starting. `why` says what the
+/// node is still waiting for.
 pub(super) fn not_started(why: &str) -> Response {
     let message = format!("this node does not serve yet: {why}");
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, message).unlogged()
@@ -209,8 +210,8 @@ async fn authorize(
     Ok(next.run(request).await)
 }
 
-/// Returns the number of entries for a page: `limit` if it is allowed, or the default if it is
-/// `None`.
+/// Validates the page size `limit` of a request, and returns it. Returns the default page size if
+/// `limit` is `None`.
 fn parse_limit(limit: Option<usize>) -> Result<usize, Problem> {
     match limit {
         None => Ok(LIST_LIMIT_DEFAULT),

@@ -23,7 +23,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct OldAccounts {
-    /// Accounts without a session for at least this many days.
+    /// Selects accounts that have been offline for at least this many days.
     #[schema(minimum = 0, maximum = 36500)]
     inactive_days: u32,
     /// Only accounts of this domain.
@@ -32,7 +32,7 @@ struct OldAccounts {
     /// Only list what would be deleted.
     #[serde(default)]
     is_dry_run: bool,
-    /// Where to continue: `next` of the previous answer.
+    /// The position at which to continue. Use the value of `next` from the previous response.
     #[serde(default)]
     from: String,
 }
@@ -51,14 +51,14 @@ struct OldMessages {
     /// Only count what would be deleted.
     #[serde(default)]
     is_dry_run: bool,
-    /// Where to continue: `next` of the previous answer.
+    /// The position at which to continue. Use the value of `next` from the previous response.
     #[serde(default)]
     from: String,
 }
 
-/// Deletes accounts that are no longer used, with all their data. Accounts of administrators stay.
-/// A request works for some seconds: repeat it with `next` of the answer as `from`, until `next` is
-/// null.
+/// Deletes accounts that are no longer used, with all their data. Administrators' accounts are
+/// never deleted. Each request stops after a few seconds. To continue, repeat the request with
+/// `from` set to the response's `next`, until `next` is null.
 #[utoipa::path(
     post, path = "/api/v1/purge/accounts", tag = "purge", request_body = OldAccounts,
     operation_id = "purge_accounts",
@@ -79,8 +79,8 @@ async fn accounts(
     Ok(axum::Json(purge::purge_accounts(&admin.modules, options, &admin.administrators).await?))
 }
 
-/// Deletes old messages. A request works for some seconds: repeat it with `next` of the answer as
-/// `from`, until `next` is null.
+/// Deletes old messages. Each request stops after a few seconds. To continue, repeat the request
+/// with `from` set to the response's `next`, until `next` is null.
 #[utoipa::path(
     post, path = "/api/v1/purge/messages", tag = "purge", request_body = OldMessages,
     operation_id = "purge_messages",
@@ -102,8 +102,8 @@ async fn messages(
     Ok(axum::Json(purge::purge_messages(modules, archive, request.messages, options).await?))
 }
 
-/// Converts an age in days to the time that was `age` days ago. If `age` is too large, the error
-/// names `field`, the field of the request that contains it.
+/// Returns the time `age` days ago. `field` is the name of the request field that `age` came from.
+/// If `age` is too large, the error names that field.
 fn time_before(field: &str, age: u32) -> Result<SystemTime, Problem> {
     let age =
         days_to_duration(age).map_err(|problem| Problem::invalid_field(field, problem.detail))?;

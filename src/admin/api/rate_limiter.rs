@@ -11,8 +11,8 @@ use crate::units::Span;
 /// A client may send as many requests at once as the rate limit allows in two seconds.
 const BURST: Span = Span::seconds(2);
 
-/// Maximum number of clients whose requests are counted. When it is reached, clients that have sent
-/// nothing for a while are forgotten. If there are none, requests of further clients are refused.
+/// Maximum number of clients that the rate limiter tracks. At this limit, idle clients are removed
+/// to make room. If no client is idle, requests from new clients are refused.
 const CLIENTS_MAX: usize = 10_000;
 
 /// Identifies a client of the API. All requests with the same key share one rate limit.

@@ -32,9 +32,10 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
 struct RoomListQuery {
     /// Only rooms of this domain.
     domain: Option<String>,
-    /// Start with this room: `next` of the previous page.
+    /// The room at which the page starts. Use the value of `next` from the previous page.
     from: Option<String>,
-    /// Maximum number of rooms on the page. A page may have fewer although more follow.
+    /// Maximum number of rooms on the page. A page may have fewer rooms even if it is not the last
+    /// page.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<usize>,
 }
@@ -45,8 +46,8 @@ struct RoomList {
     rooms: Vec<RoomSummary>,
     /// First room of the next page; null on the last page.
     next: Option<String>,
-    /// Nodes that did not answer. Data of rooms on these nodes may be outdated, and their rooms
-    /// that are not persistent are missing.
+    /// Nodes that did not answer. The persistent rooms of these nodes may be listed with outdated
+    /// data, and their temporary rooms are missing from the list.
     silent: Vec<String>,
 }
 
@@ -57,7 +58,7 @@ struct NewRoom {
     /// `room@domain`
     #[schema(example = "hall@conference.example.org")]
     room: String,
-    /// Account that owns the room; null: the room has no owner.
+    /// The account that owns the room. If it is null, the room has no owner.
     #[schema(example = "romeo@example.org")]
     owner: Option<String>,
 }
@@ -147,8 +148,8 @@ async fn close(
     room_response(closed)
 }
 
-/// Changes the affiliation of an account with a chat room, for example to give another owner to a
-/// room whose owner is gone.
+/// Changes the affiliation of an account with a chat room, for example to appoint a new owner for
+/// an abandoned room.
 #[utoipa::path(
     put, path = "/api/v1/rooms/{room}/affiliations/{account}", tag = "rooms",
     operation_id = "set_room_affiliation", request_body = NewAffiliation,

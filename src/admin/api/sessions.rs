@@ -31,7 +31,7 @@ struct SessionListQuery {
     account: Option<String>,
     /// Only sessions of this domain.
     domain: Option<String>,
-    /// Start with this full JID: `next` of the previous page.
+    /// The full JID at which the page starts. Use the value of `next` from the previous page.
     from: Option<String>,
     /// Maximum number of sessions on the page.
     #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -51,7 +51,8 @@ struct SessionList {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct CloseSessionsQuery {
-    /// Only the session with this resource; without it, all sessions.
+    /// Close only the session with this resource. If this parameter is omitted, all sessions of the
+    /// account are closed.
     resource: Option<String>,
 }
 
