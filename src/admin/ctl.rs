@@ -110,7 +110,7 @@ const COMMANDS: &[CtlCommand] = &[
     ("user_resources", "user host", "list the resources of an account"),
 ];
 
-/// Output of a command: `Ok` for exit code 0, `Err` for 1.
+/// Text that a command prints. With `Ok`, the command exits with code 0; with `Err`, with code 1.
 type CtlResult = Result<String, String>;
 
 /// Whether the arguments of a command contain a password. `jabiru ctl` then warns that other users
@@ -494,7 +494,7 @@ fn roster(admin: &Admin, account: &str) -> CtlResult {
     Ok(output)
 }
 
-/// The vCard of an account; `None`: it has none, or there is no such account.
+/// Reads the vCard of an account. Returns `None` if the account has no vCard or does not exist.
 fn vcard(admin: &Admin, account: &str) -> Result<Option<Element>, String> {
     let account = accounts::parse_account(account).map_err(error_text)?;
     let stored = admin.modules.durable.get(Table::Vcard, account.as_str().as_bytes());
@@ -515,9 +515,9 @@ async fn set_vcard_field(admin: &Admin, account: &str, field: &str, content: &st
     empty_result(account_data::set_vcard(admin, account, &String::from_utf8_lossy(&vcard)).await)
 }
 
-/// Creates a shared group, or changes it if it exists. `label` is the name that rosters show for
-/// it. `display` lists the groups whose members appear in the rosters of this group's members. The
-/// names are separated by `;`, or by `\n` as in older versions of ejabberd.
+/// Creates a shared group, or changes it if it exists. `label` is the group's name in rosters.
+/// `display` lists the groups whose members this group's members see in their rosters. The names in
+/// `display` are separated by `;`, or by `\n` as in older versions of ejabberd.
 async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> CtlResult {
     let sees = display.split("\\n").flat_map(|names| names.split([';', '\n']));
     let sees: BTreeSet<String> =
@@ -533,8 +533,8 @@ async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> Ct
     without_output(stored)
 }
 
-/// Converts the arguments `user` and `host` of a command into a member of a shared group. The user
-/// `@all@` stands for all accounts of the domain.
+/// Returns the shared-group member that the command arguments `user` and `host` name. This is the
+/// address `user@host`, or the whole domain `host` if `user` is `@all@`.
 fn group_member(user: &str, host: &str) -> String {
     if user == "@all@" { host.to_owned() } else { account_address(user, host) }
 }

@@ -22,12 +22,12 @@ use crate::xml::element::Element;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::{BLOCKING, CLIENT, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER};
 
-/// Maximum number of offline messages on one page of an export, and of chat rooms on one page of
-/// their list.
+/// Maximum number of entries on one page. It applies to the offline messages in an export, and to
+/// the list of chat rooms.
 const PAGE_MESSAGES_MAX: usize = 256;
 
-/// Returns one page of the data of an account or chat room: the page that begins at `from`, or the
-/// first one if `from` is `None`.
+/// Returns one page of the exported data of an account or chat room. `from` is the position at
+/// which the page begins. If it is `None`, the first page is returned.
 pub async fn export(admin: &Admin, account: &str, from: Option<ExportCursor>) -> ControlResponse {
     let jid = match parse_bare_jid(account) {
         Ok(jid) => jid,
@@ -44,8 +44,8 @@ pub async fn export(admin: &Admin, account: &str, from: Option<ExportCursor>) ->
     }
 }
 
-/// Lists one page of the persistent chat rooms, sorted by address. `from`: the address at which the
-/// page begins; empty for the first page. Closed rooms are left out.
+/// Lists one page of the persistent chat rooms, sorted by address. The page begins at the address
+/// `from`, which is empty for the first page. Closed rooms are left out.
 pub fn list_rooms(admin: &Admin, from: &str) -> ControlResponse {
     match admin.durable.scan(Table::Rooms, from.as_bytes(), PAGE_MESSAGES_MAX) {
         Ok((rows, next)) => {
@@ -130,8 +130,8 @@ fn published_items(pep_store: &PepStore<'_>, node: &str) -> Result<Vec<Element>,
     Ok(items.map(element).collect())
 }
 
-/// The elements on the first page of an account's export: all data except messages and published
-/// items. `None`: there is no such account.
+/// Returns the elements on the first page of an account's export. They contain all its data except
+/// messages and PEP items. Returns `None` if the account does not exist.
 fn first_page_elements(admin: &Admin, jid: &BareJid) -> Result<Option<Vec<Element>>, StoreError> {
     let Some(credentials) = admin.modules.accounts.all_credentials(jid)? else { return Ok(None) };
     let mut elements = Vec::new();
@@ -176,8 +176,8 @@ fn first_page_elements(admin: &Admin, jid: &BareJid) -> Result<Option<Vec<Elemen
     Ok(Some(elements))
 }
 
-/// The vCard of an account or a chat room; that of a room contains its avatar. `None`: there is
-/// none.
+/// Reads the vCard of an account or a chat room, if it has one. A room's vCard contains the room's
+/// avatar.
 fn vcard(admin: &Admin, jid: &BareJid) -> Result<Option<Element>, StoreError> {
     let vcard = admin.durable.get(Table::Vcard, jid.as_str().as_bytes())?;
     Ok(vcard.and_then(|vcard| Element::parse(&vcard, CLIENT).ok()))

@@ -16,8 +16,8 @@ use crate::util::metrics;
 /// Interval at which a node checks which nodes are missing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a node must be missing before a warning is logged. Shorter absences are restarts and
-/// short network faults. Unmeasured default.
+/// How long a node must be missing before a warning is logged. This is an unmeasured default,
+/// chosen so that restarts and brief network faults cause no warning.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
 /// Node that belongs to the cluster but is not connected.
@@ -29,11 +29,11 @@ pub struct GoneNode {
     pub address: String,
     /// The last software version of the node.
     pub version: String,
-    /// When the node disappeared, in milliseconds since 1970; null if the reporting node did not
-    /// see it disappear.
+    /// When the node disappeared, in milliseconds since 1970. Null if the node that gives this
+    /// report did not see it disappear.
     pub since: Option<u64>,
-    /// Why the node disappeared, for example `stopped`; empty if the reporting node did not see it
-    /// disappear.
+    /// Why the node disappeared, for example `stopped`. Empty if the node that gives this report
+    /// did not see it disappear.
     pub how: String,
 }
 
@@ -53,8 +53,8 @@ pub(super) fn gone_nodes(admin: &Admin) -> Vec<GoneNode> {
     gone.collect()
 }
 
-/// Updates the metric of missing nodes every second, and logs each node once when it has been
-/// missing for `WARN_AFTER`. Never returns.
+/// Updates the metric that counts missing nodes, once a second. Logs one warning for each node that
+/// has been missing for `WARN_AFTER`. Never returns.
 pub async fn watch(admin: Arc<Admin>) {
     // for each missing node: since when, and whether it was logged
     let mut missing: BTreeMap<String, (Instant, bool)> = BTreeMap::new();

@@ -11,9 +11,8 @@ use tokio::sync::oneshot;
 
 use crate::util::supervision::catch_panic;
 
-/// The passwords that wait to be hashed. The queue needs no limit of its own: the number of
-/// commands that run at the same time is limited, and each import command has a limited number of
-/// accounts.
+/// The passwords that are waiting to be hashed. The queue needs no size limit, because only a
+/// limited number of import commands run at once, each with a limited number of accounts.
 static QUEUE: Mutex<HashingQueue> =
     Mutex::new(HashingQueue { jobs: VecDeque::new(), thread_count: 0 });
 
@@ -32,7 +31,8 @@ fn lock() -> MutexGuard<'static, HashingQueue> {
     QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Calls `hash` on a thread of the queue, and returns its result; `None`: `hash` has panicked.
+/// Runs `hash` on one of the hashing threads, and returns its result. Returns `None` if `hash`
+/// panics.
 pub(super) async fn run<T: Send + 'static>(hash: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
     let job: Job = Box::new(move || {

@@ -1,5 +1,5 @@
-//! HTTP server for monitoring: liveness, readiness, metrics, and the status page. It answers from
-//! the start of the process, also while the cluster does not admit this node.
+//! HTTP server for monitoring: liveness, readiness, metrics, and the status page. It answers as
+//! soon as the process starts, even while the cluster has not admitted this node.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -37,30 +37,32 @@ use crate::cluster::node::NodeState;
 use crate::util::metrics;
 use crate::util::supervision::spawn;
 
-/// Maximum number of connections of one listener. A further connection closes the oldest idle one,
-/// so that idle connections never keep a health check out. If none is idle, the further connection
-/// is closed. Unmeasured default: some monitoring systems with a few connections each.
+/// Maximum number of open connections per listener. At the limit, the oldest idle connection is
+/// closed to make room for a new one, so idle connections never block a health check. If no
+/// connection is idle, the new one is closed instead. This is an unmeasured default, chosen to
+/// allow several monitoring systems a few connections each.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Time limit for receiving the headers of a request, from the start of the connection or from the
-/// previous answer. A TLS handshake has the same limit. Unmeasured default.
+/// Time limit for receiving the headers of a request, counted from the start of the connection or
+/// from the previous response. The same limit applies to a TLS handshake. This is an unmeasured
+/// default.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long a client may accept no data of a response. After this time its connection is closed, so
-/// that other clients can connect. Unmeasured default.
+/// Write timeout. If a client accepts no response data for this long, its connection is closed to
+/// make room for other clients. This is an unmeasured default.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// After this time, a connection is closed as soon as its present request is answered. Unmeasured
-/// default.
+/// Maximum age of a connection. An older connection is closed as soon as its current request has
+/// been answered. This is an unmeasured default.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Time limit for sending the last answer on a connection that has reached [`CONNECTION_TIME_MAX`].
-/// If the client does not read the answer in this time, the connection is closed. Unmeasured
-/// default.
+/// Time limit for sending the last response on a connection that has reached
+/// [`CONNECTION_TIME_MAX`]. If the client has not read the response by then, the connection is
+/// closed. This is an unmeasured default.
 const LAST_ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Upper bounds, in seconds, of the histogram buckets of all metrics that measure times: how long
-/// it takes to deliver a message, and to write changes to the disk. Unmeasured defaults.
+/// Upper bounds, in seconds, of the histogram buckets for all duration metrics, such as the time to
+/// deliver a message or to write changes to disk. These are unmeasured defaults.
 const TIME_BUCKETS: [f64; 12] =
     [0.000_25, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
@@ -81,8 +83,9 @@ pub struct ProcessHealth {
 }
 
 impl ProcessHealth {
-    /// Health of a process whose node has not started yet. `machine`: measures the resources of
-    /// this machine when metrics are read. `page`: who may use the status page.
+    /// Creates the health state of a process whose node has not started yet. `machine` measures
+    /// this machine's resources whenever the metrics are read. `page` says who may use the status
+    /// page.
     pub fn new(machine: Arc<MachineMonitor>, page: PageAccess) -> Self {
         Self { machine, page: StatusPage::new(page), ..Self::default() }
     }
@@ -92,8 +95,8 @@ impl ProcessHealth {
         self.is_removed.store(is_removed, Ordering::Relaxed);
     }
 
-    /// Records that the node has started. Health checks and the status page use `admin` from then
-    /// on.
+    /// Records that the node has started. From now on, health checks and the status page get their
+    /// data from `admin`.
     pub fn set_started(&self, admin: Arc<Admin>) {
         // cannot fail, because a process starts its node only once
         let _ = self.admin.set(admin);
@@ -106,8 +109,8 @@ impl ProcessHealth {
         self.admin.get().ok_or_else(|| why.into())
     }
 
-    /// Checks whether a load balancer should send clients to this node. The error is the reason why
-    /// not.
+    /// Checks whether a load balancer should send clients to this node. If not, the error gives the
+    /// reason.
     fn check_ready(&self) -> Result<(), String> {
         let admin = self.admin()?;
         let cluster = &admin.cluster;
@@ -146,8 +149,8 @@ pub fn install_metrics_recorder()
     Ok(handle)
 }
 
-/// Aggregates the recorded values of metrics periodically, because each value takes memory until it
-/// is aggregated. Never returns.
+/// Periodically aggregates the recorded values of metrics. This frees memory, because each value is
+/// kept until it is aggregated. Never returns.
 pub async fn run_metrics_upkeep(metrics: PrometheusHandle) {
     loop {
         sleep(UPKEEP_INTERVAL).await;
@@ -166,34 +169,35 @@ pub async fn serve(health: Arc<ProcessHealth>, metrics: PrometheusHandle, listen
     serve_routes(routes, listener, None).await;
 }
 
-/// An open connection: the task that serves it, and the progress of its present request.
+/// An open connection: the task that serves it, and the progress of its current request.
 struct HttpConnection {
     task: AbortHandle,
     progress: Arc<RequestProgress>,
 }
 
-/// Progress of the present request of a connection.
+/// Progress of the request that a connection is currently handling.
 #[derive(Debug, Default)]
 struct RequestProgress {
-    /// Whether a request has arrived whose response is not completely written yet.
+    /// Whether a request has arrived and its response has not been fully written yet.
     is_busy: AtomicBool,
     /// Whether the response is ready and is being written.
     has_response: AtomicBool,
 }
 
-/// The stream of a connection. Records when a response has been written completely, and returns an
-/// error if the client does not read it.
+/// Wrapper around the stream of an HTTP connection. It records when a response has been fully
+/// written, and makes writes fail with a timeout if the client stops reading.
 struct ResponseTracker<T> {
     stream: T,
     progress: Arc<RequestProgress>,
-    /// Expires when the client has accepted no data for [`WRITE_TIME_MAX`]. `None` while no write
-    /// waits for the client.
+    /// Timer for the write timeout, [`WRITE_TIME_MAX`]. It is `Some` only while a write is blocked
+    /// because the client accepts no data.
     write_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<T> ResponseTracker<T> {
-    /// Passes on `result`, the result of a write. Returns an error instead if the client has
-    /// accepted no data for [`WRITE_TIME_MAX`].
+    /// Applies the write timeout to `result`, the result of polling a write. If the client has
+    /// accepted no data for [`WRITE_TIME_MAX`], returns a timeout error. Otherwise returns `result`
+    /// unchanged.
     fn limit_time<R>(
         &mut self,
         cx: &mut Context<'_>,
@@ -244,8 +248,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ResponseTracker<T> {
         self.stream.is_write_vectored()
     }
 
-    /// Flushes the stream, and records that the response is written completely: hyper flushes after
-    /// it has written all data that it has, and no route of this server streams its response.
+    /// Flushes the stream, and records that the response has been fully written. A flush marks the
+    /// end of a response, because hyper flushes only after writing all its buffered data, and no
+    /// route of this server streams its response.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let flushed = Pin::new(&mut this.stream).poll_flush(cx);
@@ -351,8 +356,8 @@ async fn readyz(State(state): State<MonitoringState>) -> (StatusCode, String) {
     }
 }
 
-/// Answers requests for paths that no other route serves: with the status page or its data, or with
-/// status 404.
+/// Handles all paths that no other route serves. Responds with the status page or its data if the
+/// path belongs to the page, and with status 404 otherwise.
 async fn status_page(State(state): State<MonitoringState>, request: Request) -> Response {
     let answer = match &state.health.page {
         Some(page) => page.answer(request, state.health.admin()).await,

@@ -1,9 +1,11 @@
 //! Imports accounts and chat rooms of another server. `jabiru import` reads that server's files and
-//! sends their content to the node in the format of XEP-0227.
+//! sends their content to the node in the format of XEP-0227. The data of one account or room is
+//! sent in one or more pieces, called parts.
 //!
-//! A row that exists, or has existed and was removed, is not written. So an interrupted import can
-//! be repeated, and does not undo changes that users have made since. The row of the account itself
-//! is written first, because the other rows refer to it.
+//! The data is stored as rows of the replicated tables, and each write of a batch of rows is called
+//! a change. The import never overwrites an existing row, and never restores a removed one. An
+//! interrupted import can therefore be repeated without undoing what users have done in the
+//! meantime. The row of the account itself is written first, because the other rows refer to it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -44,37 +46,39 @@ pub const PIE_MAM: &str = "urn:xmpp:pie:0#mam";
 /// Maximum number of rows that are written in one change.
 const BATCH_ROWS_MAX: usize = 256;
 
-/// Maximum size in bytes of the rows in one change; a single larger row gets a change of its own.
+/// Maximum total size of the rows that are written in one change, in bytes. A row that exceeds this
+/// size is written alone.
 const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
 const UNSUPPORTED_HASH: &str = "its password is hashed in a way that is not supported";
 
-/// Keyed hash that makes the tickets of [`ImportPart::ticket`]. The key is random for each process,
-/// so tickets cannot be forged and end with the process.
+/// Keyed hash that computes an account's ticket, the proof that an import may add more data to the
+/// account (see [`ImportPart::ticket`]). Each process has its own random key, so tickets cannot be
+/// forged, and they become invalid when the process ends.
 static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Settings that apply to all accounts of an import request.
 struct ImportSettings {
-    /// Whether nothing is written, and the results only say what would be done.
+    /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node of the cluster that runs the first release, if there is one. Most logins at such a
-    /// node need keys for SCRAM-SHA-256. As long as it is there, the import refuses accounts that
-    /// have only keys for SCRAM-SHA-1.
+    /// A node of the cluster that still runs the first release of Jabiru, if there is one. While
+    /// there is such a node, the import refuses accounts that have only SCRAM-SHA-1 keys, because
+    /// most logins at that node need SCRAM-SHA-256 keys.
     older_node: Option<ClusterNode>,
 }
 
-/// Lets the accounts of a request wait for each other, so that they are written together. Without
-/// it, each account would be written as soon as its password is hashed, with a commit of its own on
-/// every node.
+/// Barrier that delays writing an account until all accounts of the import request are ready, so
+/// that they are written together. Otherwise each account would be written as soon as its password
+/// is hashed, which would cost every node a separate commit per account.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// One account's receiver on a channel that all accounts of the request share. The receiver is
-    /// dropped when the account is ready to be written, or refused. When all receivers are dropped,
-    /// the accounts are written together.
+    /// Held while this account is not ready to be written, and dropped once it is ready or has been
+    /// refused. Each account of the request holds such a receiver of the same channel. The barrier
+    /// opens when the last receiver is dropped.
     unready: Option<watch::Receiver<()>>,
 }
 
-/// An account or chat room with its data, or with a part of it.
+/// One part of an import: an account or chat room with all or some of its data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportPart {
     /// Bare JID of the account or chat room.
@@ -83,22 +87,22 @@ pub struct ImportPart {
     pub password: Option<String>,
     /// Data of the account or chat room: elements as XEP-0227 defines them.
     pub elements: Vec<String>,
-    /// Whether the other server has data of the account, but no password. This is so if another
-    /// service checks the password, or if the account was removed.
+    /// Whether the other server has data for the account, but no password. This happens if an
+    /// external service checks the password, or if the account was removed.
     #[serde(default)]
     pub lacks_password: bool,
-    /// Whether this is not the first part of the account or chat room.
+    /// Whether this part continues an account or chat room whose first part was sent earlier.
     pub is_continued: bool,
     /// Number of archived messages in the earlier parts of the account.
     pub archived: u64,
-    /// Proof that this import may add data to an existing account: the ticket that the result of an
-    /// earlier part contained. `None` in the first part. Without this check, the data could get
-    /// into the account of another person with the same name.
+    /// Proof that this import may add data to the existing account. The ticket is copied from the
+    /// result of an earlier part, and is `None` in the first part. It keeps imported data out of
+    /// another person's account that happens to have the same name.
     #[serde(default)]
     pub ticket: Option<String>,
-    /// The times of the last messages in the earlier parts of the account: `last_times` from the
-    /// result of the previous part, or the default value in the first part. With these times,
-    /// messages of the same second stay in order even if they are in different parts.
+    /// Timestamps of the last messages in the account's earlier parts. They keep messages with the
+    /// same timestamp in order across parts. The value is `last_times` from the result of the
+    /// previous part. The first part has the default value.
     #[serde(default)]
     pub last_times: LastTimes,
 }
@@ -110,18 +114,19 @@ pub struct ImportResult {
     pub account: String,
     /// What was done with the account or chat room.
     pub outcome: ImportOutcome,
-    /// Whether the cluster does not serve the domain of the account or chat room.
+    /// Whether the account or chat room belongs to a domain that this cluster does not serve.
     #[serde(default)]
     pub is_foreign: bool,
-    /// Elements that were left out completely or in part: the index in [`ImportPart::elements`],
-    /// and the reason.
+    /// Elements that were not imported, or only partly. Each entry is the element's index in
+    /// [`ImportPart::elements`] and the reason.
     pub left: Vec<(usize, String)>,
-    /// Ticket that the later parts of the account must contain ([`ImportPart::ticket`]). It is
-    /// valid until this node restarts. `None` if nothing was imported.
+    /// Proof that this import may add more data to the account. Later parts of the account must
+    /// carry it in [`ImportPart::ticket`]. It is valid until this node restarts. `None` if nothing
+    /// was imported.
     #[serde(default)]
     pub ticket: Option<String>,
-    /// The times of the last imported messages: the next part of the account needs them as
-    /// [`ImportPart::last_times`].
+    /// Timestamps of the last imported messages. The account's next part must carry them in
+    /// [`ImportPart::last_times`], so that its messages stay in order.
     #[serde(default)]
     pub last_times: LastTimes,
 }
@@ -132,14 +137,15 @@ pub struct ImportResult {
 pub enum ImportOutcome {
     /// The account or chat room was created.
     Made,
-    /// The account existed with the same password, or the room existed with a common owner. Missing
-    /// data was added. A room that was closed on this server has the same outcome, but stays
-    /// closed.
+    /// The account or chat room already existed, and any missing data was added. An existing
+    /// account must have the same password as the imported one, and an existing room must share an
+    /// owner with the imported one. A room that was closed on this server also gets this outcome,
+    /// but it stays closed.
     Known,
     /// The part was not the first one of the account or chat room, and its data was added.
     Continued,
-    /// Nothing was imported, because the account has no password with which anyone could log in:
-    /// the other server has none, and no external service of this server checks passwords for it.
+    /// Nothing was imported, because no user could log in to the account. The other server has no
+    /// password for it, and this server has no external service that checks its password.
     Unclaimed,
     /// Nothing was imported; the text says why.
     Refused(String),
@@ -159,13 +165,13 @@ impl WriteBarrier {
     }
 }
 
-/// Imports parts: different accounts concurrently, and the parts of one account in their order.
-/// Returns one result for each part, in the order of `parts`. If `is_dry` is set, nothing is
-/// written, and the results say what would be done.
+/// Imports `parts`, and returns one result for each, in the same order. Different accounts are
+/// imported concurrently, while the parts of one account are imported in order. If `is_dry` is set,
+/// nothing is written, and the results say what would be done.
 ///
 /// # Errors
-/// A message for the operator, if the import of an account has panicked. The import of the other
-/// accounts is cancelled.
+/// If the import of an account panics, the import of the other accounts is cancelled, and the
+/// error is a message for the operator.
 pub async fn import(
     admin: &Arc<Admin>,
     parts: Vec<ImportPart>,
@@ -230,7 +236,7 @@ async fn import_part(
     ImportResult { account, outcome, is_foreign, left, ticket, last_times }
 }
 
-/// Whether the cluster has accounts or chat rooms in the domain of this address.
+/// Whether the domain of `jid` is one that this cluster serves, for accounts or for chat rooms.
 fn is_served(admin: &Admin, jid: &BareJid) -> bool {
     admin.modules.muc_domains.contains(jid.domain()) || admin.modules.serves(jid.domain())
 }
@@ -322,9 +328,9 @@ async fn try_import_part(
     Ok(outcome)
 }
 
-/// Whether the import creates a chat room (`Made`), or the room exists already (`Known`). `Known`
-/// is also the outcome for a room that was closed on this server, which stays closed. The error
-/// says why the room is refused.
+/// Decides the outcome of importing a chat room. Returns `Made` if the room is new. Returns `Known`
+/// if the room already exists, or if it was closed on this server; a closed room stays closed. If
+/// the room is refused, the error says why.
 fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<ImportOutcome, String> {
     let text = |error: StoreError| error.to_string();
     match stored_room(admin, jid).map_err(text)? {
@@ -336,7 +342,7 @@ fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<Impor
     }
 }
 
-/// The persistent room with this address; `None`: there is none.
+/// Reads the persistent room with this address, if there is one.
 fn stored_room(admin: &Admin, jid: &BareJid) -> Result<Option<StoredRoom>, StoreError> {
     let row = admin.durable.get(Table::Rooms, jid.as_str().as_bytes())?;
     Ok(row.and_then(|row| closed_room::persistent_room(without_field_times(&row))))
@@ -349,8 +355,8 @@ fn is_closed_room(admin: &Admin, jid: &BareJid) -> Result<bool, StoreError> {
 }
 
 /// Decides what the import does with an account. Returns the rows that create the account, and the
-/// outcome for the report. There are no rows if the account exists. The error says why the account
-/// is refused.
+/// outcome to report. If the account already exists, the list of rows is empty. If the account is
+/// refused, the error says why.
 async fn account_outcome(
     admin: &Arc<Admin>,
     jid: &BareJid,
@@ -421,18 +427,18 @@ async fn account_outcome(
     }
 }
 
-/// Reads the SCRAM keys of an account (XEP-0227 §4.3). `None`: `elements` is empty.
+/// Parses the SCRAM keys of an account (XEP-0227 §4.3). Returns `None` if `elements` is empty.
 ///
 /// # Errors
 ///
-/// Why none of the keys is usable.
+/// If none of the keys is usable, returns the reason.
 fn parse_credentials(elements: &[Element]) -> Result<Option<Credentials>, String> {
     let mut error = None;
     let keys = elements.iter().filter_map(|element| {
         parse_scram_keys(element).inspect_err(|why| error = Some((*why).to_owned())).ok()
     });
     match Credentials::from_keys(keys.collect::<Vec<_>>()) {
-        // keys for SCRAM-SHA-512 are of use only beside others
+        // SCRAM-SHA-512 keys are usable only together with keys for another hash function
         None if !elements.is_empty() => Err(error.unwrap_or_else(|| UNSUPPORTED_HASH.into())),
         credentials => Ok(credentials),
     }

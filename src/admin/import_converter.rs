@@ -1,5 +1,6 @@
 //! Converts the data of an account or a chat room from elements of XEP-0227 to rows of the durable
-//! tables.
+//! tables, which are stored on every node. The data of one account or room arrives in one or more
+//! pieces, called parts. Each part gets its own converter.
 
 pub(super) mod archive_preferences;
 mod room_message;
@@ -33,13 +34,13 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
-/// Other servers export the times of archived messages in whole seconds. Messages whose times
-/// differ by no more than this, in microseconds, therefore keep the order that they have in the
-/// file.
+/// Tolerance, in microseconds, within which archived messages count as simultaneous. Such messages
+/// keep the order that they have in the imported file. The tolerance is needed because other
+/// servers export timestamps in whole seconds.
 const SAME_TIME_MICROS: u64 = 1_000_000;
 
-/// The times of the last imported messages of an account, in microseconds since 1970; 0: no such
-/// message was imported.
+/// Timestamps of the last imported messages of an account, in microseconds since 1970. A field is 0
+/// if no message of its kind was imported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastTimes {
@@ -53,8 +54,9 @@ pub struct LastTimes {
 pub(super) struct ImportConverter<'a> {
     admin: &'a Admin,
     account: &'a BareJid,
-    /// The account's contacts. They are converted to rows at the end, because a contact's roster
-    /// item and its subscription request are stored together.
+    /// The account's contacts. They are converted to rows only after all elements have been read,
+    /// because a contact's roster item and subscription request come in separate elements but are
+    /// stored together.
     contacts: BTreeMap<BareJid, Contact>,
     /// The account's PEP nodes.
     pep_nodes: BTreeMap<String, PepNodeOptions>,
@@ -66,8 +68,8 @@ pub(super) struct ImportConverter<'a> {
     /// Time of the last offline message, in microseconds since 1970. The next message is stored
     /// with a later time, so that the messages keep their order.
     last_offline_time: u64,
-    /// Time that the last converted PEP item was given, in microseconds since 1970. Each item gets
-    /// a later time than the one before it, so that the items keep their order.
+    /// Timestamp assigned to the last converted PEP item, in microseconds since 1970. Each item
+    /// gets a later timestamp than the previous one, so that the items keep their order.
     last_item_time: u64,
 }
 
@@ -79,15 +81,16 @@ fn left_out(why: &str) -> ConversionResult {
     Err(why.to_owned())
 }
 
-/// Parses a time (XEP-0082) to microseconds since 1970; `None`: it is invalid, or before 1970.
+/// Parses a timestamp (XEP-0082) into microseconds since 1970. Returns `None` if it is invalid or
+/// before 1970.
 fn parse_micros(text: &str) -> Option<u64> {
     u64::try_from(date::parse(text)?).ok()
 }
 
 impl<'a> ImportConverter<'a> {
-    /// Creates the converter for one part of the data of `account`. `archived`: the number of
-    /// archived messages in the earlier parts. `last_times`: the times from the result of the
-    /// previous part.
+    /// Creates the converter for one part of the data of `account`. `archived` is the number of
+    /// archived messages in the earlier parts. `last_times` holds the timestamps of the last
+    /// messages in those parts.
     pub(super) fn new(
         admin: &'a Admin,
         account: &'a BareJid,
@@ -107,8 +110,8 @@ impl<'a> ImportConverter<'a> {
         }
     }
 
-    /// The times of the last converted messages: `last_times` for the converter of the account's
-    /// next part.
+    /// Returns the timestamps of the last converted messages. The caller passes them to the
+    /// converter for the account's next part.
     pub(super) fn last_times(&self) -> LastTimes {
         LastTimes { archived: self.last_archived.micros, offline: self.last_offline_time }
     }
@@ -231,8 +234,9 @@ impl<'a> ImportConverter<'a> {
         // the last stamp was added by the server that stored the message
         let time = stamps.filter_map(|child| parse_micros(child.attribute("stamp")?)).last();
         stanza.to.get_or_insert_with(|| self.account.clone().into());
-        // Many stamps are whole seconds: distinct times keep the order of the file. They are the
-        // same in each run, so a repeated import adds no message twice.
+        // Many stamps are whole seconds, so each message gets a distinct time to keep the order of
+        // the file. These times are the same in each run, so a repeated import adds no message
+        // twice.
         let time = time.unwrap_or(0).max(self.last_offline_time + 1);
         self.last_offline_time = time;
         self.changes.push(OfflineStore::import_change(self.account, time, stanza.write()));
@@ -259,9 +263,9 @@ impl<'a> ImportConverter<'a> {
         Ok(())
     }
 
-    /// Converts privacy lists to blocked addresses (XEP-0191): the addresses for which the default
-    /// list denies all stanzas. Without a default list no address is blocked, because no list was
-    /// in force.
+    /// Converts privacy lists to blocked addresses (XEP-0191). An address is blocked if the default
+    /// list denies all stanzas for it. If there is no default list, no address is blocked, because
+    /// no list was in force.
     fn convert_privacy_lists(&mut self, query: &Element) -> ConversionResult {
         let default = query.find("default", PRIVACY).and_then(|child| child.attribute("name"));
         let mut result = Ok(());
@@ -339,7 +343,8 @@ impl<'a> ImportConverter<'a> {
         Ok(())
     }
 
-    /// Converts archive preferences. Those of a chat room only say whether it has an archive.
+    /// Converts the archive preferences of an account or chat room. For a chat room, they only
+    /// determine whether its messages are archived.
     fn convert_archive_preferences(&mut self, prefs: &Element) -> ConversionResult {
         if self.admin.modules.muc_domains.contains(self.account.domain()) {
             let is_archived = prefs.attribute("default") != Some("never");
@@ -389,14 +394,15 @@ impl<'a> ImportConverter<'a> {
     }
 }
 
-/// When the other server archived a message (XEP-0313), in microseconds since 1970; `None`: it does
-/// not say so.
+/// Returns the time at which the other server archived a message (XEP-0313), in microseconds
+/// since 1970. Returns `None` if `result` has no valid timestamp.
 fn archived_time(result: &Element) -> Option<u64> {
     let delay = result.find("forwarded", FORWARD)?.find("delay", DELAY)?;
     parse_micros(delay.attribute("stamp")?)
 }
 
-/// Options of a PEP node without a configuration. Only the owner can read nodes with private data.
+/// Returns the options for a PEP node that is imported without a configuration. If the node holds
+/// private data, such as bookmarks, only its owner may read it.
 fn default_node_options(node: &str) -> PepNodeOptions {
     let is_private = [BOOKMARKS, OLD_BOOKMARKS].contains(&node) || node.starts_with("urn:xmpp:mds");
     match is_private {

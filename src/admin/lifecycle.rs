@@ -1,5 +1,8 @@
 //! Commands for the life cycle of this node: drain, undrain, stop. Each command answers when it has
 //! finished.
+//!
+//! A draining node sends new clients to other nodes. If the drain has a deadline, the clients that
+//! are still connected at the deadline are told to reconnect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,26 +25,28 @@ use crate::util::supervision::spawn;
 /// wait.
 pub const COMMANDS_MAX: u32 = 64;
 
-/// Before the process ends, it waits at most this long until the responses to the last commands are
-/// written. Unmeasured default.
+/// Maximum time that a stopping process waits for the responses to its last commands to be written.
+/// This is an unmeasured default.
 const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long another node may take to answer a request to start or end its drain.
 const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// If another node asks this one to drain with a deadline, this node answers after this time, or
-/// earlier if the drain fails. The drain itself goes on until the deadline.
+/// How long this node waits before it confirms a request to drain with a deadline. If the drain
+/// fails within this time, the node answers with the failure instead. The drain continues after the
+/// confirmation, until the deadline.
 const DRAIN_BEGUN_AFTER: Duration = Duration::from_millis(100);
 
-/// Maximum for the deadline of a drain in seconds: a week.
+/// Longest allowed deadline of a drain, in seconds: one week.
 pub(super) const DEADLINE_SECONDS_MAX: u64 = 7 * 86_400;
 
 /// Request to start or end the drain of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DrainCommand {
-    /// `true`: start to drain; `false`: end the drain.
+    /// `true` starts the drain, and `false` ends it.
     pub(super) drains: bool,
-    /// Seconds until the remaining clients are told to reconnect; without it they stay.
+    /// Seconds until the remaining clients are told to reconnect. If it is `None`, they stay
+    /// connected.
     pub(super) deadline: Option<u64>,
 }
 
@@ -51,7 +56,7 @@ pub(super) enum DrainError {
     /// No node of this name runs.
     #[error("no node named {0:?} runs")]
     Unknown(String),
-    /// The node of this name did not answer.
+    /// The named node did not answer.
     #[error("{0} does not answer; if it runs an older version, use `jabiru drain` on its machine")]
     Silent(String),
     /// The node refuses; the text says why.
@@ -66,8 +71,8 @@ pub struct ProcessStop {
     /// The result of the stop as a text for operators. Set when the process is about to end; the
     /// commands that requested the stop wait for it.
     result: watch::Sender<Option<String>>,
-    /// Has [`COMMANDS_MAX`] permits. Each command on the control socket holds one until it is
-    /// answered.
+    /// Limits the commands that run concurrently on the control socket to [`COMMANDS_MAX`]. Each
+    /// command holds one permit until it is answered.
     command_permits: Arc<Semaphore>,
 }
 
@@ -89,8 +94,8 @@ impl ProcessStop {
         self.requested.notify_one();
     }
 
-    /// Gives `message`, the result of the stop, to the commands that wait for it. Then waits until
-    /// all commands have been answered, for `LAST_ANSWERS_TIME_MAX` at most.
+    /// Passes `message`, the result of the stop, to the commands that are waiting for it. Then
+    /// waits up to `LAST_ANSWERS_TIME_MAX` until all commands have been answered.
     pub async fn report(&self, message: String) {
         self.result.send_replace(Some(message));
         // the socket always holds one permit for the next command
@@ -104,9 +109,9 @@ impl ProcessStop {
     }
 }
 
-/// Drains this node: new clients are sent to other nodes, and connected ones stay. With a
-/// `deadline`, the connected clients are asked to reconnect when it has passed, and the function
-/// returns only after that.
+/// Drains this node: new clients are sent to other nodes, and connected clients stay. If a
+/// `deadline` is given, the function waits for it, asks the remaining clients to reconnect, and
+/// only then returns.
 pub(super) async fn drain(admin: &Admin, deadline: Option<Span>) -> ControlResponse {
     let name = &admin.cluster.me().name;
     info!(deadline = deadline.map(tracing::field::display), "the operator drains this node");
@@ -142,8 +147,8 @@ pub(super) fn undrain(admin: &Admin) -> ControlResponse {
     }
 }
 
-/// Starts or ends the drain of the node `name`. Returns that node's message for the operator,
-/// without waiting for a deadline.
+/// Asks the node `name` to start or end its drain. Returns that node's message for the operator.
+/// The function does not wait for the deadline of the drain.
 ///
 /// # Errors
 ///

@@ -1,5 +1,5 @@
-//! Why a user cannot log in: what the server knows of the account, and its recent failed logins on
-//! all nodes.
+//! Diagnoses why a user cannot log in. The report combines what the server knows about the account
+//! with its recent failed logins on all nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,10 +21,11 @@ pub struct LoginReport {
     pub account: String,
     /// Whether there is such an account.
     pub exists: bool,
-    /// Reasons why no login of the account can succeed, each with what to do about it. Empty: the
-    /// account can log in.
+    /// Problems that prevent every login to the account, each with its remedy. If the list is
+    /// empty, the account can log in.
     pub obstacles: Vec<Alarm>,
-    /// Recent failed logins, the latest first. Each node keeps a limited number, until it restarts.
+    /// Recent failed logins, the latest first. Each node remembers only a limited number of them,
+    /// and forgets them when it restarts.
     pub failed: Vec<FailedLoginSummary>,
 }
 
@@ -35,9 +36,9 @@ pub struct FailedLoginSummary {
     pub node: String,
     /// Address of the client that tried to log in.
     pub address: String,
-    /// Why the logins failed, as the keyword that the log contains.
+    /// Why the logins failed, as the keyword used in the log.
     pub reason: String,
-    /// Why the logins failed, in words.
+    /// Why the logins failed, as a human-readable explanation.
     pub words: String,
     /// What the operator can do about the cause.
     pub cure: String,
@@ -121,8 +122,8 @@ fn summarize(account: &BareJid, node: String, failed: FailedLogins) -> FailedLog
     FailedLoginSummary { node, address, reason, words, cure, count, first, last }
 }
 
-/// Explains a failed login to the operator: the cause in words, and what to do about it. `reason`:
-/// the keyword for the cause, as in the log.
+/// Explains a failed login to the operator. `reason` is the keyword that the log uses for the
+/// cause. Returns a description of the cause, and advice on what to do about it.
 fn explain_reason(account: &BareJid, reason: &str) -> (&'static str, String) {
     let (words, cure) = match reason {
         "not-authorized" => {

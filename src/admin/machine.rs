@@ -15,11 +15,12 @@ use tokio::time::timeout;
 use crate::util::metrics;
 
 /// How long a caller waits for a measurement, so that an unresponsive disk does not delay the
-/// metrics. The measurement itself continues. Unmeasured default.
+/// metrics. The measurement itself continues. This is an unmeasured default.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Minimum interval between two counts of this process's file descriptors, on kernels where they
-/// must be listed to be counted. Listing many takes long. Unmeasured default.
+/// Minimum interval between two counts of this process's file descriptors. It applies only on older
+/// kernels, where counting requires listing all descriptors, which is slow if there are many. This
+/// is an unmeasured default.
 const DESCRIPTOR_LIST_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Where the kernel shows control groups (version 2).
@@ -31,9 +32,9 @@ const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 pub struct MachineResources {
     /// Resident memory of the process.
     pub memory_bytes: u64,
-    /// Memory that processes can still get before the kernel ends some of them.
+    /// Memory that is still available to processes before the kernel starts killing them.
     pub memory_available_bytes: u64,
-    /// Memory of the machine, or of the container if that is limited to less.
+    /// Total memory of the machine, or the container's memory limit if that is lower.
     pub memory_size_bytes: u64,
     /// Open file descriptors of the process.
     pub descriptors: u64,
@@ -41,18 +42,18 @@ pub struct MachineResources {
     pub descriptors_max: u64,
     /// Free space on the file system of `data_dir`.
     pub disk_free_bytes: u64,
-    /// Size of the file system of `data_dir`, without what is reserved for the superuser, as `df`
-    /// counts it.
+    /// Size of the file system that holds `data_dir`. As in `df`, the space reserved for the
+    /// superuser is not counted.
     pub disk_bytes: u64,
 }
 
-/// Measures the machine when metrics are read, and every few seconds.
+/// Measures the machine's resources every few seconds, and whenever the metrics are read.
 #[derive(Debug, Default)]
 pub struct MachineMonitor {
     data_dir: PathBuf,
     last: Mutex<MachineResources>,
-    /// Whether a measurement is running. Only one runs at a time, because a disk that does not
-    /// respond would block every further one as well.
+    /// Whether a measurement is running. Only one runs at a time, because an unresponsive disk
+    /// would block every additional measurement too.
     is_busy: AtomicBool,
     /// When the file descriptors were last listed.
     descriptors_listed_at: Mutex<Option<Instant>>,
@@ -71,7 +72,7 @@ impl MachineMonitor {
     }
 
     /// Measures the machine and updates the metrics, unless another measurement is still running.
-    /// Values that cannot be measured stay as they are.
+    /// If a value cannot be measured, its previous value is kept.
     pub(super) async fn measure(self: &Arc<Self>) {
         if self.is_busy.swap(true, Ordering::Relaxed) {
             return;
@@ -113,8 +114,9 @@ impl MachineMonitor {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = now;
     }
 
-    /// Number of open file descriptors. `None`: it is unknown, or they were listed less than
-    /// `DESCRIPTOR_LIST_INTERVAL` ago.
+    /// Counts the open file descriptors. Returns `None` if the count cannot be read. On older
+    /// kernels, where counting requires a slow listing, also returns `None` if the last listing was
+    /// less than `DESCRIPTOR_LIST_INTERVAL` ago.
     fn descriptors(&self) -> Option<u64> {
         const OPEN: &str = "/proc/self/fd";
         // Linux 6.2 and later report the number of descriptors as the size of this directory,
@@ -134,21 +136,23 @@ impl MachineMonitor {
     }
 }
 
-/// Resident memory of this process in bytes; `None`: unknown.
+/// Resident memory of this process in bytes, or `None` if it is unknown.
 fn memory() -> Option<u64> {
     kibibytes(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
-/// Finds the line of `text` that begins with `name`, such as `VmRSS:  1234 kB`, and returns its
-/// value in bytes; `None`: there is no such line. The kernel writes "kB" for KiB (proc(5)).
+/// Finds the line of `text` that begins with `name`, such as `VmRSS: 1234 kB`, and returns its
+/// value in bytes. Returns `None` if there is no such line. The kernel writes "kB" for KiB
+/// (proc(5)).
 fn kibibytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1 << 10)
 }
 
-/// The available and the total memory in bytes; `None`: unknown. These are the values of the
-/// machine, or of this process's control group if less memory is available there. Containers have
-/// such a group, and so do systemd units with `MemoryMax`.
+/// Returns the available and the total memory in bytes, or `None` if they are unknown. Normally
+/// these are the values of the machine. If this process's control group has less memory available,
+/// the group's values are returned instead. This can be the case in a container, or in a systemd
+/// unit with `MemoryMax`.
 fn available_memory(control_groups: &Path) -> Option<(u64, u64)> {
     let machine = fs::read_to_string("/proc/meminfo").ok()?;
     let machine = (kibibytes(&machine, "MemAvailable:")?, kibibytes(&machine, "MemTotal:")?);
@@ -158,8 +162,8 @@ fn available_memory(control_groups: &Path) -> Option<(u64, u64)> {
     Some(group.map_or(machine, |group| group.min(machine)))
 }
 
-/// The available and the total memory of the control group in `folder`, in bytes. `None`: its
-/// memory is not limited, or unknown.
+/// Returns the available and the total memory of the control group in `folder`, in bytes. Returns
+/// `None` if the group has no memory limit, or if its values cannot be read.
 fn group_memory(folder: &Path) -> Option<(u64, u64)> {
     let read = |name: &str| fs::read_to_string(folder.join(name)).ok();
     let number = |name: &str| read(name)?.trim().parse::<u64>().ok();

@@ -1,5 +1,8 @@
 //! Commands that show and change the membership of the cluster: `join`, `bootstrap`, `leave`,
 //! `nodes`, `events`. Each command answers when it has finished.
+//!
+//! Durable rows (below also: rows) are the data, such as accounts, that every node stores on disk.
+//! Events are the entries of a node's cluster history, for example that another node joined.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,36 +28,39 @@ use crate::cluster::peer::DepartureCause;
 use crate::cluster::seeds;
 use crate::util::supervision::spawn;
 
-/// Time limit for replicating all durable rows when a node joins or leaves the cluster. Unmeasured
-/// default: a million rows take seconds.
+/// Time limit for replicating all durable rows when a node joins or leaves the cluster. This is an
+/// unmeasured default, chosen because a million rows take only seconds.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Time limit for a leaving node to stop after it has handed over its rows. Its clients move to
-/// other nodes before it stops. Longer than any sensible `[server] stop_time_max`.
+/// Time limit for a leaving node to stop after it has handed over its rows. During this time its
+/// clients move to other nodes. The limit is longer than any sensible value of
+/// `[server] stop_time_max`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long `leave` waits until the process of the removed node has closed its database and ended.
-/// If the node's cluster port still accepts connections after this time, it may belong to another
-/// process.
+/// How long `leave` waits for the process of the removed node to close its database and exit.
+/// `leave` detects the exit by probing the node's cluster port. The wait is limited because another
+/// process may have taken over that port.
 const PROCESS_END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Time limit for a new node to start serving after `bootstrap`: longer than its search for other
-/// nodes.
+/// Time limit for a new node to start serving after `bootstrap`. It is longer than the time that
+/// the node spends searching for other nodes.
 const BOOTSTRAP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// If several nodes record the same event within this many milliseconds, their records are merged.
-/// Unmeasured default: nodes notice a silent one within a second, and their clocks may differ.
+/// This is an unmeasured default. It allows for differences between clocks, and for the second that
+/// nodes need to notice that a node has gone silent.
 const SAME_EVENT_MILLIS_MAX: u64 = 5_000;
 
-/// A stall is a time in which the process of a node did not run. Stalls that were shorter than this
-/// are left out of the merged events, because users do not notice them.
+/// Minimum length of a stall that appears in the merged list of events, in milliseconds. A stall is
+/// a period in which a node's process did not run. Users do not notice shorter stalls.
 const STALL_MILLIS_MIN: u64 = 1_000;
 
 /// Interval at which a waiting command checks whether its condition is met.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Adds this node to the cluster of the node at `seed`. Returns when this node has the cluster's
-/// rows and serves, or after `ROWS_TIME_MAX`.
+/// Adds this node to the cluster of the node at the address `seed`. Succeeds as soon as this node
+/// has received the cluster's rows and serves clients. Reports a failure if that takes longer than
+/// `ROWS_TIME_MAX`.
 pub async fn join(admin: &Arc<Admin>, seed: &str) -> ControlResponse {
     let (cluster, begin) = (&admin.cluster, Instant::now());
     let seeds = match seeds::parse_seed(seed) {
@@ -128,8 +134,8 @@ pub async fn bootstrap(admin: &Arc<Admin>) -> ControlResponse {
     ))
 }
 
-/// Removes the node `name` from the cluster, or this node if `name` is `None`. If the node runs,
-/// its process stops.
+/// Removes the node `name` from the cluster. If `name` is `None`, removes this node. If the removed
+/// node is running, its process is stopped.
 pub async fn leave(admin: &Arc<Admin>, name: Option<&str>) -> ControlResponse {
     let own = &admin.cluster.me().name;
     let name = match name.map(str::parse::<NodeName>) {
@@ -201,9 +207,9 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     Ok(format!("{} has left: {} have all its rows{late}", me.name, names_where(true)))
 }
 
-/// Waits until the process of a node that has left has ended, so that the node can be started
-/// again. The process counts as running as long as it accepts connections at `address`, its cluster
-/// port. If `address` is `None`, the function returns at once.
+/// Waits for the process of a removed node to exit, so that the node can be started again.
+/// `address` is the node's cluster port. The process counts as running while that port accepts
+/// connections. If `address` is `None`, the function returns at once.
 async fn wait_for_process_end(address: Option<SocketAddr>) {
     let Some(address) = address else { return };
     let begin = Instant::now();
@@ -286,7 +292,8 @@ pub async fn nodes(admin: &Arc<Admin>) -> ControlResponse {
     ControlResponse::Nodes { nodes }
 }
 
-/// The newest events of all nodes that answer, at most `limit` in all, sorted by time.
+/// Lists the events of all nodes that answer, sorted by time. Only the newest `limit` events are
+/// returned.
 pub async fn events(admin: &Arc<Admin>, limit: usize) -> ControlResponse {
     let (mut events, silent) = newest_events(admin, limit).await;
     let surplus = events.len().saturating_sub(limit);
@@ -294,8 +301,8 @@ pub async fn events(admin: &Arc<Admin>, limit: usize) -> ControlResponse {
 }
 
 /// Asks all nodes for their events. Returns the events, the oldest first, and the names of the
-/// nodes that did not answer. There may be more than `limit` events: each other node returns at
-/// most `limit`, and this node all that it has.
+/// nodes that did not answer. The result may have more than `limit` events, because the limit
+/// applies to each other node separately, and does not apply to this node's own events.
 pub(super) async fn newest_events(
     admin: &Arc<Admin>,
     limit: usize,
@@ -340,20 +347,21 @@ pub struct MergedEvent {
     pub nodes: Vec<String>,
     /// Description, which names the node that the event is about.
     pub words: String,
-    /// Whether nodes were lost or cut off, and not stopped by an operator.
+    /// Whether the event is an unplanned loss: a node died or was cut off, rather than stopped by
+    /// an operator.
     pub is_loss: bool,
 }
 
-/// A node that has just started records each other node as joined, although the others were there
-/// before. [`merge_events`] leaves out the records of this kind that a node makes within this many
-/// milliseconds after its start. Unmeasured default.
+/// Length of the period after a node's start in which [`merge_events`] ignores that node's "joined"
+/// events, in milliseconds. Such events are misleading, because a starting node records every other
+/// node as joined, even one that has long been running. This is an unmeasured default.
 const START_MILLIS_MAX: u64 = 10_000;
 
-/// Merges the records of several nodes about the same event. Leaves out short stalls, in which the
-/// process of a node did not run. `events` must be sorted, the oldest first.
+/// Merges the records that several nodes have made of the same event. Short stalls (periods in
+/// which a node's process did not run) are left out. `events` must be sorted, the oldest first.
 pub fn merge_events(events: Vec<NodeEvent>) -> Vec<MergedEvent> {
-    /// The kind of an event about another node, and the name of that node. Records with equal keys
-    /// may be about the same event. `None` for events that are not about another node.
+    /// Returns the key for recognising records of the same event: the kind of event, and the name
+    /// of the node that it is about. Returns `None` if the event is not about another node.
     fn key(what: &ClusterHistoryEvent) -> Option<(&'static str, &str)> {
         match what {
             ClusterHistoryEvent::Joined { node, .. } => Some(("joined", node)),
@@ -466,8 +474,8 @@ impl Admin {
         self.cluster.members().contains(node)
     }
 
-    /// Answers with the event history of this node: the newest entries, as many as are asked for
-    /// and fit into an answer.
+    /// Answers a request for this node's event history. The answer has the newest entries, up to
+    /// the requested number. Older entries are dropped if the answer would be too large.
     pub(super) fn answer_events_request(&self, request: NodeRequest) {
         let mut entries = self.cluster.history.entries();
         let newest = std::str::from_utf8(&request.body).ok().and_then(|text| text.parse().ok());

@@ -13,8 +13,8 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::CLIENT;
 use crate::xmpp::stanza::Stanza;
 
-/// Sends a message like one that a client has sent. If it cannot be delivered, the error goes to
-/// `from`. An empty `subject` means that the message has none.
+/// Sends a message as if the client `from` had sent it. If the message cannot be delivered, `from`
+/// gets the error. If `subject` is empty, the message has no subject.
 pub fn send(
     admin: &Admin,
     (from, to): (&str, &str),
@@ -47,7 +47,7 @@ pub fn send(
     route(admin, Stanza { id: Some(id.into()), ..message })
 }
 
-/// Sends a stanza like one that a client has sent. `text` is its XML, which must have the
+/// Sends a stanza as if a client had sent it. `text` is the stanza's XML, which must have the
 /// attributes `from` and `to`.
 pub fn send_stanza(admin: &Admin, text: String) -> ControlResponse {
     match Stanza::parse_bytes(Bytes::from(text.trim().to_owned())) {
@@ -77,8 +77,8 @@ fn route(admin: &Admin, stanza: Stanza) -> ControlResponse {
     done(format!("{name} from {from} to {to} sent"))
 }
 
-/// Checks that this server may exchange stanzas with the other server to which the domain of `jid`
-/// belongs. The error is the response for the operator.
+/// Checks that this server may exchange stanzas with the remote domain of `jid`. If not, the error
+/// is the response to give to the operator.
 fn check_remote(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
     let domain = Domain::parse(jid.domain()).ok();
     let policy = domain.and_then(|domain| admin.s2s_links.trust().policy(&domain));
@@ -106,8 +106,8 @@ fn check_local(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
     }
 }
 
-/// Sends a message to all available sessions of the local domain `domain`; `None`: of all local
-/// domains.
+/// Sends a message to all available sessions of the local domain `domain`. If `domain` is `None`,
+/// the message goes to the sessions of all local domains.
 pub async fn announce(
     admin: &Admin,
     domain: Option<String>,

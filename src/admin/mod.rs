@@ -1,6 +1,6 @@
-//! Access for operators and applications: a Unix socket for commands, an HTTP API, ad-hoc commands
-//! and HTTP for monitoring. `actions` has what several of them offer, and `acme` orders
-//! certificates.
+//! Interfaces for operators and applications: a Unix socket for commands, an HTTP API, ad-hoc
+//! commands, and an HTTP server for monitoring. The module `actions` implements the operations that
+//! these interfaces share, and `acme` orders certificates.
 
 pub mod abuse;
 pub mod account_data;
@@ -82,8 +82,8 @@ pub mod topic {
     pub const REPORT: u8 = 20;
     /// Asks the receiving node to leave the cluster.
     pub const LEAVE: u8 = 21;
-    /// Asks the receiving node to answer as soon as it has all durable rows and archived messages
-    /// of the requesting node, which wants to leave the cluster.
+    /// Sent by a node that wants to leave the cluster. The receiving node answers once it has
+    /// copies of all the sender's replicated data (durable rows) and archived messages.
     pub const CATCH_UP: u8 = 22;
     /// Asks the receiving node for the cluster events that it remembers.
     pub const EVENTS: u8 = 23;
@@ -99,7 +99,8 @@ pub mod topic {
     pub const DRAIN: u8 = 27;
 }
 
-/// Time limit for another node's answer to a request. A node that takes longer counts as silent.
+/// Time limit for another node's answer to a request. A node that takes longer is treated as not
+/// answering.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The modules of this node that operators' commands and the HTTP API use.
@@ -107,17 +108,19 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 pub struct Admin {
     /// Orders certificates by ACME, and knows their state.
     pub acme: Arc<Acme>,
-    /// Cluster membership, links between nodes, and ephemeral tables.
+    /// Cluster membership, links between nodes, and the replicated in-memory tables of sessions and
+    /// other connections.
     pub cluster: Arc<Cluster>,
     /// Client sessions of this node.
     pub sessions: Arc<SessionRegistry>,
     /// The tables that are replicated to all nodes and stored on disk.
     pub durable: Arc<DurableTables>,
-    /// The accounts, offline messages, sessions and other data that `actions` work with.
+    /// The accounts, offline messages, sessions and other data on which the operations in the
+    /// module `actions` work.
     pub modules: Arc<Modules>,
     /// Delivers stanzas.
     pub router: Arc<Router>,
-    /// All nodes that belong to the cluster, running or not, and removed ones.
+    /// List of all nodes of the cluster, whether running or not. It also includes removed nodes.
     pub registry: Arc<NodeRegistry>,
     /// The cookies (shared secrets of the cluster) that this node accepts.
     pub keyring: Arc<Keyring>,
@@ -155,7 +158,7 @@ pub struct Admin {
     pub machine: Arc<MachineMonitor>,
     /// Lets commands stop this process.
     pub process_stop: ProcessStop,
-    /// Commands put their requests to reload the configuration here. The server module fetches and
+    /// Queue of requests to reload the configuration. Commands add requests, and the server module
     /// carries them out.
     pub reload_queue: ReloadQueue,
 }
@@ -173,8 +176,8 @@ impl Admin {
         self.durable.store_error().or_else(|| self.router.archive().store_error())
     }
 
-    /// Answers another node's request and returns `None`, or returns the request if its topic
-    /// belongs to another module.
+    /// Handles a request from another node. If the request's topic belongs to this module, answers
+    /// it and returns `None`. Otherwise returns the request unanswered.
     pub fn answer_node_request(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
         match request.topic {
             topic::REPORT => {

@@ -1,7 +1,8 @@
-//! Report of a node about itself, and how other nodes ask for it.
+//! The status report that a node gives about itself, and the request by which other nodes fetch it.
 //!
-//! Ephemeral rows say who is connected to a node, and go with it. Durable rows are on the disks of
-//! all nodes.
+//! The report mentions two kinds of replicated data. Ephemeral rows record the sessions and other
+//! connections of a node, and disappear when that node stops. Durable rows, such as accounts, are
+//! stored on the disks of all nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -20,8 +21,8 @@ use crate::cluster::peer_view::{PeerPath, PeerView};
 use crate::session_manager::groups::directory::DirectoryFault;
 use crate::util::unix_time::{now_millis, since_1970};
 
-/// Body of a request for a report that includes the history of sessions. Nodes of older versions
-/// ignore the body.
+/// Request body that asks a node to include the history of session counts in its report. Nodes that
+/// run older versions ignore the body.
 pub(super) const WITH_HISTORY: &[u8] = b"history";
 
 /// A node's report about itself.
@@ -41,61 +42,65 @@ pub struct NodeReport {
     pub uptime: u64,
     /// Client sessions on this node.
     pub sessions: u64,
-    /// Component instances on this node, each counted once for each of its domains.
+    /// Number of external component instances connected to this node. An instance that serves
+    /// several domains is counted once per domain.
     pub routes: u64,
-    /// How often this node has changed its own ephemeral rows. Other nodes report the number of
-    /// changes that they have received, so missing ones can be seen.
+    /// Number of changes that this node has made to its own ephemeral rows. Comparing it with
+    /// `replicas` in another node's report shows how many changes that node is missing.
     pub rows_version: u64,
     /// For each other node: how many changes of that node's ephemeral rows this node has received.
     pub replicas: Vec<(NodeId, u64)>,
     /// All nodes that this node sees, including itself.
     pub members: Vec<NodeId>,
-    /// Number of durable rows on this node, including those that mark removed rows.
+    /// Number of durable rows on this node, including tombstones of removed rows.
     pub durable_rows: u64,
     /// Digest of all durable rows; equal on nodes with the same data.
     pub durable_digest: u64,
-    /// How many changes of durable rows each other node has acknowledged late or not at all since
-    /// this node started.
+    /// For each other node, the number of writes of durable rows that it acknowledged late or
+    /// never. The counts begin when this node starts.
     pub durable_late: Vec<(NodeId, u64)>,
-    /// Why this node's durable tables or message archives fail; `None`: both work.
+    /// The error that keeps this node from using its durable tables or message archives. `None` if
+    /// both work.
     pub durable_failing: Option<String>,
     /// Time on this node's clock, in milliseconds since 1970.
     pub clock: u64,
     /// Hashes of the settings that must be equal on all nodes, by section of the configuration.
     #[serde(default)]
     pub settings: BTreeMap<String, u64>,
-    /// Fingerprints of the cookies (secrets of the cluster) that this node accepts; the first one
-    /// is in use.
+    /// Fingerprints of the cookies (shared secrets of the cluster) that this node accepts. The
+    /// first one belongs to the cookie that this node uses itself.
     #[serde(default)]
     pub cookies: Vec<String>,
-    /// Nodes that this node reaches only through a third node: the name of each, and the name of
-    /// the third node.
+    /// Nodes that this node reaches only through a relay node. Each pair is the name of the
+    /// destination node and the name of the relay.
     #[serde(default)]
     pub detours: Vec<(String, String)>,
-    /// Seconds until the remaining clients are told to reconnect; `None`: the node does not drain,
-    /// or its drain has no deadline.
+    /// Seconds until this draining node tells its remaining clients to reconnect. `None` if the
+    /// node is not draining, or if its drain has no deadline.
     pub draining_for: Option<u64>,
-    /// The other nodes that do not acknowledge the messages in this node's queue for them. For
-    /// each, the seconds for which the queue has made no progress.
+    /// Nodes that have stopped acknowledging this node's messages. Each entry is the id of such a
+    /// node, and the number of seconds for which the outgoing queue to it has been stuck.
     #[serde(default)]
     pub blocked: Vec<(NodeId, u64)>,
-    /// Why this node cannot serve until an operator helps; `None`: it serves, or will soon.
+    /// The problem that keeps this node from serving clients until an operator intervenes. `None`
+    /// if the node is serving, or soon will be.
     #[serde(default)]
     pub obstacle: Option<String>,
     /// Faults of this node's certificates.
     #[serde(default)]
     pub certificates: Vec<CertificateFault>,
-    /// Seeds in this node's configuration at which no node answers, each with the reason.
+    /// Configured seeds (addresses for finding the cluster) at which no node answers. Each pair is
+    /// the seed and the reason.
     #[serde(default)]
     pub silent_seeds: Vec<(String, String)>,
-    /// Why this node cannot read the shared groups from the LDAP directory (`[directory_groups]`);
-    /// `None`: it can, or another node reads them.
+    /// Why this node cannot read the shared groups from the LDAP directory (`[directory_groups]`).
+    /// `None` if reading works, or if another node is responsible for it.
     #[serde(default)]
     pub directory_fault: Option<DirectoryFault>,
-    /// Rates, queues and resources of this node; `None`: it runs an older version.
+    /// Rates, queues and resources of this node. `None` if the node runs an older version.
     #[serde(default)]
     pub activity: Option<Activity>,
-    /// Sessions of all nodes over time, if the request asked for them.
+    /// History of the number of sessions on each node. Present only if the request asked for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<SessionHistory>,
 }
@@ -162,8 +167,8 @@ impl NodeReport {
         }
     }
 
-    /// Report of this node for another one. `details`: the body of the other node's request;
-    /// [`WITH_HISTORY`] adds the history of sessions.
+    /// Builds this node's report in answer to another node's request. `details` is the body of that
+    /// request. If it is [`WITH_HISTORY`], the report includes the history of session counts.
     pub(super) fn with_details(admin: &Admin, details: &[u8]) -> Self {
         let history = (details == WITH_HISTORY).then(|| admin.activity.session_history());
         Self { history, ..Self::of(admin) }
@@ -183,8 +188,9 @@ pub(super) struct ReceivedReport {
     pub(super) clock_off: i64,
 }
 
-/// Asks all other nodes for their reports, and returns those that arrive in time. `details`:
-/// [`WITH_HISTORY`] to include the history of sessions, or empty.
+/// Asks all other nodes for their reports, and returns the reports that arrive in time. `details`
+/// is the request body. It is either empty, or [`WITH_HISTORY`] to ask for the history of session
+/// counts as well.
 pub(super) async fn request_reports(admin: &Admin, details: &'static [u8]) -> Vec<ReceivedReport> {
     let mut requests = JoinSet::new();
     for member in admin.cluster.members().others() {

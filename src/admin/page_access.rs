@@ -1,6 +1,6 @@
-//! Decides who may use the status page, and which requests need a token. By default, requests of a
-//! user of this machine need none. Web sites that this user visits, and proxies on this machine,
-//! can send requests from the same address; these need a token.
+//! Decides who may use the status page, and which requests need an API token. By default, a user on
+//! this machine needs no token. However, requests from a local address can also come from a web
+//! site that the user visits, or through a proxy on this machine. Those requests do need a token.
 
 use axum::extract::Request;
 use axum::http::header::{FORWARDED, HOST, ORIGIN, VIA};
@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::request_origin::IsLocalClient;
 
-/// Header that the page adds to its requests. Requests without a token need it: browsers do not let
-/// other web sites add it, and a service that is tricked into fetching a URL cannot add it either.
+/// Header that the status page adds to its requests, and that is required in requests without a
+/// token. It protects against forged requests: browsers do not let other web sites add the header,
+/// and a service that is tricked into fetching a URL cannot add it either.
 const PAGE_HEADER: HeaderName = HeaderName::from_static("x-jabiru-page");
 
 /// Headers that proxies add. A request that has one of them needs a token.
@@ -63,8 +64,9 @@ pub(super) fn check_local(access: PageAccess, request: &Request) -> Result<(), &
     }
 }
 
-/// Checks whether a request that reads data or changes something can be answered without a token: a
-/// user of this machine must have sent it, and not another web site that the user visits.
+/// Checks whether a request for data or for a change may be answered without a token. This is
+/// allowed only if a user on this machine sent the request. A request triggered by another web site
+/// in that user's browser is refused.
 ///
 /// # Errors
 ///
@@ -85,7 +87,7 @@ pub(super) fn check_without_token(
 }
 
 /// Whether the request comes from the status page itself, or from a program that is not a browser.
-/// `own_authority`: the host and port to which the request is addressed.
+/// `own_authority` is the host and port to which the request is addressed.
 fn is_from_page(headers: &HeaderMap, own_authority: Option<&Authority>) -> bool {
     let site =
         headers.get(FETCH_SITE_HEADER).is_none_or(|site| site == "same-origin" || site == "none");
@@ -97,15 +99,16 @@ fn is_from_page(headers: &HeaderMap, own_authority: Option<&Authority>) -> bool 
     site && origin
 }
 
-/// Host and port to which the client has addressed the request; `None`: the request does not name
-/// them.
+/// Returns the host and port to which the client addressed the request, or `None` if the request
+/// does not name them.
 fn authority(request: &Request) -> Option<Authority> {
     let named = request.uri().authority().cloned();
     named.or_else(|| request.headers().get(HOST)?.to_str().ok()?.parse().ok())
 }
 
 /// Whether `host` is `localhost`, a name that ends with `.localhost`, or an IP address. Any other
-/// name could belong to a web site that lets it point to this machine (DNS rebinding).
+/// name is unsafe, because a web site could make its own name resolve to this machine (DNS
+/// rebinding).
 fn is_local_host(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let host = host.trim_end_matches('.').to_ascii_lowercase();

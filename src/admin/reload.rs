@@ -1,5 +1,6 @@
-//! Requests to reload the configuration. The server module fetches them here and carries them out,
-//! because it knows everything that depends on the configuration.
+//! Queue of requests to reload the configuration. The server module takes the requests from the
+//! queue and carries them out, because that module knows everything that depends on the
+//! configuration.
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 

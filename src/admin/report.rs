@@ -1,6 +1,8 @@
-//! Status of the cluster, which combines the reports of all nodes. The answering node gives the
-//! status; the described node is the one that a [`NodeStatus`] is about. Durable rows are
-//! replicated data on disk, such as accounts.
+//! Status of the cluster, combined from the reports of all nodes.
+//!
+//! The "answering node" is the node that collects the reports and returns the status. The
+//! "described node" is the node that a [`NodeStatus`] is about. Durable rows are replicated data on
+//! disk, such as accounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,20 +23,21 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// If the gossip of a node still arrives this long after all links to the node were lost, the node
-/// counts as unreachable, and not as dead. Gossip needs less time to notice that a node has died
-/// (up to 0.75 s).
+/// Delay after which a node without any link to this node counts as unreachable rather than dead,
+/// provided that the gossip protocol still reports it as alive. The delay is longer than gossip
+/// needs to detect a dead node (up to 0.75 s).
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
-/// How often each node compares the clocks of all nodes. Unmeasured default.
+/// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Up to this number of nodes, the clocks are compared at each [`CLOCK_CHECK_INTERVAL`]. In larger
-/// clusters they are compared less often, because each node asks all others. Unmeasured default.
+/// Largest cluster, in nodes, in which the clocks are compared at every [`CLOCK_CHECK_INTERVAL`].
+/// Larger clusters compare them less often, because each node has to ask all others. This is an
+/// unmeasured default.
 const CLOCK_CHECK_NODES: usize = 8;
 
-/// Maximum number of faulty links that a status lists, so that it stays small if a whole network
-/// fails: 256 nodes have 32,640 links.
+/// Maximum number of faulty links that a status lists. The limit keeps the status small when the
+/// whole network fails, since 256 nodes have 32,640 links.
 const FAULTY_LINKS_MAX: usize = 1_000;
 
 /// Status of the cluster.
@@ -54,22 +57,22 @@ pub struct ClusterStatus {
     /// Operations in progress and other remarks that are not faults.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// Faults of certificates. `is_well` becomes false only when a certificate has expired.
+    /// Problems with certificates. Only an expired certificate makes `is_well` false.
     #[serde(default)]
     pub certificates: Vec<ClusterCertificateFault>,
     /// Certificates that the cluster orders by ACME.
     #[serde(default)]
     pub acme: Vec<AcmeCertificateInfo>,
-    /// All that is wrong, the most urgent first, with what to do about it. Includes what `verdict`,
-    /// `gone` and `certificates` report.
+    /// All current problems, the most urgent first, each with its remedy. The list includes the
+    /// problems reported in `verdict`, `gone` and `certificates`.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
-    /// Links between nodes that do not work directly. Links that are not listed work.
+    /// Pairs of nodes whose direct link does not work. All links that are not listed work.
     #[serde(default)]
     pub links: Vec<FaultyLink>,
 }
 
-/// Two nodes of which one does not reach the other directly.
+/// A broken link: the node `from` cannot reach the node `to` directly.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FaultyLink {
     /// Name of the node that does not reach the node `to` directly.
@@ -81,8 +84,9 @@ pub struct FaultyLink {
     pub by: Option<String>,
 }
 
-/// Status of one node (the described node), as the node that answers the request (the answering
-/// node) sees it. What only the described node can report is null if it does not answer.
+/// Status of one node (the described node), as seen by the node that answers the status request
+/// (the answering node). If the described node does not respond, the fields that only it can supply
+/// are null.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeStatus {
     /// Name of the node.
@@ -98,9 +102,10 @@ pub struct NodeStatus {
     pub uptime: Option<u64>,
     /// Client sessions on the described node.
     pub sessions: Option<u64>,
-    /// Component instances on the described node, each counted once for each of its domains.
+    /// Number of external component instances connected to the described node. An instance that
+    /// serves several domains is counted once per domain.
     pub routes: Option<u64>,
-    /// Number of durable rows on the described node, including those that mark removed rows.
+    /// Number of durable rows on the described node, including tombstones of removed rows.
     pub durable_rows: Option<u64>,
     /// Milliseconds since the answering node last received data directly from the described node;
     /// null if the two nodes have no direct connection.
@@ -111,22 +116,22 @@ pub struct NodeStatus {
     /// Round-trip time between the answering node and the described node, in milliseconds; null if
     /// the two are the same node.
     pub round_trip: Option<f64>,
-    /// Number of changes of the described node's ephemeral rows that the answering node has not
-    /// received yet. Ephemeral rows say who is connected to the described node.
+    /// Replication lag: the number of updates to the described node's list of sessions and other
+    /// connections that the answering node has not received yet.
     pub lag: Option<u64>,
     /// Milliseconds by which the described node's clock is ahead of the answering node's.
     pub clock_off: Option<i64>,
-    /// Number of changes of durable rows that the described node acknowledged late or not at all,
-    /// as counted by the other nodes since they started. The described node gets these changes
-    /// later.
+    /// Number of writes of durable rows that the described node acknowledged late or never. This is
+    /// the sum of what the other nodes have counted since they started. The described node catches
+    /// up on these writes later.
     pub durable_late: u64,
-    /// Seconds until the remaining clients are told to reconnect; null if the node does not drain,
-    /// or if its drain has no deadline.
+    /// Seconds until the draining node tells its remaining clients to reconnect. Null if the node
+    /// is not draining, or if its drain has no deadline.
     #[serde(default)]
     pub draining_for: Option<u64>,
-    /// For how many seconds the described node has not acknowledged the messages of another node.
-    /// If this concerns several other nodes, the longest time. Null if it acknowledges all
-    /// messages.
+    /// Seconds for which the described node has failed to acknowledge another node's messages. If
+    /// several nodes are waiting for acknowledgements, this is the longest wait. Null if the
+    /// described node acknowledges all messages.
     #[serde(default)]
     pub deliveries_blocked: Option<u64>,
     /// Rates, queues and resources of the node; null if it does not answer, or runs an older
@@ -223,9 +228,9 @@ impl ClusterStatus {
     }
 }
 
-/// Counts the nodes whose clocks differ from the clock of this node by more than `CLOCK_OFF_MAX`,
-/// and logs each of them once. The timestamps of durable rows and messages depend on the clocks.
-/// Never returns.
+/// Periodically checks the clocks of the other nodes, because the timestamps of durable rows and
+/// messages depend on them. Each node whose clock differs from this node's by more than
+/// `CLOCK_OFF_MAX` is counted in a metric and logged once. Never returns.
 pub async fn watch_clocks(admin: std::sync::Arc<Admin>) {
     let mut members = admin.cluster.watch_members();
     let mut logged_nodes = BTreeSet::new();
@@ -257,8 +262,8 @@ pub async fn watch_clocks(admin: std::sync::Arc<Admin>) {
     }
 }
 
-/// Finds the links between nodes that do not work directly. Each report names the nodes that the
-/// reporting node sees, and those that it reaches only through a third node.
+/// Finds the pairs of nodes whose direct link does not work. A link is faulty if one node reports
+/// that it does not see the other, or that it reaches the other only through a third node.
 fn faulty_links(reports: &[&NodeReport]) -> Vec<FaultyLink> {
     let links = reports.iter().flat_map(|one| {
         let members: BTreeSet<NodeId> = one.members.iter().copied().collect();

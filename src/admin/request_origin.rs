@@ -11,8 +11,8 @@ pub(super) struct ClientIp(pub(super) IpAddr);
 pub(super) struct IsLocalClient(pub(super) bool);
 
 impl IsLocalClient {
-    /// The client is on this machine if it connects from a loopback address, or from `own_address`,
-    /// the address to which it has connected.
+    /// Determines whether the client is on this machine. That is the case if `client` is a loopback
+    /// address or equals `own_address`, the server's address on this connection.
     pub(super) fn new(client: IpAddr, own_address: Option<IpAddr>) -> Self {
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         Self(loopback.contains(&client) || own_address == Some(client))

@@ -1,4 +1,5 @@
-//! Responses to operators' commands, with the same wording for the same outcome.
+//! Builds the responses to operators' commands, so that all commands use the same wording for the
+//! same outcome.
 
 use crate::admin::actions::accounts;
 use crate::admin::control_protocol::ControlResponse;
@@ -25,9 +26,9 @@ pub fn parse_jid(text: &str) -> Result<Jid, ControlResponse> {
     Jid::parse(text).map_err(|_| failed(format!("{text:?} is not an address")))
 }
 
-/// Response to a command that has changed the account `jid`. On success, the text consists of the
-/// address, `what` (for example "has a new password"), and the number of nodes that have stored the
-/// change.
+/// Builds the response to a command that changes the account `jid`. On success, the text has the
+/// form "alice@example.org has a new password (on 3 nodes)". `what` supplies the words after the
+/// address, here "has a new password".
 pub fn command_response(
     result: AccountCommandResult,
     jid: &BareJid,
@@ -39,8 +40,8 @@ pub fn command_response(
     }
 }
 
-/// Says on how many nodes a change is stored, for example "on 3 nodes", and how many others will
-/// get it later.
+/// Returns a text that says how many nodes have stored a change, for example "on 3 nodes". If other
+/// nodes will get the change later, the text also gives their number.
 pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> String {
     let on = match nodes {
         1 => "on 1 node".to_owned(),
@@ -52,8 +53,8 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
     }
 }
 
-/// Adds a warning to the successful response to a change: the names of the nodes with the first
-/// release, which store the change but do not apply it.
+/// Appends a warning to a successful response if some nodes still run the first release of Jabiru.
+/// The warning names those nodes, because they store the command's change but do not apply it.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();
     match response {

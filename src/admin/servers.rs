@@ -1,5 +1,5 @@
-//! Operators' commands about other XMPP servers: list streams with their node and authentication,
-//! close streams, block servers.
+//! Operators' commands for federation with other XMPP servers. They list and close server-to-server
+//! streams, and block and unblock servers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::xmpp::jid::Domain;
 /// Further streams are left out.
 const STREAMS_MAX: usize = 2_000;
 
-/// Interval at which a node checks whether more servers are blocked. Unmeasured default.
+/// Interval at which a node checks for newly blocked servers. This is an unmeasured default.
 const BLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum length, in bytes, of the reason for blocking a server; the same as for banning an
@@ -53,8 +53,8 @@ pub enum ServersError {
     /// The reason that the operator gives for the block is too long.
     #[error("the reason may have at most {REASON_BYTES_MAX} bytes")]
     Reason,
-    /// No command has blocked the server, so there is no block that a command could remove. The
-    /// configuration may block the server.
+    /// The server cannot be unblocked, because it was not blocked by a command. It may still be
+    /// blocked by the configuration.
     #[error("{0} was not blocked by a command; the configuration may block it")]
     NotBlocked(Domain),
     /// The cluster could not store that the server is unblocked.
@@ -104,8 +104,9 @@ pub fn list_blocked(admin: &Admin) -> Vec<ServerBlockInfo> {
     all.filter(|(_, block)| block.is_in_force(now_seconds())).map(info).collect()
 }
 
-/// Blocks a server on all nodes for `duration`; `None`: until it is unblocked. Closes the streams
-/// from and to the server, and returns their number.
+/// Blocks a server on all nodes, and closes all streams from and to it. Returns the number of
+/// closed streams. The block lasts for `duration`. If that is `None`, it lasts until the server is
+/// unblocked.
 ///
 /// # Errors
 ///
@@ -208,14 +209,14 @@ async fn ask_other_nodes(admin: &Admin, topic: u8, body: Bytes) -> Vec<Bytes> {
     answers
 }
 
-/// The streams of this node from and to other servers, as JSON: the answer to a request of another
-/// node.
+/// Encodes the list of this node's server-to-server streams as JSON, in answer to another node's
+/// request.
 pub(super) fn encode_streams(admin: &Admin) -> Bytes {
     serde_json::to_vec(&local_streams(admin)).unwrap_or_default().into()
 }
 
-/// Closes the streams of this node from and to the server that another node's request names, and
-/// answers with the number of closed streams.
+/// Handles another node's request to close all streams from and to one remote server. The request
+/// body is that server's domain. The answer is the number of streams that this node closed.
 pub(super) fn answer_close_request(admin: &Admin, request: NodeRequest) {
     let domain = String::from_utf8_lossy(&request.body).into_owned();
     let count = close_local(admin, &domain);
@@ -226,8 +227,8 @@ fn close_local(admin: &Admin, domain: &str) -> usize {
     admin.s2s_links.close_links_to(domain) + admin.incoming_s2s.close_streams_from(domain)
 }
 
-/// Closes the streams of this node from and to domains with which it may no longer communicate,
-/// after a block or a change of the configuration.
+/// Closes this node's streams from and to remote domains that are no longer allowed. Called after a
+/// server is blocked or the configuration changes.
 pub fn close_refused(admin: &Admin) {
     let links = admin.s2s_links.all();
     let incoming = admin.incoming_s2s.all();

@@ -1,6 +1,6 @@
-//! History of the number of client sessions on each node over the last day, in memory and of
-//! limited size. Each node records the numbers of all nodes, so the history also covers nodes that
-//! no longer run.
+//! History of the number of client sessions on each node over the last day. The history is kept in
+//! memory, and its size is limited. Each node records the counts of all nodes, so the history also
+//! covers nodes that are no longer running.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +18,8 @@ const DAY_INTERVAL: u64 = 300_000;
 /// added up under the name `OTHERS`.
 const NODES_MAX: usize = 32;
 
-/// Stands in [`SessionHistory::nodes`] for all nodes beyond `NODES_MAX`. No node can have this
-/// name.
+/// Placeholder name in [`SessionHistory::nodes`] under which all nodes beyond `NODES_MAX` are
+/// counted together. No real node can have this name.
 const OTHERS: &str = "other nodes";
 
 /// Number of sessions on each node over time.
@@ -38,8 +38,8 @@ pub struct SessionHistory {
 pub struct SessionSample {
     /// Time of the sample, in milliseconds since 1970.
     pub at: u64,
-    /// Number of sessions on each node, in the order of the history's `nodes`; numbers that are
-    /// missing at the end are 0.
+    /// Number of sessions on each node, in the same order as `nodes` in the history. If this list
+    /// is shorter than `nodes`, the remaining nodes had no sessions.
     pub sessions: Vec<u32>,
 }
 
@@ -63,8 +63,9 @@ impl SessionHistory {
         push_limited(&mut self.hour, sample, HOUR_SAMPLES);
     }
 
-    /// Adds the samples of another node's history that are older than this node's first sample.
-    /// `clock_off`: milliseconds by which the other node's clock is ahead of this node's.
+    /// Extends this history into the past with samples from `other`, the history of another node.
+    /// Only samples older than this history's first sample are added. `clock_off` is the number of
+    /// milliseconds by which the other node's clock is ahead of this node's.
     pub(super) fn prepend_older(&mut self, other: &Self, clock_off: i64) {
         let columns = self.columns(&other.nodes);
         let converted = |sample: &SessionSample| {
@@ -86,8 +87,8 @@ impl SessionHistory {
         }
     }
 
-    /// Returns the index of each node in [`SessionSample::sessions`] (its column), and assigns
-    /// columns to new nodes.
+    /// Returns the column of each of `nodes`, that is, its index in [`SessionSample::sessions`].
+    /// Nodes that have no column yet are assigned one.
     fn columns(&mut self, nodes: &[String]) -> Vec<usize> {
         let mut columns = Vec::new();
         for node in nodes {
@@ -96,12 +97,14 @@ impl SessionHistory {
         columns
     }
 
-    /// Returns the column of a node: its index in [`SessionSample::sessions`]. A new node gets a
-    /// new column. If all [`NODES_MAX`] columns are taken, a new node gets that of a node without
-    /// sessions in any sample, or else the column of `OTHERS`.
+    /// Returns the column of a node, that is, its index in [`SessionSample::sessions`].
     ///
-    /// `assigned`: columns of other nodes in the sample that is being added. They are not given to
-    /// a new node.
+    /// A new node gets a new column. If all [`NODES_MAX`] columns are taken, it reuses a column
+    /// that has no sessions in any sample. If there is no such column, the node is counted in the
+    /// shared column `OTHERS`.
+    ///
+    /// `assigned` lists the columns already in use for the sample being added. They are never
+    /// reused.
     fn column(&mut self, node: &str, assigned: &[usize]) -> usize {
         if let Some(known) = self.nodes.iter().position(|known| known == node) {
             return known;

@@ -14,8 +14,8 @@ use crate::session_manager::all_nodes;
 use crate::session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
 use crate::session_manager::sessions::bound_at;
 
-/// Sort key of a listed session: its full JID, its node and its number there. The full JID alone is
-/// not unique, because two nodes may briefly each have a session with it.
+/// Sort key of a listed session: its full JID, its node, and its session number on that node. The
+/// full JID alone is not unique, because two nodes may briefly have sessions with the same JID.
 type SessionSortKey = (Box<str>, NodeId, SessionNumber);
 
 /// Which sessions [`list`] returns.
@@ -25,13 +25,16 @@ pub struct SessionListFilter {
     pub account: Option<String>,
     /// Only sessions of this domain.
     pub domain: Option<String>,
-    /// Only sessions whose full JID is equal to this text or sorts after it; empty: all sessions.
+    /// Only sessions whose full JID is equal to this text or sorts after it. An empty text matches
+    /// all sessions.
     pub from: String,
 }
 
-/// Lists the first `limit` sessions that match the filter, sorted by full JID. Also returns the
-/// full JID with which the next page begins (`None`: this is the last page), and the number of
-/// matching sessions on this page and all later ones.
+/// Lists one page of the sessions that match the filter, sorted by full JID. Returns three values:
+///
+/// - the first `limit` matching sessions;
+/// - the full JID at which the next page begins, or `None` if this is the last page;
+/// - the number of matching sessions on this page and all later pages.
 ///
 /// # Errors
 ///

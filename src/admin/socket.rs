@@ -1,4 +1,4 @@
-//! Unix socket for the commands of the operator.
+//! The control socket: a Unix socket on which the node receives the operator's commands.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -41,7 +41,8 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
 /// Size of the first read from a connection, in bytes. Most commands are shorter.
 const FIRST_BYTES: usize = 4_096;
 
-/// Binds the control socket. Only its owner has access, from the moment when it exists at `path`.
+/// Binds the control socket to `path`. Access is restricted to the owner before the socket appears
+/// at that path.
 ///
 /// # Errors
 ///
@@ -300,8 +301,8 @@ async fn list_sessions(admin: &Admin, account: Option<String>, limit: usize) -> 
     }
 }
 
-/// Starts to order new certificates by ACME. `domain`: only the certificate of this domain; `None`:
-/// those of all domains.
+/// Starts ordering a new certificate for `domain` by ACME. If `domain` is `None`, new certificates
+/// are ordered for all domains.
 async fn renew_certificates(admin: &Admin, domain: Option<&str>) -> ControlResponse {
     match admin.acme.renew(domain).await {
         Ok(domains) => done(format!(

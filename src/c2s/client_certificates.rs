@@ -1,5 +1,5 @@
-//! Certificates of clients: an account that a certificate names can log in without a password (SASL
-//! EXTERNAL, XEP-0178 §2).
+//! Login with client certificates (SASL EXTERNAL, XEP-0178 §2). A client can log in without a
+//! password to an account that is named in its certificate.
 
 use std::cell::RefCell;
 use std::fs;
@@ -18,7 +18,7 @@ use crate::xmpp::jid::{BareJid, Domain};
 #[derive(Debug)]
 pub struct ClientAuthorities(Vec<TrustAnchor<'static>>);
 
-/// The file of authorities cannot be used.
+/// Why the file with the certificate authorities for clients cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientAuthoritiesError {
     /// The file cannot be read.
@@ -38,7 +38,8 @@ pub enum ClientAuthoritiesError {
 }
 
 impl ClientAuthorities {
-    /// Reads the authorities from the file at `path`; `None` if the path is empty.
+    /// Reads the certificate authorities from the file at `path`. Returns `None` if the path is
+    /// empty.
     ///
     /// # Errors
     /// [`ClientAuthoritiesError`]: the file cannot be read, or contains no valid certificates.
@@ -58,10 +59,12 @@ impl ClientAuthorities {
         if anchors.is_empty() { Err(unusable()) } else { Ok(Some(Self(anchors))) }
     }
 
-    /// Returns the accounts that a client's certificate names, without those that the name
-    /// constraints of an authority forbid. Returns none if the certificate has expired or is not
-    /// signed by one of the authorities. `chain`: the certificates that the client has presented,
-    /// its own first.
+    /// Returns the accounts that a client may log in to with its certificate. `chain` holds the
+    /// certificates that the client presented, beginning with its own.
+    ///
+    /// The result has the accounts named in the certificate, except those that an authority's name
+    /// constraints forbid. It is empty if the certificate has expired or is not signed by one of
+    /// the authorities.
     pub fn accounts(&self, chain: &[CertificateDer<'_>]) -> Vec<BareJid> {
         let Some((own, others)) = chain.split_first() else { return Vec::new() };
         let addresses = xmpp_addresses(own);

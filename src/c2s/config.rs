@@ -24,19 +24,20 @@ pub struct Config {
     /// Addresses for streams with TLS from the first byte (XEP-0368).
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
-    /// Whether clients must use TLS. Turn this off in closed networks only; plain-text passwords
-    /// are refused without TLS in any case.
+    /// Whether clients must use TLS. Turn this off only in closed networks. Even then, plain-text
+    /// passwords are refused without TLS.
     pub require_tls: bool,
-    /// Time limit from the accepted connection to the bound session.
+    /// Time limit for a client to get from opening the connection to binding a resource.
     pub negotiation_timeout: Span,
     /// Number of failed authentication attempts after which a stream is closed (RFC 6120 §6.4.5
     /// recommends 2 to 5 retries).
     pub authentication_attempts_max: u32,
-    /// Maximum number of connections on this node; further ones wait in the kernel.
+    /// Maximum number of client connections on this node. Further connections wait in the kernel's
+    /// accept queue.
     pub connections_max: usize,
-    /// Address at which clients reach this node directly, not through a load balancer. Other nodes
-    /// that shut down redirect their clients to this address (RFC 6120 §4.9.3.19). Without an
-    /// address, they redirect no clients to this node.
+    /// Address at which clients can reach this node directly, bypassing any load balancer. When
+    /// another node shuts down, it redirects its clients to this address (RFC 6120 §4.9.3.19). If
+    /// no address is set, no clients are redirected to this node.
     pub public_address: Option<PublicAddress>,
     /// Maximum size of a stanza from an authenticated client (RFC 6120 §13.12: at least 10,000
     /// bytes).
@@ -47,20 +48,21 @@ pub struct Config {
     pub depth_max: u16,
     /// Maximum number of attributes of an element.
     pub attributes_max: u16,
-    /// Maximum size of the data that waits for a client that does not read. If it is exceeded for
-    /// some seconds, or by far, the connection ends. If the client does not resume its stream, the
-    /// waiting stanzas are delivered elsewhere or returned.
+    /// Maximum amount of data that is queued for a client that is not reading. The connection is
+    /// closed if the queue stays above this size for several seconds, or grows far beyond it.
+    /// Unless the client then resumes its stream, the queued stanzas are delivered elsewhere or
+    /// returned to their senders.
     pub outbox_bytes_max: Size,
     /// Write timeout: a connection that accepts no data for this time is closed.
     pub write_timeout: Span,
-    /// How long a client can resume its stream after its connection was lost (XEP-0198 §5); 0:
-    /// never.
+    /// How long a client can resume its stream after its connection was lost (XEP-0198 §5). 0
+    /// disables resumption.
     pub resume_time_max: Span,
-    /// How long a device can log in with a token instead of its password (XEP-0484); 0: no tokens
-    /// are issued.
+    /// How long a device can log in with a token instead of its password (XEP-0484). If it is 0, no
+    /// tokens are issued.
     pub token_time_max: Span,
-    /// File with the authorities that sign certificates of clients, in PEM (XEP-0178). Empty:
-    /// clients cannot log in with certificates.
+    /// PEM file with the authorities that sign client certificates (XEP-0178). If the path is
+    /// empty, clients cannot log in with certificates.
     pub client_certificate_authorities: PathBuf,
     /// How long a client with stream management may take to answer a request for an acknowledgement
     /// before its connection is closed.
@@ -77,27 +79,29 @@ pub struct Config {
     pub bosh: bosh::Config,
 }
 
-/// The section `[c2s.per_account]`: limits for all sessions of an account together, on each node.
-/// If an account exceeds its rate limit, the server reads more slowly from its clients.
+/// The section `[c2s.per_account]`: limits per account. A rate limit applies to the combined
+/// traffic of all the account's sessions on one node. If an account exceeds it, the server reads
+/// more slowly from that account's clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PerAccountLimits {
-    /// Bytes per second; `0B`: no limit.
+    /// Maximum number of bytes per second. `0B` means no limit.
     pub bytes_per_second_max: Size,
-    /// Stanzas per second; 0: no limit.
+    /// Maximum number of stanzas per second. 0 means no limit.
     pub stanzas_per_second_max: u32,
-    /// How much an account may send at once after a pause: as much as the limits per second allow
-    /// in this time.
+    /// Size of the burst that an account may send after a pause, expressed as a time. With `2s`,
+    /// the account may send two seconds' worth of its rate limits at once.
     pub burst: Span,
-    /// Accounts without a rate limit. The limit for stored files applies to them as well.
+    /// Accounts that are exempt from the rate limits. `files_bytes_max` still applies to them.
     pub exempt: BTreeSet<BareJid>,
-    /// Maximum total size of the files that the cluster stores for one account. `0B`: a quarter of
-    /// `[upload] bytes_max`, but at least what the account may upload in a day.
+    /// Maximum total size of the uploaded files that the cluster stores for one account. If it is
+    /// `0B`, the limit is a quarter of `[upload] bytes_max` or the account's daily upload
+    /// allowance, whichever is larger.
     pub files_bytes_max: Size,
 }
 
 impl PerAccountLimits {
-    /// The limits per second and the burst, as the rate meter of an account needs them.
+    /// Returns the per-second limits and the burst, in the form that the rate limiter uses.
     pub fn rate(&self) -> TrafficRateLimit {
         let Self { bytes_per_second_max, stanzas_per_second_max, burst, .. } = *self;
         TrafficRateLimit { bytes_per_second_max, stanzas_per_second_max, burst }
@@ -124,7 +128,7 @@ impl Default for PerAccountLimits {
 #[serde(try_from = "String", into = "String")]
 pub struct PublicAddress(String);
 
-/// A text that is no host or address.
+/// The text is not a valid host name or IP address with an optional port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a host or an address, with or without a port: \"node1.example.org:5222\"")]
 pub struct InvalidPublicAddress;

@@ -1,5 +1,5 @@
-//! A client's connection, from the accepted socket to its end: the limits for its address, then the
-//! negotiation (`pending_client`) and the session (`stream`).
+//! Serves a client's connection from start to end. It first checks the limits for the client's IP
+//! address, then negotiates the stream (`pending_client`), and then runs the session (`stream`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,10 +56,9 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
 }
 
 impl C2sListener {
-    /// Refuses a connection because of the limits per address. On a listener that starts without
-    /// TLS, the client gets the reason as a stream error, unless the server is already sending such
-    /// errors to `REFUSALS_MAX` other clients. Otherwise, the connection is closed without a
-    /// reason.
+    /// Refuses a connection because of the limits for its IP address. On a STARTTLS listener, the
+    /// client is told the reason in a stream error. At most `REFUSALS_MAX` clients are told at the
+    /// same time. Beyond that number, and on all other listeners, the connection is simply closed.
     async fn refuse_connection(
         &self,
         tcp: TcpStream,

@@ -23,9 +23,9 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Closes a connection whose negotiation has not led to a session. A file transfer or BOSH
-    /// requests on it are first served until they end. `connection`: `None` if the socket is closed
-    /// already, or used by the file transfer or BOSH.
+    /// Closes a connection whose negotiation did not lead to a session. If the connection turned
+    /// out to carry an HTTP file transfer or BOSH requests, these are served to the end first. In
+    /// that case, or if the socket is already closed, `connection` is `None`.
     pub(super) async fn close(
         &mut self,
         connection: Option<StreamConnection<DeliveryToken>>,

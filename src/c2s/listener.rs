@@ -42,23 +42,27 @@ const ALPN: &[u8] = b"xmpp-client";
 /// The ALPN protocol id of WebSocket connections (RFC 7301 §6).
 const WEB_ALPN: &[u8] = b"http/1.1";
 
-/// Maximum number of refused clients to which the server sends the reason at the same time. Further
-/// refused connections are closed without a reason. Unmeasured default: refused clients must not
-/// take resources from the others.
+/// Maximum number of refused connections that may stay open at once while the server sends them the
+/// reason. Further refused connections are closed without a reason, so that they do not take
+/// resources from accepted clients. This is an unmeasured default.
 const REFUSALS_MAX: usize = 64;
 
 /// Data shared by all client connections.
 #[derive(Debug)]
 pub struct C2sListener {
     pub(super) config: Config,
-    /// Settings for new streams. Some of them can change while the server runs: the secret for
-    /// decoy credentials (see [`C2sModules::cluster_secret`]), the domains limited to SCRAM-SHA-1
-    /// and the registration mode. They are updated when the next client connects.
+    /// Settings for negotiating new streams. They are refreshed whenever a client connects, because
+    /// three of them can change at run time:
+    ///
+    /// - the secret for the fake credentials of nonexistent accounts
+    ///   ([`C2sModules::cluster_secret`]);
+    /// - the domains that are limited to SCRAM-SHA-1;
+    /// - the registration mode.
     negotiation_settings: Mutex<Arc<ClientStreamSettings>>,
     sha1_accounts: Arc<Sha1Accounts>,
     cluster_secret: Arc<ClusterSecret>,
     pub(super) certificates: Arc<Certificates>,
-    /// Authorities that sign certificates of clients; `None`: clients cannot log in with
+    /// Authorities that sign client certificates. If it is `None`, clients cannot log in with
     /// certificates.
     pub(super) client_authorities: Option<ClientAuthorities>,
     pub(super) accounts: Arc<AccountStore>,
@@ -69,7 +73,8 @@ pub struct C2sListener {
     pub(super) addresses: Arc<AddressLimiter>,
     pub(super) invites: Arc<Invites>,
     pub(super) uploads: Arc<Uploads>,
-    /// Streams that can be resumed, with the state of those whose connection was lost.
+    /// Streams that can be resumed (XEP-0198). If a stream has lost its connection, the table also
+    /// holds its saved state.
     pub(super) resumption_table: Arc<ResumptionTable<BareJid, SuspendedC2sStream>>,
     /// Streams of this node that were recently resumed at other nodes.
     pub(super) moved_streams: MovedStreams,
@@ -79,11 +84,13 @@ pub struct C2sListener {
     pub(super) websocket_tls: Arc<ServerConfig>,
     /// Sessions of clients that connect by BOSH.
     pub(super) bosh: BoshSessions,
-    /// For each account with a rate limit, how much its clients send together.
+    /// Traffic meters for rate limiting. Each rate-limited account has one, which all its clients
+    /// share.
     pub(super) rates: TrafficMeters,
     pub(super) refused_connections: RefusedConnections,
     pub(super) logins: Logins,
-    /// Permits for sending refused clients the reason; there are [`REFUSALS_MAX`].
+    /// Limits to [`REFUSALS_MAX`] the number of refused clients that are being sent an error at the
+    /// same time.
     pub(super) refusal_permits: Semaphore,
     pub(super) stanzas: ::metrics::Counter,
 }
@@ -93,8 +100,8 @@ pub struct C2sListener {
 pub struct C2sModules {
     /// Accounts that can log in.
     pub accounts: Arc<AccountStore>,
-    /// Secret from which decoy credentials are computed: a login to an account that does not exist
-    /// gets the same answers as one to a real account.
+    /// Secret from which the server derives fake credentials for accounts that do not exist. With
+    /// them, a login to such an account gets the same answers as a login to a real account.
     pub cluster_secret: Arc<ClusterSecret>,
     /// Domains with accounts that can log in with SCRAM-SHA-1 only.
     pub sha1_accounts: Arc<Sha1Accounts>,
@@ -112,7 +119,7 @@ pub struct C2sModules {
     pub invites: Arc<Invites>,
     /// The TLS certificates of this node.
     pub certificates: Arc<Certificates>,
-    /// Authorities that sign certificates of clients. `None`: clients cannot log in with
+    /// Authorities that sign client certificates. If it is `None`, clients cannot log in with
     /// certificates.
     pub client_authorities: Option<ClientAuthorities>,
     /// Receives files from clients, stores them and serves them.
@@ -213,8 +220,8 @@ impl C2sListener {
         Arc::clone(&settings)
     }
 
-    /// Answers another node that collects the failed logins of an account for an operator. Requests
-    /// with other topics are returned unanswered.
+    /// Handles another node's request for the failed logins of an account, and returns `None`. If
+    /// the request is about something else, returns it unanswered.
     pub fn answer_failed_logins(&self, request: NodeRequest) -> Option<NodeRequest> {
         self.logins.answer_request(request)
     }

@@ -17,9 +17,9 @@ use crate::util::metrics;
 /// The log target of failed logins, for filters and for `[log] level`.
 const TARGET: &str = "jabiru::login";
 
-/// Maximum number of log lines per second of each [`LogLineLimiter`]. Further failed logins are
-/// counted, but not logged. Unmeasured default: enough to block each address of a large attack
-/// within seconds, and about 1 GB of log a day.
+/// Maximum number of log lines that one [`LogLineLimiter`] allows per second. Further failed logins
+/// are counted, but not logged. This is an unmeasured default. It lets fail2ban block every address
+/// of a large attack within seconds, and amounts to about 1 GB of log a day.
 const LINES_PER_SECOND_MAX: u32 = 100;
 
 /// Maximum number of characters of an account in the log. A JID can have 3,071 bytes, but its
@@ -29,9 +29,9 @@ const ACCOUNT_CHARACTERS_MAX: usize = 256;
 /// Counts the logins of all clients of this node, and logs the failed ones.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// Limits the log lines about wrong passwords and unknown accounts. All other failed logins
-    /// have a separate limit, `others`: clients can cause them at no cost, and must not be able to
-    /// keep wrong passwords out of the log.
+    /// Limits the log lines about wrong passwords and unknown accounts. All other failed logins use
+    /// the separate limiter `others`. Those failures cost a client nothing, so with a shared limit
+    /// it could use them to crowd its password guesses out of the log.
     guesses: Mutex<LogLineLimiter>,
     others: Mutex<LogLineLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not
@@ -48,8 +48,9 @@ struct LogLineLimiter {
 }
 
 impl LogLineLimiter {
-    /// Returns whether another line may be written now, and how many lines were left out before.
-    /// Only the first call in a second returns that number and resets it; the others return 0.
+    /// Returns whether another line may be logged now, and the number of suppressed lines that have
+    /// not been reported yet. That number is returned only by the first call of each one-second
+    /// window. All other calls return 0 for it.
     fn allow_line(&mut self, now: Instant) -> (bool, u64) {
         let is_over = |begin| now.saturating_duration_since(begin) >= Duration::from_secs(1);
         let mut left_out = 0;
@@ -66,8 +67,8 @@ impl LogLineLimiter {
     }
 }
 
-/// The log line of a failed login. All text from the client is quoted and escaped, and comes after
-/// the address: an account's name cannot end the line or fake another address.
+/// The log line of a failed login. All text from the client is quoted, escaped and placed after the
+/// IP address, so a crafted account name cannot end the line or fake another address.
 struct FailedLoginLogLine<'a> {
     address: IpAddr,
     failed: &'a FailedLogin,
@@ -93,8 +94,8 @@ impl Logins {
         metrics::add(metrics::LOGINS, 1);
     }
 
-    /// Answers another node that collects the failed logins of an account for an operator. Requests
-    /// with other topics are returned unanswered.
+    /// Handles another node's request for the failed logins of an account, and returns `None`. If
+    /// the request is about something else, returns it unanswered.
     pub(super) fn answer_request(&self, request: NodeRequest) -> Option<NodeRequest> {
         self.by_account.answer(request)
     }

@@ -1,5 +1,6 @@
-//! The archive preferences of an account (XEP-0441): as a row of the durable tables, and as the
-//! element `<prefs/>` in imported and exported files. XEP-0227 itself has no element for them.
+//! Converts the archive preferences of an account (XEP-0441) between their stored form, a table
+//! row, and the `<prefs/>` element of imported and exported files. XEP-0227 itself has no element
+//! for these preferences.
 
 use crate::router::archive::config::ArchivePolicy;
 use crate::store::Table;
@@ -8,13 +9,16 @@ use crate::xml::element::Element;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::MAM;
 
-/// The row of an account: the default, the addresses whose messages are always archived, and those
-/// whose messages never are. It is the stored form of `ArchivePreferences` in `features::archive`,
-/// which this module must not import, because the server can be built without that feature.
+/// Stored archive preferences of an account: the default policy, the addresses whose messages are
+/// always archived, and the addresses whose messages are never archived.
+///
+/// This tuple mirrors `ArchivePreferences` in `features::archive`. That type cannot be used here,
+/// because the server can be built without the archive feature.
 type PreferencesRow = (ArchivePolicy, Vec<Box<str>>, Vec<Box<str>>);
 
-/// The element with archive preferences. `exceptions`: addresses to which `default` does not apply,
-/// each with whether its messages are archived.
+/// Builds the `<prefs/>` element. `exceptions` lists the addresses to which the policy `default`
+/// does not apply. The flag of an address is `true` if its messages are always archived, and
+/// `false` if they never are.
 pub fn preferences_element(
     default: ArchivePolicy,
     exceptions: impl IntoIterator<Item = (String, bool)>,
@@ -30,8 +34,8 @@ pub fn preferences_element(
     Element::new("prefs", MAM).attr("default", default.word()).child(always).child(never)
 }
 
-/// Converts a stored row with archive preferences to the element `<prefs/>`. `None`: the row cannot
-/// be read.
+/// Converts a stored row with archive preferences to the element `<prefs/>`. Returns `None` if the
+/// row cannot be decoded.
 pub(in crate::admin) fn row_to_element(row: &[u8]) -> Option<Element> {
     let (default, always, never): PreferencesRow = postcard::from_bytes(row).ok()?;
     let always = always.into_iter().map(|address| (String::from(address), true));

@@ -1,4 +1,5 @@
-//! Converts archived messages of chat rooms to rows.
+//! Converts archived chat room messages that are imported from another server to rows of this
+//! server's archive.
 
 use crate::router::archive::{ArchivePosition, MessageArchive};
 use crate::store::change::DurableChange;
@@ -11,10 +12,12 @@ const INVALID: &str = "an archived message is no stanza";
 
 /// Converts an archived message of a chat room to a row of the room's archive.
 ///
-/// `result`: the message as another server returns it to a moderator (XEP-0313 §6.1.2). It may
-/// contain the sender's real address, which is stored apart from the message, because not all
-/// readers may see it. `last`: the position of the previously converted message; this function
-/// replaces it by the position of the new row.
+/// `result` is the message in the form in which the other server returns it to a moderator
+/// (XEP-0313 §6.1.2). If it contains the sender's real address, that address is stored separately
+/// from the message, because not all readers may see it.
+///
+/// On entry, `last` is the archive position of the previously converted message. The function
+/// updates it to the position of the new row.
 ///
 /// # Errors
 /// The reason why the message cannot be imported.

@@ -1,5 +1,5 @@
-//! Status page for browsers, served at the monitoring port. It is one file that loads no others,
-//! and gets its data from a part of the HTTP API, which is served below `/page`.
+//! Status page for browsers, served on the monitoring port. The page is a single self-contained
+//! file. It gets its data from a subset of the HTTP API, which is served under `/page`.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
@@ -25,12 +25,12 @@ use crate::sasl::hash::HashFunction;
 /// HTTP API.
 const PREFIX: &str = "/page/";
 
-/// Start of the URL paths of the HTTP API. To pass a request of the page to the API, [`PREFIX`] in
-/// its path is replaced with this.
+/// Path prefix of the HTTP API. Before a request from the page is passed to the API, [`PREFIX`] in
+/// its path is replaced with this prefix.
 const API: &str = "/api/v1/";
 
-/// Headers of every response: no other site may show the page in a frame or read its data, and the
-/// browser stores no response.
+/// Headers added to every response. They forbid other sites to show the page in a frame or to read
+/// its data, and forbid the browser to cache responses.
 const HEADERS: [(HeaderName, HeaderValue); 5] = [
     (X_FRAME_OPTIONS, HeaderValue::from_static("DENY")),
     (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
@@ -50,8 +50,8 @@ pub(super) struct StatusPage {
     api: OnceLock<Router>,
 }
 
-/// The HTML file of the page, and the `Content-Security-Policy` that allows only the style and the
-/// script in it.
+/// The HTML file of the page, and its `Content-Security-Policy`. The policy allows only the style
+/// sheet and the script that are embedded in the file.
 struct PageDocument {
     text: String,
     policy: HeaderValue,
@@ -79,8 +79,9 @@ impl StatusPage {
         (access != PageAccess::Off).then(|| Self { access, api: OnceLock::new() })
     }
 
-    /// Answers a request for the page or its data. `admin` is this node, or the reason why it has
-    /// not started. Returns `None` if the path does not belong to the page.
+    /// Answers a request for the page or its data. Returns `None` if the path does not belong to
+    /// the page. `admin` gives access to the running node. If the node has not started, `admin` is
+    /// an error with the reason.
     pub(super) async fn answer(
         &self,
         request: Request,
@@ -98,8 +99,9 @@ impl StatusPage {
         Some(response)
     }
 
-    /// Answers with the page. If the client needs a token, the status is 401, and the page asks for
-    /// one. The file is the same in both cases: it contains no data.
+    /// Responds with the HTML file of the page. If the client needs a token, the status is 401, and
+    /// the page prompts the user for the token. The file is sent even then, because it contains no
+    /// data.
     fn answer_document(&self, request: &Request) -> Response {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return StatusCode::METHOD_NOT_ALLOWED.into_response();

@@ -1,7 +1,9 @@
-//! Stream management (XEP-0198) on behalf of BOSH clients that do not use it. The XMPP stream of a
-//! session (below: the stream) keeps each stanza until this module acknowledges it. This module
-//! does so when the client has confirmed the HTTP answer that contained the stanza. So no stanza is
-//! lost when a page is closed or an answer does not arrive.
+//! Performs stream management (XEP-0198) on behalf of BOSH clients that do not use it themselves.
+//! As a result, no stanza is lost when a web page is closed or an HTTP response does not arrive.
+//!
+//! This module sits between the BOSH client and "the stream", which is the server's side of the
+//! session's XMPP stream. The stream keeps each stanza until this module acknowledges it. This
+//! module acknowledges a stanza once the client has confirmed the HTTP response that contained it.
 
 use bytes::Bytes;
 use memchr::memmem::find;
@@ -10,34 +12,34 @@ use crate::net::ack;
 use crate::xml::pieces::pieces;
 use crate::xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 
-/// Whether the client or this module acknowledges the stanzas that the stream sends.
+/// State of the proxy. It determines who acknowledges the stanzas that the stream sends: the client
+/// or this module.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum AckProxy {
-    /// Not decided yet whether the client or this module acknowledges stanzas: stream management is
-    /// not enabled.
+    /// Neither the client nor this module has enabled stream management yet.
     #[default]
     Undecided,
     /// The client acknowledges the stanzas itself.
     Client,
-    /// This module has requested stream management from the stream, which has not answered yet.
+    /// This module has sent `<enable/>` to the stream, and is waiting for the answer.
     Requested,
     /// This module acknowledges the stanzas for the client.
     Active {
         /// Number of stanzas that were sent to the client before stream management was enabled.
         stanzas_before: u64,
-        /// Number of stanzas that are acknowledged to the stream, including `stanzas_before`.
+        /// Number of stanzas that count as acknowledged so far. It starts at `stanzas_before`.
         acknowledged: u64,
         /// The stream has requested an acknowledgement.
         is_ack_requested: bool,
     },
 }
 
-/// What to do with an element that the client sends to the stream, or the stream to the client.
+/// What to do with an element that passes between the client and the stream, in either direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AckProxyAction {
     /// Forward the element to its recipient.
     Forward,
-    /// Forward the element, but first send its recipient this additional element.
+    /// First send the given bytes to the element's recipient, then forward the element.
     ForwardAfter(Bytes),
     /// Drop the element, because it was meant for this module.
     Discard,
@@ -46,8 +48,9 @@ pub(super) enum AckProxyAction {
 }
 
 impl AckProxy {
-    /// Decides what to do with an element from the client. Before the client's first presence or
-    /// message, this module requests stream management, unless the client has enabled it itself.
+    /// Decides what to do with an element from the client. If the client sends its first presence
+    /// or message without having enabled stream management, the returned action inserts an
+    /// `<enable/>` before that stanza.
     pub(super) fn handle_client_element(&mut self, element: &Bytes) -> AckProxyAction {
         if is_stream_management(element) {
             let starts =
@@ -75,9 +78,10 @@ impl AckProxy {
         AckProxyAction::Forward
     }
 
-    /// Decides what to do with an element from the stream. The stream's answers to this module, and
-    /// its requests for acknowledgements, are not forwarded to the client. `stanzas_before`: number
-    /// of stanzas that the stream has sent before this element.
+    /// Decides what to do with an element that the stream sends to the client. If this module has
+    /// requested stream management, the stream management elements are meant for it and are not
+    /// forwarded. `stanzas_before` is the number of stanzas that the stream sent before this
+    /// element.
     pub(super) fn handle_stream_element(
         &mut self,
         element: &Bytes,
@@ -121,8 +125,9 @@ impl AckProxy {
         matches!(self, Self::Active { is_ack_requested: true, .. })
     }
 
-    /// Returns the acknowledgement for the stream, if it has requested one and there is something
-    /// new to acknowledge. `received`: number of stanzas that the client has received in all.
+    /// Returns the `<a/>` element to send to the stream. Returns `None` if the stream has not
+    /// requested an acknowledgement, or if there is nothing new to acknowledge. `received` is the
+    /// total number of stanzas that the client has received.
     pub(super) fn acknowledge(&mut self, received: u64) -> Option<Bytes> {
         match self {
             Self::Active { stanzas_before, acknowledged, is_ack_requested }

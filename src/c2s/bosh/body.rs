@@ -24,10 +24,10 @@ const RID_MAX: u64 = 9_007_199_254_740_991;
 pub(in crate::c2s) struct BoshBody {
     /// Request id; increases by one with each request.
     pub(in crate::c2s) rid: u64,
-    /// Session id; `None` to start a session.
+    /// Session id. `None` if the request starts a new session.
     pub(in crate::c2s) sid: Option<String>,
-    /// The client has received the answers to all requests up to the one with this id (XEP-0124
-    /// §9); `None`: the request does not say so.
+    /// The `ack` attribute, if present (XEP-0124 §9). It is a request id: the client has received
+    /// the responses to all requests up to and including that one.
     pub(in crate::c2s) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
     pub(in crate::c2s) purpose: BoshPurpose,
@@ -35,7 +35,7 @@ pub(in crate::c2s) struct BoshBody {
     pub(in crate::c2s) payload: Vec<Bytes>,
 }
 
-/// What a client wants by a request besides transferring elements.
+/// The purpose of a request, apart from transferring elements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::c2s) enum BoshPurpose {
     /// Only transfer elements. A request without elements waits for data from the server.
@@ -106,8 +106,8 @@ impl BoshBody {
         Ok(Self { rid, sid, ack: number(&body, "ack")?, purpose, payload })
     }
 
-    /// Size in bytes of the payload and, if the request restarts the stream, of the new header.
-    /// Until the client has authenticated, this size is limited.
+    /// Returns the size of the payload in bytes. If the request restarts the stream, the new stream
+    /// header is counted too. The session limits this size until the client has authenticated.
     pub(super) fn bytes(&self) -> usize {
         let header =
             if let BoshPurpose::Restart(header) = &self.purpose { header.len() } else { 0 };
@@ -146,16 +146,16 @@ fn number(body: &Raw, name: &str) -> Result<Option<u64>, BadRequest> {
     body.attribute(name).map(|text| text.parse().map_err(|_| BadRequest)).transpose()
 }
 
-/// The value of the attribute `name` in the XEP-0206 namespace, whatever its prefix; `None`: there
-/// is no such attribute.
+/// Returns the value of the attribute `name` in the XEP-0206 namespace, whichever prefix the client
+/// uses for that namespace. Returns `None` if there is no such attribute.
 fn xbosh_attribute(body: &Raw, name: &str) -> Option<String> {
     let declared = body.attributes().filter(|(_, uri)| attribute_value(uri) == XBOSH);
     let mut prefixes = declared.filter_map(|(name, _)| name.strip_prefix("xmlns:"));
     prefixes.find_map(|prefix| Some(body.attribute(&format!("{prefix}:{name}"))?.into_owned()))
 }
 
-/// The stream header, made from the attributes of a request. If they name no version of XMPP, the
-/// header has version 1.0.
+/// Builds the XMPP stream header from the attributes of a request. If the request specifies no XMPP
+/// version, the header gets version 1.0.
 fn stream_header(body: &Raw) -> Result<Bytes, BadRequest> {
     let version = xbosh_attribute(body, "version").unwrap_or_else(|| "1.0".into());
     let mut open = format!("<open xmlns='{FRAMING}'").into_bytes();
@@ -167,7 +167,8 @@ fn stream_header(body: &Raw) -> Result<Bytes, BadRequest> {
     decode_message(open.into()).map_err(|_| BadRequest)
 }
 
-/// Writes a `<body/>` element. `attributes`: names and values. `payload`: the child elements.
+/// Serialises a `<body/>` element. `attributes` are pairs of name and value, and `payload` holds
+/// the child elements.
 pub(super) fn write_body(attributes: &[(&str, String)], payload: &[Bytes]) -> Bytes {
     let mut out = format!("<body xmlns='{HTTP_BIND}'").into_bytes();
     // clients expect stream features and errors with the prefix `stream`
@@ -188,8 +189,8 @@ pub(super) fn write_body(attributes: &[(&str, String)], payload: &[Bytes]) -> By
     out.into()
 }
 
-/// The answer that ends a session (XEP-0124 §17.2). `condition` is the error condition; `None`: the
-/// session ends without an error.
+/// Builds the response that ends a session (XEP-0124 §17.2). `condition` is the error condition, or
+/// `None` if the session ends without an error.
 pub(in crate::c2s) fn terminate_body(condition: Option<&str>) -> Bytes {
     let mut attributes = vec![("type", "terminate".to_owned())];
     attributes.extend(condition.map(|condition| ("condition", condition.to_owned())));

@@ -1,6 +1,9 @@
-//! Order of requests and answers in one BOSH session (XEP-0124 §8 to §14): which request is handled
-//! next, which one waits for an answer, and what the answer contains. No I/O: the caller passes the
-//! time, and with each request a channel for its answer.
+//! Orders the HTTP requests and responses ("answers") of one BOSH session (XEP-0124 §8 to §14). It
+//! decides which request is handled next, which one is held, and what each answer contains. An
+//! answer is "confirmed" once a later request shows that the client has received it.
+//!
+//! The module does no I/O. The caller passes in the current time, and supplies each request with a
+//! channel for its answer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll};
@@ -15,36 +18,38 @@ use crate::c2s::bosh::body::{
 };
 use crate::xmpp::stanza::is_stanza;
 
-/// Maximum number of requests that wait for an answer, even if the client asks for more. Unmeasured
-/// default: while one request waits, the client can send data on a second connection.
+/// Upper limit for the client's `hold` value, the number of requests that the server holds without
+/// answering. This is an unmeasured default. One request is enough, because the client can send
+/// data on a second connection in the meantime.
 const HOLD_MAX: usize = 1;
-/// Maximum time for which a request waits for its answer, even if the client asks for more.
-/// Unmeasured default: many proxies end a request without an answer after little more than a
-/// minute.
+/// Upper limit for the client's `wait` value, the time for which the server holds a request. This
+/// is an unmeasured default, chosen because many proxies abort an unanswered request after little
+/// more than a minute.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// How long the first request may wait for the stream features, even if the client wants shorter
-/// waits.
+/// How long the server may hold the first request of a session while it waits for the stream
+/// features. This applies even if the client's `wait` value is shorter.
 const FEATURES_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time without a pending request before the session ends. Unmeasured default: browsers may
-/// run the scripts of a page in the background only once a minute.
+/// A session ends if it has had no pending request for this long. This is an unmeasured default,
+/// chosen because browsers may run the scripts of a background page only once a minute.
 const INACTIVITY_MAX: Duration = Duration::from_secs(75);
 
 /// Maximum pause that a client may request, for example while it loads another page (XEP-0124 §10).
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// Maximum total size of the elements in one answer; a larger element is sent alone. If another
-/// node has forwarded the request, an answer of this size fits into one response to that node
-/// (`cluster::node_request`).
+/// Maximum total size of the elements in one answer. An element that exceeds it is sent alone. The
+/// size is chosen for requests that another node has forwarded: the answer then fits into a single
+/// response to that node (`cluster::node_request`).
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
-/// While the elements that wait for the next answer have at least this size, no more are taken from
-/// the XMPP stream. Further elements stay in the stream's outbox, which has its own limits.
+/// Size limit for the queue of elements that wait for the next answer. When the queue reaches it,
+/// the session stops reading from the XMPP stream. Further elements then stay in the stream's own
+/// output queue, which has separate limits.
 const QUEUED_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum number of repeated requests in a row; one more ends the session. Unmeasured default:
-/// clients give up earlier.
+/// Maximum number of retransmitted requests in a row. If the client exceeds it, the session ends.
+/// This is an unmeasured default, chosen to be higher than the number of retries that clients make.
 const REPEATS_MAX: u32 = 50;
 
 /// Channel for the answer to a request.
@@ -63,11 +68,12 @@ pub(in crate::c2s) struct BoshExchange {
     early_requests: BTreeMap<u64, (BoshBody, BoshReply)>,
     /// Requests that were accepted and not yet answered, in order.
     pending: VecDeque<PendingBoshRequest>,
-    /// The last answers, each with its request id. If the client repeats a request, it gets the
-    /// same answer again.
+    /// The most recent answers, each with its request id. They are kept so that a client that
+    /// repeats a request gets the same answer again.
     sent_answers: VecDeque<(u64, Bytes)>,
     repeats: u32,
-    /// Session parameters for the first answer; empty after it was sent.
+    /// Session parameters to send as attributes of the first answer. Empty once that answer has
+    /// been sent.
     session_attributes: Vec<(&'static str, String)>,
     /// Elements that wait for the next answer.
     queued: VecDeque<Bytes>,
@@ -79,8 +85,8 @@ pub(in crate::c2s) struct BoshExchange {
     /// request is answered early: the client then sends another request, which acknowledges the
     /// earlier answers.
     is_ack_requested: bool,
-    /// When the last request was answered, or its connection was lost. If no request arrives within
-    /// `idle_max` after that, the session ends.
+    /// Time at which the server last answered a request, or last lost the connection of a request.
+    /// If no new request arrives within `idle_max` of this time, the session ends.
     idle_since: Instant,
     idle_max: Duration,
     end: Option<BoshSessionEnd>,
@@ -91,28 +97,29 @@ struct PendingBoshRequest {
     rid: u64,
     reply: BoshReply,
     since: Instant,
-    /// The connection of the request was lost: the client will repeat it or send another one.
+    /// Whether the HTTP connection of this request was lost. The client will then repeat the
+    /// request or send another one.
     is_lost: bool,
 }
 
 /// How a session ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BoshSessionEnd {
-    /// The XMPP stream has ended, with this BOSH error condition (`None`: without an error). The
-    /// next answer tells the client.
+    /// The XMPP stream has ended, and the next answer will tell the client so. The value is the
+    /// BOSH error condition, or `None` if the stream ended without an error.
     StreamEnded(Option<&'static str>),
     /// The client has received the final answer, or is gone.
     Finished,
 }
 
-/// Counts the stanzas that the client has received for certain, because a later request has
-/// confirmed the answer that contained them.
+/// Counts the stanzas that the client is known to have received. A stanza counts as received once a
+/// later request has confirmed the answer that contained it.
 #[derive(Debug, Default)]
 struct AnswerConfirmations {
     /// Total number of stanzas in all answers.
     sent: u64,
-    /// For each answer that the client has not confirmed: the id of its request, and the total
-    /// number of stanzas in this answer and all earlier ones.
+    /// The answers that the client has not confirmed yet. Each entry is the request id, and the
+    /// total number of stanzas sent up to and including that answer.
     unconfirmed: VecDeque<(u64, u64)>,
     received: u64,
 }
@@ -127,8 +134,8 @@ impl AnswerConfirmations {
 }
 
 impl BoshExchange {
-    /// Creates a session. `rid` and `reply` are the id of the request that has started it, and the
-    /// channel for the answer.
+    /// Creates the state of a new session. `rid` is the id of the session creation request, and
+    /// `reply` is the channel for the answer to that request.
     pub(in crate::c2s) fn new(
         sid: &str,
         rid: u64,
@@ -179,8 +186,9 @@ impl BoshExchange {
         self.hold as u64 + 1
     }
 
-    /// Accepts a request. Returns the requests that can be handled now, in order: none if an
-    /// earlier request is still missing, several if others have waited for this one.
+    /// Accepts a request, and returns the requests that can now be handled, in order. If an earlier
+    /// request is still missing, the result is empty. If this request fills a gap, the result also
+    /// contains the later requests that were waiting for it.
     pub(super) fn accept_request(
         &mut self,
         request: BoshBody,
@@ -266,8 +274,8 @@ impl BoshExchange {
         self.queued.push_back(element);
     }
 
-    /// Adds the id of the XMPP stream and the server's domain to the first answer. `from` is the
-    /// domain; `None`: it is not known.
+    /// Adds attributes to the first answer of the session: `id` is the id of the XMPP stream, and
+    /// `from` is the server's domain, if known.
     pub(super) fn set_stream_origin(&mut self, id: String, from: Option<String>) {
         if !self.session_attributes.is_empty() {
             self.session_attributes.push(("authid", id));
@@ -275,8 +283,8 @@ impl BoshExchange {
         }
     }
 
-    /// Records that the XMPP stream has ended, with this BOSH error condition (`None`: without an
-    /// error). Queued elements are still sent.
+    /// Records that the XMPP stream has ended. `condition` is the BOSH error condition, or `None`
+    /// if there was no error. Elements that are already queued are still sent.
     pub(super) fn stream_ended(&mut self, condition: Option<&'static str>) {
         self.end.get_or_insert(BoshSessionEnd::StreamEnded(condition));
     }
@@ -289,8 +297,8 @@ impl BoshExchange {
         self.end = Some(BoshSessionEnd::Finished);
     }
 
-    /// The client ends the session: its oldest request gets the final answer, the others empty ones
-    /// (XEP-0124 §13).
+    /// Ends the session at the client's request (XEP-0124 §13). The oldest pending request is
+    /// answered with `type='terminate'`, and all other pending requests get an empty answer.
     pub(super) fn terminated(&mut self) {
         let mut answer = terminate_body(None);
         for request in self.pending.drain(..) {
@@ -326,8 +334,8 @@ impl BoshExchange {
         self.is_ack_requested = true;
     }
 
-    /// Answers pending requests that have waited long enough or for which there is data. Ends the
-    /// session if the client has sent no request for too long.
+    /// Answers each pending request whose wait time has expired, or for which there is data to
+    /// send. Ends the session if the client has been inactive for too long.
     pub(super) fn answer_due_requests(&mut self, now: Instant) {
         while let Some(first) = self.pending.front() {
             let is_last = self.pending.len() == 1;
@@ -413,7 +421,8 @@ impl BoshExchange {
         }
     }
 
-    /// Ready when the connection of a pending request is lost.
+    /// Returns `Ready` when the HTTP connection of a pending request has been lost, and marks that
+    /// request as lost.
     pub(super) fn poll_lost(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut is_lost = false;
         for request in self.pending.iter_mut().filter(|request| !request.is_lost) {

@@ -1,4 +1,6 @@
-//! Sessions of BOSH (XEP-0124, XEP-0206) on this node. `web::bosh` receives their HTTP requests.
+//! The BOSH sessions (XEP-0124, XEP-0206) of this node. `web::bosh` receives their HTTP requests. A
+//! request that arrives at another node of the cluster is forwarded to the node that has the
+//! session.
 
 mod ack_proxy;
 pub(super) mod body;
@@ -17,13 +19,13 @@ use crate::c2s::bosh::session::BoshRequest;
 use crate::cluster::node::NodeId;
 use crate::net::connections::address_limiter::AddressPermit;
 
-/// A request with more bytes than this is large. At most [`LARGE_MAX`] large requests are read at
-/// the same time, because clients can send them before they have authenticated.
+/// Size in bytes above which a request counts as large. At most [`LARGE_MAX`] large requests are
+/// read at the same time, because even unauthenticated clients can send them.
 pub(super) const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
 const LARGE_MAX: usize = 64;
 
-/// Maximum number of new sessions that wait for a task to serve their XMPP streams; further
-/// sessions are refused. Unmeasured default.
+/// Maximum number of new sessions that may be waiting for a task to serve their XMPP streams.
+/// Further sessions are refused. This is an unmeasured default.
 const NEW_STREAMS_MAX: usize = 1_024;
 
 /// BOSH sessions of this node, by session id.
@@ -32,12 +34,12 @@ pub(super) struct BoshSessions {
     pub(super) sessions: Arc<DashMap<String, mpsc::Sender<BoshRequest>>>,
     pub(super) sessions_max: usize,
     pub(super) large_request_permits: Semaphore,
-    /// Requests that other nodes have forwarded to this node. The key is the node that has
-    /// forwarded the request, and the number by which that node identifies it. Dropping a sender
-    /// cancels its request.
+    /// Cancellation handles for the requests that other nodes have forwarded to this node. Dropping
+    /// a handle cancels the request. The key is the forwarding node and the number that it gave to
+    /// the request.
     pub(super) forwarded: DashMap<(NodeId, u64), oneshot::Sender<()>>,
-    /// Requests that this node has forwarded to others, each with the beginning of its answer, as
-    /// far as it has arrived. The key is the number by which this node identifies the request.
+    /// Partly received responses to the requests that this node has forwarded to other nodes. The
+    /// key is the number that this node gave to the request.
     pub(super) answer_parts: DashMap<u64, BytesMut>,
     pub(super) new_streams: mpsc::Sender<NewBoshStream>,
     pub(super) new_stream_receiver: Mutex<Option<mpsc::Receiver<NewBoshStream>>>,
@@ -45,7 +47,7 @@ pub(super) struct BoshSessions {
     pub(super) is_stopping: watch::Sender<bool>,
 }
 
-/// The XMPP stream of a new BOSH session, until a task begins to serve it.
+/// The XMPP stream of a new BOSH session, while it waits for a task to serve it.
 #[derive(Debug)]
 pub(super) struct NewBoshStream {
     pub(super) stream: DuplexStream,
@@ -53,8 +55,8 @@ pub(super) struct NewBoshStream {
     pub(super) address_permit: AddressPermit,
 }
 
-/// Keeps a session in the table of sessions: dropping this value removes the session from the
-/// table. The fields are the table and the session id.
+/// Guard that removes a session from the session table when it is dropped. The fields are the table
+/// and the session id.
 pub(super) struct BoshSessionEntry(
     pub(super) Arc<DashMap<String, mpsc::Sender<BoshRequest>>>,
     pub(super) String,
@@ -82,9 +84,9 @@ impl BoshSessions {
         }
     }
 
-    /// Adds a part to the answer of a request that this node has forwarded. `offset` is the
-    /// position of the part in the answer, in bytes. Returns `false` if the request has ended, or
-    /// if an earlier part is missing.
+    /// Appends `part` to the partly received response to the forwarded request `number`. `offset`
+    /// is the position of the part in the response, in bytes. Returns `false` if the request has
+    /// ended, or if an earlier part is missing.
     pub(super) fn add_answer_part(&self, number: u64, offset: usize, part: &[u8]) -> bool {
         let Some(mut parts) = self.answer_parts.get_mut(&number) else { return false };
         let is_next = parts.len() == offset;

@@ -1,5 +1,6 @@
-//! Task of one BOSH session: transfers data between the client's HTTP requests and an XMPP stream
-//! in the same process (`net::socket`).
+//! The task of one BOSH session. It transfers data between the client's HTTP requests and "the
+//! stream", an in-process XMPP stream that the server handles like any other client connection
+//! (`net::socket`).
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -18,18 +19,21 @@ use crate::net::websocket_framing::WebSocketEncoder;
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::FRAMING;
 
-/// Time limit for the stream to end after the session has ended. Unmeasured default.
+/// How long the task waits for the XMPP stream to close after the BOSH session has ended. This is
+/// an unmeasured default.
 const STREAM_END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Time limit for the stream to end if it has not yet read everything that the client has sent, for
-/// example because the account exceeds its rate limit. Unmeasured default.
+/// How long the task waits for the XMPP stream to close if the BOSH session ends while data from
+/// the client is still unread. The stream may be slow to read it, for example because the account
+/// exceeds its rate limit. This is an unmeasured default.
 const STREAM_DRAIN_TIME_MAX: Duration = Duration::from_secs(75);
 
 /// While more bytes than this wait to be written to the stream, the session takes no further
 /// requests.
 const UNWRITTEN_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes read from the stream at a time. Unmeasured default: enough for several chat messages.
+/// Number of bytes read from the stream at a time. This is an unmeasured default, chosen to hold
+/// several chat messages.
 const READ_BYTES: usize = 4 * 1024;
 
 const STREAM_CLOSE: &[u8] = b"</stream:stream>";
@@ -59,8 +63,8 @@ impl BoshSession {
         }
     }
 
-    /// Transfers data between the client's requests and `stream` until the session has ended.
-    /// `entry` keeps the session in the table of sessions.
+    /// Transfers data between the client's requests and `stream` until the session ends. `entry` is
+    /// a guard that removes the session from the node's session table at the end.
     pub(in crate::c2s) async fn run(
         mut self,
         stream: DuplexStream,
@@ -176,9 +180,10 @@ impl BoshSession {
         self.acknowledge();
     }
 
-    /// If the stream has requested an acknowledgement, acknowledges the stanzas that the client has
-    /// confirmed. If the client has confirmed none since the last acknowledgement, its pending
-    /// request is answered early, so that its next request confirms the earlier answers.
+    /// Answers the stream's request for an acknowledgement (XEP-0198), if there is one. Only
+    /// stanzas that the client is known to have received are acknowledged. If there are no new
+    /// ones, the client's pending HTTP request is answered early. This prompts the client to send
+    /// another request, which confirms the earlier responses.
     fn acknowledge(&mut self) {
         if let Some(answer) = self.ack_proxy.acknowledge(self.exchange.received()) {
             self.unwritten.extend_from_slice(&answer);
@@ -188,9 +193,9 @@ impl BoshSession {
     }
 }
 
-/// Returns the `<open/>` or `<close/>` element that marks the beginning or the end of the stream;
-/// `None`: `message` is another element. This module splits the stream into elements by the
-/// WebSocket framing (RFC 7395), which defines these two.
+/// Parses `message` if it is an `<open/>` or `<close/>` element, and returns `None` otherwise.
+/// These elements mark the start and the end of the stream. They occur because this module uses the
+/// WebSocket framing (RFC 7395) to split the stream into elements.
 fn framing_element(message: &Bytes) -> Option<Element> {
     let is_framing = message.starts_with(b"<open ") || message.starts_with(b"<close ");
     let element = is_framing.then(|| Element::parse(message, "").ok()).flatten();

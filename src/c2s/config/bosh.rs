@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// Whether the listeners for web clients accept BOSH requests.
     pub enabled: bool,
-    /// URL for BOSH that host-meta announces to clients. `None`: `/http-bind` on the host and port
-    /// of the WebSocket URL.
+    /// BOSH URL that is announced to clients in host-meta. If it is not set, the URL is
+    /// `/http-bind` on the host and port of the WebSocket URL.
     pub service_url: Option<BoshUrl>,
 }
 

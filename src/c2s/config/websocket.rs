@@ -18,13 +18,15 @@ pub struct Config {
     /// `[c2s.proxy_protocol]` lists the load balancers that are trusted.
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub proxy_protocol_listen: Vec<SocketAddr>,
-    /// Addresses for WebSocket without TLS, only for a reverse proxy that does TLS.
+    /// Addresses for WebSocket without TLS. Use them only behind a reverse proxy that terminates
+    /// TLS.
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub plain_listen: Vec<SocketAddr>,
-    /// Origins of the web pages that may connect (`https://chat.example.org`); `*`: all.
+    /// Origins of the web pages that may connect, such as `https://chat.example.org`. `*` allows
+    /// all origins.
     pub origins: Vec<String>,
-    /// URL that web clients get when they look up the service (XEP-0156). Without it, they get a
-    /// URL with the host to which they sent the request.
+    /// WebSocket URL that web clients get when they look up the service (XEP-0156). If it is not
+    /// set, the URL is built from the host name in the client's lookup request.
     pub service_url: Option<WebSocketUrl>,
     /// URL at which web clients reach this node directly, not through a load balancer. Another node
     /// that shuts down redirects its clients to this URL (RFC 7395 §3.6.1).

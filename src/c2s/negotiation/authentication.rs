@@ -27,16 +27,17 @@ use crate::xmpp::namespaces::{CLIENT, COMPRESS, SASL, SASL2, TLS};
 pub struct ExpectAuth {
     pub(super) channel: ClientChannel,
     pub(super) domain: Domain,
-    /// The `from` of the stream header, which must match the account that authenticates; `None`:
-    /// the header had none.
+    /// The `from` of the stream header, if it had one. The account that authenticates must match
+    /// it.
     pub(super) from: Option<BareJid>,
     /// Default language of the client's stanzas, from the stream header. A later header replaces
     /// it.
     pub(super) lang: Option<String>,
-    /// Number of failed authentication attempts on this stream, without those that cannot be
-    /// guesses of a password (see [`SaslFailure::counts_as_attempt`]).
+    /// Number of failed authentication attempts on this stream. Failures that cannot be password
+    /// guesses are not counted (see [`SaslFailure::counts_as_attempt`]).
     pub(super) attempts: u32,
-    /// Number of requests on this stream that create an account or present an invitation.
+    /// Number of requests to register an account or to present an invitation that the client has
+    /// sent on this stream.
     pub(super) registrations: u32,
     /// A valid invitation that the client has presented.
     pub(super) invitation: Option<PresentedInvitation>,
@@ -47,7 +48,7 @@ pub struct ExpectAuth {
 /// The account that a client tried to log in to, for the log.
 #[derive(Debug, Default)]
 pub(super) struct AttemptedAccount {
-    /// The username as the client sent it; `None`: the client has not sent one.
+    /// The username as the client sent it, or `None` if the client has not sent one.
     pub(super) name: Option<String>,
     /// Whether the account was looked up and does not exist.
     pub(super) is_unknown: bool,
@@ -226,9 +227,9 @@ impl ExpectAuth {
         }
     }
 
-    /// Returns the account that the client wants to log in to, from the username `name`.
-    /// `authorization`, the identity that the client wants to act as, must be empty or the address
-    /// of the same account (RFC 6120 §6.3.8).
+    /// Returns the account that the client wants to log in to, given the SASL username `name`.
+    /// `authorization` is the SASL authorization identity. It must be empty, or the address of that
+    /// same account (RFC 6120 §6.3.8).
     pub(super) fn check_claim(
         &self,
         name: &str,
@@ -244,10 +245,11 @@ impl ExpectAuth {
         Ok(ClaimedIdentity::new(account, name))
     }
 
-    /// Returns the account of a client that logs in with its certificate. The client names the
-    /// account in `authorization` or, if that is empty, in the `from` of the stream header, and the
-    /// certificate must contain it. If the client names none, the certificate must contain exactly
-    /// one account of this domain (XEP-0178 §2).
+    /// Determines the account of a client that logs in with its certificate (XEP-0178 §2).
+    ///
+    /// The requested account is `authorization`. If that is empty, it is the `from` of the stream
+    /// header. The certificate must name the requested account. If the client requests no account,
+    /// the certificate must name exactly one account of this domain, which is then used.
     fn check_certificate_claim(
         &self,
         authorization: &[u8],
@@ -271,9 +273,9 @@ impl ExpectAuth {
         matches!(self.channel, ClientChannel::Plain) && cx.settings.needs_tls(&self.domain)
     }
 
-    /// The channel bindings that were offered to the client; empty if no offered mechanism uses
-    /// them. If the result is empty, a SCRAM client may state that the server offers no channel
-    /// binding (flag `y`, RFC 5802 §6).
+    /// Returns the channel bindings that were offered to the client. The result is empty if no
+    /// offered mechanism uses channel binding. In that case a SCRAM client may send the flag `y`,
+    /// which states that the server offers no channel binding (RFC 5802 §6).
     fn bindings(&self, cx: &ClientStreamContext<'_>) -> ChannelBindings {
         messages::offered_bindings(&self.channel, &self.domain, cx.settings)
             .cloned()
@@ -292,7 +294,7 @@ impl ExpectAuth {
         self.send_failure(ns, failure, cx)
     }
 
-    /// Counts a failed attempt, and requests that the caller logs it.
+    /// Counts a failed attempt, and emits the action `LoginFailed` so that the attempt is logged.
     pub(super) fn record_failure(
         &mut self,
         failure: SaslFailure,
@@ -310,8 +312,8 @@ impl ExpectAuth {
         }));
     }
 
-    /// Tells the client why its attempt to authenticate has failed, and ends the stream after too
-    /// many failed attempts. The caller has already counted the attempt by
+    /// Tells the client why its authentication attempt failed, and ends the stream after too many
+    /// failed attempts. The caller must already have counted the attempt with
     /// [`Self::record_failure`].
     pub(super) fn send_failure(
         self,
@@ -338,8 +340,8 @@ impl ExpectAuth {
         Ok(())
     }
 
-    /// Ends an authentication attempt that was refused by another service, which manages the
-    /// accounts of the domain.
+    /// Ends an authentication attempt that the domain's external authentication service has
+    /// refused.
     pub(super) fn refuse_login(
         mut self,
         ns: &str,
@@ -350,9 +352,9 @@ impl ExpectAuth {
         self.fail_attempt(ns, refusal.failure, cx)
     }
 
-    /// Ends an attempt in which the client has proved its identity. The login still fails if the
-    /// account is disabled, or differs from the `from` of the stream header. `message`: the last
-    /// message of the mechanism to the client, if it has one.
+    /// Completes a login after the client has proved its identity. The login still fails if the
+    /// account is disabled, or if it differs from the `from` of the stream header. `message` is the
+    /// SASL mechanism's final data for the client, if there is any.
     pub(super) fn complete_login(
         self,
         profile: SaslProfile,
@@ -393,7 +395,7 @@ impl ExpectAuth {
     }
 }
 
-/// The decoded message in `<auth/>` or `<response/>`; `None`: the element is empty.
+/// Decodes the SASL data in `<auth/>` or `<response/>`. Returns `None` if the element is empty.
 pub(super) fn decode_message(raw: &Raw) -> Result<Option<Vec<u8>>, SaslFailure> {
     if raw.head.children > 0 {
         return Err(SaslFailure::MalformedRequest);

@@ -15,15 +15,15 @@ const LANG_MAX: usize = 35;
 pub struct ClientHeader {
     /// The domain that the stream is for.
     pub domain: Domain,
-    /// The account that the client claims in `from`, not authenticated; `None`: the header has no
-    /// `from`.
+    /// The account that the client claims in `from`, if the header has that attribute. The claim is
+    /// not authenticated.
     pub from: Option<BareJid>,
     /// The default language of the client's stanzas.
     pub lang: Option<String>,
 }
 
-/// Checks the header of a client's stream, and returns its contents. `known_domain`: the domain of
-/// an earlier header on this connection, which is used if this header has no `to`.
+/// Checks the header of a client's stream, and returns its contents. `known_domain` is the domain
+/// from an earlier header on this connection. It is used if this header has no `to`.
 ///
 /// # Errors
 /// The stream error for the client.

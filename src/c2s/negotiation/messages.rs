@@ -18,8 +18,8 @@ use crate::xmpp::namespaces::{
     SESSION, STREAM, STREAM_MANAGEMENT, TLS,
 };
 
-/// The server's stream header. The stream id has 128 random bits, new for each header, so it is
-/// unique in the cluster (RFC 6120 §4.7.3).
+/// Builds the server's stream header. Each header gets a new stream id of 128 random bits, so ids
+/// are unique across the cluster (RFC 6120 §4.7.3).
 pub fn header(from: &str, to: Option<&str>, random: &mut dyn RngCore) -> Bytes {
     write_header(&[
         ("xmlns", Some(CLIENT)),
@@ -59,8 +59,8 @@ pub fn features_before_auth(
     features(&content)
 }
 
-/// Stream features after authentication: resource binding, and `others`, which are further features
-/// as XML.
+/// Builds the stream features that follow authentication. They consist of resource binding and the
+/// additional features in `others`, which are given as XML.
 pub fn features_after_auth(others: &str) -> Bytes {
     features(&format!(
         "<bind xmlns='{BIND}'><required/></bind>\
@@ -68,9 +68,9 @@ pub fn features_after_auth(others: &str) -> Bytes {
     ))
 }
 
-/// Stream features after SASL2 has established a session. `others`: the features as XML.
-/// `has_acks`: stream management (XEP-0198) is enabled already. Its feature is then left out,
-/// because clients would enable it again.
+/// Builds the stream features that are sent after SASL2 has established a session. `others` holds
+/// the features as XML. `has_acks` says whether stream management (XEP-0198) is already enabled. If
+/// so, that feature is left out, because clients would otherwise enable it again.
 pub fn features_after_sasl2(others: &str, has_acks: bool) -> Bytes {
     match has_acks {
         true => features(&others.replace(&format!("<sm xmlns='{STREAM_MANAGEMENT}'/>"), "")),
@@ -122,7 +122,8 @@ fn mechanisms(channel: &ClientChannel, domain: &Domain, settings: &ClientStreamS
     format!("<mechanisms xmlns='{SASL}'>{names}</mechanisms>{bindings}{sasl2}")
 }
 
-/// The types of channel binding to announce (XEP-0440); `None`: no offered mechanism can use them.
+/// Returns the channel binding types to announce (XEP-0440), or `None` if no offered mechanism can
+/// use them.
 pub fn offered_bindings<'a>(
     channel: &'a ClientChannel,
     domain: &Domain,

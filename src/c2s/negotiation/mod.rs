@@ -1,6 +1,6 @@
-//! Negotiation of a client's stream, from the first byte to a bound session, as a state machine
-//! (RFC 6120 §4.3). It requests external work as [`ClientStreamAction`] and waits for the result as
-//! [`ClientStreamEvent`].
+//! State machine that negotiates a client's stream, from the first byte to a bound session
+//! (RFC 6120 §4.3). The machine does no I/O itself. It asks its caller for work by emitting a
+//! [`ClientStreamAction`], and receives the result as a [`ClientStreamEvent`].
 
 pub mod authentication;
 pub mod header;
@@ -35,32 +35,32 @@ use crate::xmpp::jid::{BareJid, Domain, FullJid};
 /// Settings for the negotiation of clients' streams, the same for all clients.
 #[derive(Clone)]
 pub struct ClientStreamSettings {
-    /// The domains served here. The first one is the `from` of stream errors that are sent before a
-    /// client's header was accepted.
+    /// The domains that this server serves. If a stream error is sent before the client's header
+    /// has been accepted, the first domain is used as the sender.
     pub domains: Vec<Domain>,
     /// Whether TLS is required before authentication.
     pub require_tls: bool,
     /// The mechanisms that may be offered, in any order.
     pub mechanisms: Vec<Mechanism>,
-    /// Whether accounts get keys for SCRAM-SHA-512: because `mechanisms` contains it, or because
-    /// operators want to offer it later (configuration key `prepare_scram_sha_512`).
+    /// Whether the server stores SCRAM-SHA-512 keys for accounts. This is so if `mechanisms`
+    /// contains that mechanism, or if the operator plans to offer it later (configuration key
+    /// `prepare_scram_sha_512`).
     pub has_sha512_keys: bool,
     /// Domains that have accounts with keys for SCRAM-SHA-1 only.
     pub sha1_only_domains: Arc<[Domain]>,
-    /// Domains whose accounts another service manages.
+    /// Domains whose accounts are managed by an external service.
     pub external_domains: Arc<[ExternalAccountDomain]>,
     /// Number of failed authentication attempts after which a stream is closed. RFC 6120 §6.4.5
     /// recommends 2 to 5 retries.
     pub attempts_max: u32,
-    /// Iteration count of the password hash that a client is told if its account does not exist.
-    /// New passwords have the same count, so the client cannot tell that the account does not
-    /// exist.
+    /// SCRAM iteration count that the server reports for accounts that do not exist. It equals the
+    /// count used for new passwords, so it does not reveal that an account is missing.
     pub iterations: Iterations,
-    /// A secret that is the same on all nodes. From it, the server derives the decoy credentials of
-    /// accounts that do not exist, and the resource that a client's device gets at each login
-    /// (XEP-0386).
+    /// A secret that is the same on all nodes. The server uses it to derive fake credentials for
+    /// accounts that do not exist. It also uses it to derive a resource for each client device that
+    /// stays the same across logins (XEP-0386).
     pub decoy_secret: [u8; 32],
-    /// Rules for accounts that clients register; `None`: registration is not allowed.
+    /// Rules for in-band registration of accounts. `None` if registration is not allowed.
     pub registration: Option<RegistrationRules>,
     /// Whether registration needs or accepts invitations.
     pub invitations: InvitationRequirement,
@@ -70,8 +70,8 @@ pub struct ClientStreamSettings {
     pub features: Bytes,
 }
 
-/// A domain whose accounts another service manages. Only PLAIN and OAUTHBEARER are offered, because
-/// that service needs the password or token.
+/// A domain whose accounts are managed by an external service. Only PLAIN and OAUTHBEARER are
+/// offered for it, because that service needs the password or token itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalAccountDomain {
     /// The domain.
@@ -109,7 +109,7 @@ pub enum ClientStreamEvent<'a> {
     Registered(Result<(), StanzaError>),
     /// Result of [`ClientStreamAction::Bind`].
     Bound(Result<FullJid, StanzaError>),
-    /// Result of [`ClientStreamAction::Resume`]; `None`: the session cannot be resumed.
+    /// Result of [`ClientStreamAction::Resume`]. It is `None` if the session cannot be resumed.
     Resumed(Option<ResumedClientStream>),
     /// Result of [`ClientStreamAction::EnableFeatures`]: the `<enabled/>` element of stream
     /// management, or empty if the client did not request it.
@@ -156,8 +156,9 @@ pub enum ClientStreamAction {
     VerifyFastToken(Box<FastTokenLogin>),
     /// Store the keys for SCRAM-SHA-512 from these credentials for this account.
     StoreSha512Keys(BareJid, Credentials),
-    /// Create a login token (XEP-0484) for this mechanism, for the account's device with this id,
-    /// then pass in [`ClientStreamEvent::FastTokenCreated`].
+    /// Create a login token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenCreated`]. The
+    /// fields are the account, the id of the client's device, and the mechanism that the token is
+    /// for.
     CreateFastToken(BareJid, String, TokenMechanism),
     /// Allow more time for the negotiation: the client has received the registration form, and a
     /// person has to fill it in.
@@ -167,8 +168,8 @@ pub enum ClientStreamAction {
     CheckInvitation(Domain, Zeroizing<String>),
     /// Create this account, then pass in [`ClientStreamEvent::Registered`].
     Register(NewAccountRequest),
-    /// Bind this resource of this account (`None`: a generated one), then pass in
-    /// [`ClientStreamEvent::Bound`].
+    /// Bind the given resource for this account, then pass in [`ClientStreamEvent::Bound`]. If the
+    /// resource is `None`, generate one.
     Bind(BareJid, Option<String>),
     /// Resume a session of this account on this stream, then pass in
     /// [`ClientStreamEvent::Resumed`].
@@ -176,8 +177,8 @@ pub enum ClientStreamAction {
     /// Enable these features for the bound session, then pass in
     /// [`ClientStreamEvent::FeaturesEnabled`].
     EnableFeatures(InlineFeatures),
-    /// Write these bytes before all stanzas that have arrived for the session since it was bound or
-    /// resumed.
+    /// Write these bytes to the client first, ahead of any stanzas that were queued for the session
+    /// since it was bound or resumed.
     SendFirst(Vec<Bytes>),
     /// The session is established; only stanzas follow.
     Established(EstablishedClientStream),
@@ -190,8 +191,8 @@ pub enum ClientStreamAction {
 /// What the log says about a failed authentication attempt. The client is told only `failure`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedLogin {
-    /// The account as the client named it, with the domain of its stream. `None`: the client named
-    /// none. The text is not validated.
+    /// The username that the client sent, followed by `@` and the domain of the stream. The text is
+    /// not validated. `None` if the client sent no username.
     pub account: Option<String>,
     /// Whether the account was looked up and does not exist.
     pub is_unknown: bool,
@@ -245,8 +246,8 @@ pub struct InlineFeatures {
     pub has_carbons: bool,
     /// The client is inactive (XEP-0352).
     pub is_inactive: bool,
-    /// Stream management (XEP-0198). `None`: not requested; `Some(true)`: requested with
-    /// resumption; `Some(false)`: requested without.
+    /// `Some` if the client requests stream management (XEP-0198). The value says whether it also
+    /// requests resumption.
     pub stream_management: Option<bool>,
     /// The default language of the client's stanzas. It comes from the stream header, not from the
     /// client's request.
@@ -326,7 +327,8 @@ impl ClientStreamSettings {
         self.domains.iter().find(|domain| **domain == requested)
     }
 
-    /// The `from` of stream errors that are sent before a client's header was accepted.
+    /// Returns the domain to use as the sender of a stream error if the client's header has not
+    /// been accepted yet.
     pub fn error_sender(&self) -> &str {
         self.domains.first().map_or("", Domain::as_str)
     }
@@ -341,10 +343,11 @@ impl ClientStreamSettings {
         self.require_tls || self.external_domain(domain).is_some()
     }
 
-    /// The mechanisms offered to clients of a domain on this channel, the best first. If some
-    /// accounts of the domain have keys for SCRAM-SHA-1 only, SCRAM is offered with no other hash
-    /// function, because clients choose a mechanism before the server knows their account. If
-    /// SCRAM-SHA-1 is disabled, the other hash functions are offered nevertheless.
+    /// Returns the mechanisms to offer to clients of `domain` on this channel, the best first.
+    ///
+    /// If some accounts of the domain have only SCRAM-SHA-1 keys, the other SCRAM variants are left
+    /// out, because a client chooses its mechanism before the server knows the account. This
+    /// restriction does not apply if SCRAM-SHA-1 is disabled.
     pub(super) fn offered_mechanisms(
         &self,
         channel: &ClientChannel,
@@ -379,8 +382,9 @@ impl ClientStreamMachine {
         Self { settings, state }
     }
 
-    /// Processes one event and appends the resulting actions to `out`. The caller carries them out
-    /// before the next event. `random` makes stream ids and nonces, and must be unpredictable.
+    /// Processes one event, and appends the resulting actions to `out`. The caller must carry out
+    /// these actions before it passes in the next event. `random` is the source of stream ids and
+    /// nonces, and must be unpredictable.
     pub fn handle(
         &mut self,
         event: ClientStreamEvent<'_>,
@@ -399,8 +403,9 @@ impl ClientStreamMachine {
         };
     }
 
-    /// Ends the stream for an external reason, such as invalid XML or a timeout. Returns the bytes
-    /// to write: the error, after a stream header if none was sent (RFC 6120 §4.9.1.2).
+    /// Ends the stream for a reason that the caller has detected, such as invalid XML or a timeout.
+    /// Returns the serialised stream error for the caller to write. If the server has not sent its
+    /// stream header yet, a header precedes the error (RFC 6120 §4.9.1.2).
     pub fn fail(&mut self, error: StreamError, random: &mut dyn RngCore) -> Bytes {
         let state = std::mem::replace(&mut self.state, states::State::Over);
         let mut out = Vec::new();
