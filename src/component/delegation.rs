@@ -1,9 +1,9 @@
 //! Delegation of requests to a component that answers them instead of the server (XEP-0355). The
 //! request is wrapped for the component, and its answer is unwrapped.
 //!
-//! The server keeps no state between the request and the answer. The id of the wrapped request,
-//! which the component repeats in its answer, contains the requester and a proof that this server
-//! has written the id. So any node can pass the answer on.
+//! The server keeps no state between the request and the answer. Instead, the id of the wrapped
+//! request contains the requester's address, and a proof that this server created the id. The
+//! component repeats the id in its answer, so any node can forward the answer to the requester.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -25,8 +25,8 @@ use crate::xmpp::stanza::Stanza;
 /// Prefix of the ids of wrapped requests.
 const ID_PREFIX: &str = "jd.";
 
-/// Length of the proof in an id, in characters: 128 bits. The proof is a keyed hash, by which a
-/// node recognises that this cluster has written the id.
+/// Length of the proof in an id, in hexadecimal digits (128 bits). The proof is a keyed hash that
+/// lets a node verify that this cluster created the id.
 const PROOF_LENGTH: usize = 32;
 
 /// The addresses and the id of a delegated request. They are encoded in the id of the wrapped
@@ -39,8 +39,8 @@ struct DelegatedRequest {
 }
 
 impl ComponentService {
-    /// Passes a request on to the component that answers requests in its namespace. Returns the
-    /// request if there is no such component.
+    /// Forwards a request to the component to which the request's namespace is delegated. If there
+    /// is no such component, returns the request to the caller.
     pub(super) fn delegate_to_component(&self, request: Stanza) -> Option<Stanza> {
         let ns = request.child.as_ref().map(|child| &*child.ns)?;
         let Some(domain) = self.components.delegate(ns) else { return Some(request) };
@@ -59,8 +59,9 @@ impl ComponentService {
         None
     }
 
-    /// Handles an IQ answer that is addressed to one of this server's domains. If a component
-    /// answers a wrapped request, the answer inside is sent to the requester.
+    /// Handles an IQ answer that is addressed to one of this server's domains. If it is a
+    /// component's answer to a delegated request, unwraps it and sends the inner answer to the
+    /// original requester.
     pub(super) fn unwrap_delegated_answer(&self, answer: &Stanza) {
         let Some(component) = answer.from.as_ref().map(Jid::domain) else { return };
         let id = answer.id.as_deref().unwrap_or_default();
@@ -117,8 +118,8 @@ impl DelegatedRequest {
     }
 }
 
-/// A keyed hash. It proves that this cluster has written `text` for the component with the domain
-/// `component`.
+/// Computes the keyed hash which proves that this cluster created `text` for the component whose
+/// domain is `component`.
 fn proof(text: &str, component: &str, secret: &[u8; 32]) -> String {
     let signed = format!("jabiru delegation\0{component}\0{text}");
     let mut proof = HEXLOWER.encode(&HashFunction::Sha256.hmac(secret, signed.as_bytes()));

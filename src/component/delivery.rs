@@ -1,7 +1,11 @@
-//! Delivery of stanzas to components: to an instance of this node, to another node, and to another
-//! instance if the first has disconnected.
+//! Delivers stanzas to external components.
 //!
-//! Several processes of a component can serve the same domain: each is an instance.
+//! Several processes of a component can serve the same domain. Each of them is called an instance,
+//! and is connected to one node of the cluster. A stanza is either written to an instance on this
+//! node, or sent to the node of the chosen instance. If that instance has disconnected, the stanza
+//! is routed again, to another instance.
+//!
+//! A flow is the sequence of stanzas from one address to a component. It must stay in order.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -34,22 +38,28 @@ use crate::xmpp::jid::{FullJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// How often a stanza may be sent on to another node because the instance that was chosen for it
-/// had disconnected. After that, the stanza is returned to its sender. Unmeasured default.
+/// Maximum number of times that a stanza is forwarded between nodes. A node forwards it again if
+/// the chosen instance has disconnected. At the limit, the stanza is returned to its sender. This
+/// is an unmeasured default.
 const HOPS_MAX: u8 = 8;
 
-/// Maximum number of stanzas that wait for an instance of one domain. One more is returned with
-/// `resource-constraint`. Unmeasured default.
+/// Maximum number of stanzas per domain that can wait for an instance to connect. Further stanzas
+/// are returned to their senders with `resource-constraint`. This is an unmeasured default.
 const WAITING_MAX: usize = 10_000;
 
-/// Stanzas that wait for an instance, and the time at which the wait of each one ends.
+/// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// If this node owes other nodes more acknowledgements than this, it acknowledges a request to a
-/// component as soon as the component has answered. Otherwise, it waits until the answer is
-/// delivered. The limit prevents a deadlock: one acknowledgement can list only 1,024 envelopes that
-/// are still being handled (`cluster/inbound`). Above that number, two nodes whose components
-/// answer each other could wait for each other's acknowledgements for ever.
+/// Number of outstanding acknowledgements to other nodes above which this node acknowledges
+/// requests early.
+///
+/// When another node forwards a request to a component on this node, this node normally
+/// acknowledges the request only after the answer has been delivered. Above the limit, it does so
+/// as soon as the component has answered.
+///
+/// This prevents a deadlock. An acknowledgement lists the messages that are still being handled,
+/// and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose components
+/// answer each other's requests could wait for each other forever.
 const OWED_ACKS_MAX: usize = 512;
 
 /// Routes stanzas from and to the components of all nodes.
@@ -75,14 +85,14 @@ impl ComponentService {
         })
     }
 
-    /// Delivers a stanza to a component. Returns the stanza if the domain of its recipient belongs
-    /// to no component.
+    /// Delivers a stanza to a component. If the recipient's domain does not belong to a component,
+    /// returns the stanza to the caller.
     pub(super) fn route_to_component(
         &self,
         stanza: Stanza,
         context: RouteContext,
     ) -> Option<(Stanza, RouteContext)> {
-        // newer stanzas wait for one that is routed again, not the other way round
+        // only a new stanza waits for earlier ones; a stanza that is being routed again never waits
         let is_new = context.dedup_id == 0
             && context.tried.is_empty()
             && !context.is_repeated
@@ -90,9 +100,9 @@ impl ComponentService {
         self.send_to_component(stanza, context, is_new)
     }
 
-    /// Sends a stanza to an instance of a component. `keeps_order`: the stanza first waits for
-    /// earlier ones, if it would overtake them. Returns the stanza if the domain of its recipient
-    /// belongs to no component.
+    /// Sends a stanza to an instance of a component. If `keeps_order` is true and the stanza could
+    /// overtake earlier stanzas of its flow, it waits for them first. If the recipient's domain
+    /// does not belong to a component, returns the stanza to the caller.
     fn send_to_component(
         &self,
         mut stanza: Stanza,
@@ -142,8 +152,8 @@ impl ComponentService {
                 StanzaCondition::ServiceUnavailable.into(),
             );
         } else {
-            // the deduplication id lets the other node recognise a stanza that the instance has got
-            // before
+            // the deduplication id lets the other node recognise a stanza that the instance has
+            // already received
             let dedup_id = if context.dedup_id == 0 { rand::random() } else { context.dedup_id };
             let header = EnvelopeHeader {
                 command: EnvelopeCommand::ComponentInstance(instance_ref.number),
@@ -155,8 +165,8 @@ impl ComponentService {
         None
     }
 
-    /// Registers a stanza in its flow: the stanzas from one address to a component, which must stay
-    /// in order. Returns an error if the stanza must wait for earlier ones.
+    /// Registers a stanza in its flow, so that later stanzas cannot overtake it. If the stanza must
+    /// first wait for earlier stanzas of the flow, returns `Err` with a handle to wait on.
     fn begin_in_order(
         &self,
         flow: ComponentFlowId,
@@ -168,8 +178,8 @@ impl ComponentService {
         Ok(())
     }
 
-    /// Sends a stanza when the earlier stanzas of its flow (from the same address to the same
-    /// component) are handled. If too many stanzas wait already, sends this one at once.
+    /// Queues a stanza, and sends it once the earlier stanzas of its flow have been handled. If the
+    /// queue is full, sends the stanza immediately.
     fn send_after_earlier_stanzas(
         &self,
         flow: ComponentFlowId,
@@ -203,7 +213,8 @@ impl ComponentService {
         }
     }
 
-    /// The instance that gets a stanza if it is sent now; `None`: none is connected.
+    /// Returns the instance that would receive the stanza if it were sent now, or `None` if no
+    /// instance is connected.
     fn instance_for(&self, stanza: &Stanza) -> Option<SessionRef> {
         let to = stanza.to.as_ref()?;
         let balance = self.components.balance(to.domain())?;
@@ -219,9 +230,9 @@ impl ComponentService {
             || rules.reachable_from.iter().any(|domain| domain.as_str() == from)
     }
 
-    /// Writes a stanza to an instance of this node. If the instance has disconnected, the stanza is
-    /// routed again, to another instance. Before that, the stanzas that the disconnected instance
-    /// had not handled are routed again.
+    /// Writes a stanza to an instance on this node. If the instance has disconnected, the stanza is
+    /// routed to another instance, behind any earlier stanzas that the disconnected instance left
+    /// unhandled.
     pub(super) fn write_to_instance(
         &self,
         instance_ref: SessionRef,
@@ -247,8 +258,9 @@ impl ComponentService {
         }
     }
 
-    /// Sends this node's component instances unavailable presence from lost sessions that had sent
-    /// them directed presence. A chat room service, for example, then removes these users.
+    /// Tells the instances on this node that the client sessions in `lost` are gone. If such a
+    /// session had sent directed presence to an instance, the instance receives unavailable
+    /// presence from it. A chat room service, for example, then removes the user from its rooms.
     pub(super) fn tell_local_instances_of_loss(&self, lost: &[FullJid]) {
         for_each_caught(self.components.local_instances(), |instance| {
             for jid in lost {
@@ -290,7 +302,7 @@ impl ComponentService {
         self.route_late_stanzas(instance);
     }
 
-    /// Routes the stanzas again that an instance has not handled. The caller must have removed the
+    /// Reroutes the stanzas that an instance left unhandled. The caller must first remove the
     /// instance from the table of components.
     pub fn reroute_unhandled(&self, unhandled: Vec<UnhandledStanza>) {
         for UnhandledStanza { bytes, token, dedup_id } in unhandled {
@@ -304,7 +316,8 @@ impl ComponentService {
         }
     }
 
-    /// Handles a stanza from an instance of this node. Its `from` has been verified.
+    /// Routes a stanza that an instance on this node has sent. The caller must have verified the
+    /// stanza's `from`.
     pub fn route_from_component(
         &self,
         instance: &ComponentInstance,
@@ -335,9 +348,9 @@ impl ComponentService {
         self.router.route_external(stanza, order);
     }
 
-    /// Routes the stanzas again that an instance had not handled when its stream ended. The caller
-    /// must have removed the instance from the table of components. `unwritten`: the queued stanzas
-    /// that were not written to the stream.
+    /// Cleans up after an instance's stream has ended: reroutes all stanzas that the instance left
+    /// unhandled. `unwritten` contains the stanzas that were queued but never written to the
+    /// stream. The caller must first remove the instance from the table of components.
     pub fn handle_instance_end(
         &self,
         instance: &ComponentInstance,
@@ -347,9 +360,8 @@ impl ComponentService {
         self.route_late_stanzas(instance);
     }
 
-    /// Routes the stanzas that have arrived for an instance since it has disconnected. To be called
-    /// after the stanzas that the instance had not handled were routed again, so that the order is
-    /// kept.
+    /// Reroutes the stanzas that arrived for an instance after it disconnected. To preserve the
+    /// order, call this only after rerouting the earlier stanzas that the instance left unhandled.
     pub fn route_late_stanzas(&self, instance: &ComponentInstance) {
         loop {
             let late = self.components.late_stanzas.take(instance);
@@ -360,8 +372,9 @@ impl ComponentService {
         }
     }
 
-    /// Handles changed rows of the component table: closes each instance of this node whose name a
-    /// newer instance has taken, and routes the stanzas that have waited for a new instance.
+    /// Handles changes in the cluster-wide table of component instances. If a newer instance has
+    /// taken the name of an instance on this node, closes the older one. Also routes the stanzas
+    /// that were waiting for an instance to connect.
     pub(super) fn handle_component_rows(&self, changes: &[RowChange]) {
         self.reroute_unhandled(self.components.check_changes(changes));
         self.handle_observer_rows(changes);
@@ -372,9 +385,9 @@ impl ComponentService {
         }
     }
 
-    /// Handles a change of the visible nodes: closes each instance of this node whose name a newer
-    /// instance has, and routes the stanzas that have waited for an instance on a node that is
-    /// visible again.
+    /// Handles a change in the set of reachable nodes, which may bring their instances back into
+    /// view. If a newer instance has the same name as an instance on this node, closes the older
+    /// one. Also routes the waiting stanzas of each domain that now has an instance.
     pub(super) fn handle_component_membership(&self) {
         self.reroute_unhandled(self.components.close_all_conflicting());
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
@@ -385,17 +398,18 @@ impl ComponentService {
         }
     }
 
-    /// Called when this node stops: routes all stanzas again that wait for an instance. If there is
-    /// still none, they are returned to their senders.
+    /// Reroutes all stanzas that are waiting for an instance to connect. A stanza whose domain
+    /// still has no instance is returned to its sender. Called when this node stops.
     pub fn flush_component_queues(&self) {
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
         domains.iter().for_each(|domain| self.flush_component_queue(domain));
     }
 
-    /// Keeps a stanza until an instance of its domain connects. The stanza is returned to its
-    /// sender instead if the configuration gives it no time to wait (`BalancePolicy::hold`), if it
-    /// is an answer, or if it has waited before. `keeps_order`: earlier stanzas that the last
-    /// instance has not handled are queued first.
+    /// Queues a stanza until an instance of its domain connects. If `keeps_order` is true, the
+    /// stanza goes behind any earlier stanzas that a disconnected instance left unhandled.
+    ///
+    /// The stanza is returned to its sender instead if it is an answer, if it has already waited
+    /// once, or if the configured waiting time (`BalancePolicy::hold`) is zero.
     fn queue_for_component(
         &self,
         stanza: Stanza,
@@ -444,8 +458,8 @@ impl ComponentService {
         }
     }
 
-    /// Starts a task that routes each queued stanza of a domain once more at the end of its wait.
-    /// If there is still no instance, the stanza is then returned to its sender.
+    /// Starts a task that reroutes each queued stanza of a domain when the stanza's waiting time
+    /// expires. If the domain still has no instance then, the stanza is returned to its sender.
     fn expire_component_queue(&self, domain: &str) {
         let (Some(service), domain) = (self.this.upgrade(), Box::<str>::from(domain)) else {
             return warn!("stanzas for a component are not returned: the router is shutting down");
@@ -476,7 +490,7 @@ impl ComponentService {
         queue.drain(..count).collect()
     }
 
-    /// Routes all stanzas again that wait for an instance of a domain.
+    /// Reroutes all stanzas that are waiting for an instance of `domain` to connect.
     fn flush_component_queue(&self, domain: &str) {
         let Some((_, queue)) = self.queues.remove(domain) else { return };
         for (_, stanza, context) in queue {

@@ -1,6 +1,7 @@
-//! Service discovery of components (XEP-0030): asks each one for its name and features when it
-//! connects and at intervals. Clients that list the server's services get the answers. Also
-//! announces the delegated namespaces to components.
+//! Service discovery of components (XEP-0030). The server asks each component for its name and
+//! features when the component connects, and periodically after that. Clients see the results when
+//! they list the server's services. This module also tells components which namespaces are
+//! delegated to them.
 
 use std::time::Duration;
 
@@ -12,26 +13,28 @@ use crate::xmpp::kind::{IqType, Kind, MessageType};
 use crate::xmpp::namespaces::{CLIENT, DELEGATION, DISCO_INFO};
 use crate::xmpp::stanza::Stanza;
 
-/// How often a component is asked for its name and features. Unmeasured default: the features of a
-/// component change only with its software.
+/// How often a component is asked for its name and features. This is an unmeasured default. It can
+/// be long, because a component's features change only when its software does.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// The id of each request for a component's name and features. The answer has the same id, by which
-/// it is recognised.
+/// The IQ id of every request for a component's name and features. The server recognises the answer
+/// by this id.
 const REQUEST_ID: &str = "jabiru-about";
 
-/// Maximum length of a component's name in characters; the rest is cut off. Unmeasured default.
+/// Maximum length of a component's name in characters. Longer names are truncated. This is an
+/// unmeasured default.
 const TITLE_MAX: usize = 100;
 
-/// Maximum number of a component's features; further ones are ignored. Unmeasured default, above
-/// what services send.
+/// Maximum number of features that are stored for a component. Further ones are ignored. This is an
+/// unmeasured default, chosen to be higher than services normally need.
 const FEATURES_MAX: usize = 100;
 
-/// Maximum length of a feature in bytes; longer ones are ignored. Unmeasured default.
+/// Maximum length of a feature in bytes. Longer features are ignored. This is an unmeasured
+/// default.
 const FEATURE_BYTES_MAX: usize = 256;
 
-/// Asks a component for its name and features. The request comes from `own_domain`, a domain of
-/// this server; `None`: this server has no domain of its own.
+/// Asks a component for its name and features. `own_domain` is the domain of this server that is
+/// used as the request's `from`. It is `None` if the server has no domain of its own.
 pub(super) fn request(instance: &ComponentInstance, own_domain: Option<&Domain>) {
     let Some((domain, _)) = instance.domains.first() else { return };
     let payload = Element::new("query", DISCO_INFO).to_bytes(CLIENT);
@@ -41,9 +44,9 @@ pub(super) fn request(instance: &ComponentInstance, own_domain: Option<&Domain>)
     instance.send_request(&Stanza { id: Some(REQUEST_ID.into()), ..request });
 }
 
-/// The message from `own_domain`, a domain of this server, that announces the delegated namespaces
-/// to a component with the domain `to` (XEP-0355 §4.2). `None`: no namespace is delegated to the
-/// component.
+/// Builds the message that tells a component which namespaces are delegated to it (XEP-0355 §4.2).
+/// The message goes from the server's `own_domain` to the component's domain `to`. Returns `None`
+/// if no namespace is delegated to the component.
 pub(super) fn delegation_announcement(
     component: &Component,
     own_domain: Option<&Domain>,
@@ -60,8 +63,9 @@ pub(super) fn delegation_announcement(
     Some(Stanza::new(Kind::Message(MessageType::Normal), from, to, payload.to_bytes(CLIENT)))
 }
 
-/// If a stanza is the answer to a [`request`] from `own_domain`, stores the component's name and
-/// features, and returns whether they have changed. `None`: the stanza is not such an answer.
+/// Stores the name and features that a component reports in its answer to a [`request`]. Returns
+/// whether they have changed, or `None` if `stanza` is not such an answer. `own_domain` is the
+/// domain from which the request was sent.
 pub(super) fn handle_answer(
     instance: &ComponentInstance,
     own_domain: Option<&Domain>,

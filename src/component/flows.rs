@@ -1,9 +1,11 @@
-//! Keeps each flow, the stanzas from one address to a component, in order when the component gets
-//! other instances (RFC 6120 §10.1). What an instance has not handled when it disconnects is sent
-//! to the next one, perhaps by another node. Newer stanzas would overtake it on their way to the
-//! next instance, so they wait until it is handled.
+//! Keeps the stanzas for a component in order when its instances change (RFC 6120 §10.1).
 //!
-//! Several processes of a component can serve the same domain: each is an instance.
+//! Several processes of a component can serve the same domain. Each of them is called an instance.
+//! A flow is the sequence of stanzas from one address to a component.
+//!
+//! When an instance disconnects, the stanzas that it left unhandled are resent to another instance,
+//! possibly by another node. Newer stanzas of the same flow could overtake them, so the newer
+//! stanzas wait until the earlier ones have been handled.
 
 use std::hash::Hasher;
 use std::time::Duration;
@@ -15,26 +17,27 @@ use crate::util::flow_order::{FlowOrder, FlowWaiter};
 use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum time that a stanza waits for earlier ones. After that, it is sent to the new instance
-/// anyway, because a component may take long to answer a request. Unmeasured default: far longer
-/// than it takes to send the earlier stanzas again.
+/// Maximum time that a stanza waits for the earlier stanzas of its flow. After that, it is sent to
+/// the new instance anyway, because a component can take a long time to answer a request. This is
+/// an unmeasured default, chosen to be far longer than it takes to resend the earlier stanzas.
 pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Identifies a flow: the stanzas from one address to a component that must stay in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ComponentFlowId(pub(super) u64);
 
-/// For each flow of stanzas that have entered the cluster on this node, the instance that gets
-/// them. `None`: the stanzas wait until an instance connects.
+/// Tracks which instance currently receives each flow. It covers the stanzas that entered the
+/// cluster through this node. The instance is `None` while the flow is waiting for one to connect.
 pub(super) type ComponentFlows = FlowOrder<u64, Option<SessionRef>>;
 
 /// A stanza that waits for earlier ones of its flow.
 pub(super) type ComponentFlowWaiter = FlowWaiter<u64, Option<SessionRef>>;
 
 impl ComponentFlowId {
-    /// The flow of a stanza for a component. `None`: the stanza need not stay in order, because its
-    /// instance is chosen at random or because it is an answer. An answer must not wait: the
-    /// component may need it to handle the stanzas before it.
+    /// Returns the flow that a stanza for a component belongs to, or `None` if the stanza need not
+    /// stay in order. That is the case for answers, and when the instance is chosen at random. An
+    /// answer must never wait, because the component may need it to finish handling earlier
+    /// stanzas.
     pub(super) fn of(stanza: &Stanza, balance: &Balance) -> Option<Self> {
         let policy = balance.policy();
         let is_random = policy.by == BalanceKey::Random && balance.candidates().len() > 1;
@@ -42,8 +45,8 @@ impl ComponentFlowId {
         (!is_random && !stanza.kind.is_answer()).then(|| Self::new(policy, from, to))
     }
 
-    /// The flow of the stanzas between these addresses. Resources count only if the choice of the
-    /// instance depends on them.
+    /// Returns the flow of the stanzas that `from` sends to `to`. The resource of an address is
+    /// ignored, unless `policy` chooses the instance by that full JID.
     pub(super) fn new(policy: &BalancePolicy, from: &Jid, to: &Jid) -> Self {
         let from = if policy.by == BalanceKey::Source { from.as_str() } else { from.bare_str() };
         let to = if policy.by == BalanceKey::Destination { to.as_str() } else { to.bare_str() };
@@ -52,7 +55,8 @@ impl ComponentFlowId {
         Self(sip.finish())
     }
 
-    /// Name of the account queue in which stanzas of this flow wait.
+    /// Returns the name of the queue in which the stanzas of this flow wait. The queue is one of
+    /// the router's account queues, which run their jobs one at a time.
     pub(super) fn queue_name(self) -> String {
         format!("component {:x}", self.0)
     }

@@ -1,4 +1,5 @@
-//! The hooks by which the router calls the service for components.
+//! The hooks through which the router calls `ComponentService`, which delivers stanzas to external
+//! components.
 
 use std::sync::Arc;
 
@@ -41,8 +42,9 @@ impl DomainService for ComponentService {
         self.write_to_instance(SessionRef { owner: self.router.me(), number }, content, context);
     }
 
-    /// The instance was lost with its node, or its node is visible again. Routing the stanza again
-    /// chooses another instance if needed.
+    /// Reroutes a stanza that was sent to a component on another node and has come back
+    /// undelivered. Either that node was lost, or it has become reachable again. If necessary,
+    /// routing chooses another connection of the component.
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         self.router.reroute(returned.content, context);

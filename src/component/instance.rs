@@ -1,12 +1,14 @@
-//! A component instance that is connected to this node: its queue, the requests that it has not
-//! answered, and the deduplication ids of the stanzas that it has got. Also the stanzas that arrive
-//! for an instance after it has disconnected.
+//! The state of a component instance that is connected to this node.
 //!
-//! `balance` decides which instance gets a stanza.
+//! Several processes of a component can serve the same domain. Each of them is called an instance,
+//! and `balance` decides which one receives a stanza. An instance has an outbox (the queue of
+//! stanzas to write to it), and a list of the requests that it has not answered. These queued
+//! stanzas and unanswered requests are its unhandled stanzas. If the instance disconnects, they are
+//! rerouted.
 //!
-//! Several processes of a component can serve the same domain: each is an instance. The holder of a
-//! stanza's delivery token is responsible for the stanza, until a client, another node or a store
-//! has taken it over.
+//! A delivery token represents the responsibility for a stanza, until a client, another node or a
+//! store takes the stanza over. A deduplication id stays the same when a stanza is resent, so that
+//! duplicates can be dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,18 +36,19 @@ use crate::xmpp::jid::{Domain, FullJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, COMPONENT};
 use crate::xmpp::stanza::Stanza;
 
-/// Identifies a component's stream for one domain on its node. Never reused until the node
-/// restarts, and never the number of a session.
+/// Identifies an instance on its node. An instance has a separate number for each domain that it
+/// serves. Numbers are not reused until the node restarts, and never collide with the numbers of
+/// client sessions.
 pub type InstanceNumber = u64;
 
-/// Maximum number of stanzas that are kept for an instance after it has disconnected (see
-/// [`LateComponentStanzas`]). Further ones are routed at once. Unmeasured default: more than are on
-/// their way to an instance when it disconnects.
+/// Maximum number of stanzas that [`LateComponentStanzas`] holds for one disconnected instance.
+/// Further stanzas are rerouted immediately. This is an unmeasured default, chosen to exceed the
+/// number of stanzas that are normally in transit when an instance disconnects.
 const LATE_STANZAS_MAX: usize = 10_000;
 
-/// Stanzas that have arrived for instances of this node after these had disconnected. They are kept
-/// until the earlier stanzas, which the instance had not handled, are routed again. So they do not
-/// overtake the earlier ones. An instance has an entry from its disconnection until then.
+/// Holds back stanzas that arrive for an instance after it has disconnected, so that they do not
+/// overtake its earlier, unhandled stanzas. An instance has an entry here from the time it
+/// disconnects until those earlier stanzas have been rerouted.
 #[derive(Debug, Default)]
 pub(super) struct LateComponentStanzas(DashMap<InstanceNumber, Vec<UnhandledStanza>>);
 
@@ -85,14 +88,14 @@ impl Default for InstanceToken {
     }
 }
 
-/// Why a component instance has not accepted a stanza.
+/// Why a component instance did not accept a stanza.
 #[derive(Debug)]
 pub enum InstanceWriteError {
     /// The instance has disconnected or is closing. Contains the stanza, which must be routed
     /// again.
     Disconnected(UnhandledStanza),
-    /// The instance does not read, so its stream was closed with `resource-constraint`. Contains
-    /// all stanzas that the instance has not handled, the new one last.
+    /// The instance stopped reading and its outbox overflowed, so its stream was closed with
+    /// `resource-constraint`. Contains all of its unhandled stanzas, with the new stanza last.
     Overflow(Vec<UnhandledStanza>),
 }
 
@@ -102,14 +105,16 @@ pub struct InstanceProperties {
     /// Weight of the instance. With weight 2 it gets about twice as many stanzas as an instance
     /// with weight 1.
     pub weight: u8,
-    /// An operator is draining the instance: it gets only stanzas that no other instance can take.
+    /// Whether an operator is draining the instance. If so, it receives only stanzas that no other
+    /// instance can take.
     pub is_draining: bool,
     /// The component's name that is shown to users; empty until the component has sent it.
     pub title: Box<str>,
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
-    /// Features that the component adds to the server and its accounts (XEP-0355 §7.2), by the
-    /// disco node at which the component lists them. [`ComponentRow::nested`] describes the format.
+    /// The features that the component adds to the disco info of the server and its accounts
+    /// (XEP-0355 §7.2). The key is the disco node under which the component lists them.
+    /// [`ComponentRow::nested`] describes the format.
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
 
@@ -127,8 +132,8 @@ pub struct ComponentInstance {
     pub since: u64,
     outbox: Arc<Outbox<InstanceToken>>,
     properties: Mutex<InstanceProperties>,
-    /// Deduplication ids of the stanzas that the instance has got. No other lock is taken while
-    /// this one is held.
+    /// Deduplication ids of the stanzas that the instance has received. No other lock is taken
+    /// while this one is held.
     dedup_window: Mutex<DedupWindow>,
     /// Requests that the instance has not answered. No other lock is taken while this one is held.
     requests: Mutex<ComponentRequests>,
@@ -144,14 +149,14 @@ pub struct ComponentInstance {
 }
 
 impl LateComponentStanzas {
-    /// Adds an instance that is disconnecting, so that [`Self::hold`] keeps the stanzas that still
-    /// arrive for it.
+    /// Starts holding back stanzas for an instance that is disconnecting. After this call,
+    /// [`Self::hold`] keeps the stanzas that still arrive for the instance.
     pub(super) fn expect(&self, number: InstanceNumber) {
         self.0.entry(number).or_default();
     }
 
-    /// Keeps a stanza for an instance that has disconnected. Returns the stanza if it must be
-    /// routed at once.
+    /// Holds back a stanza for an instance that has disconnected. If the instance has no entry here
+    /// or its entry is full, returns the stanza, which the caller must reroute immediately.
     pub(super) fn hold(
         &self,
         number: InstanceNumber,
@@ -166,9 +171,9 @@ impl LateComponentStanzas {
         }
     }
 
-    /// Removes and returns the stanzas that were kept for a disconnected instance. Called when the
-    /// stanzas that the instance had not handled are routed, and repeated until none are returned.
-    /// Then [`Self::hold`] keeps no more stanzas for the instance.
+    /// Removes and returns the stanzas that were held back for a disconnected instance. The caller
+    /// first reroutes the instance's unhandled stanzas, and then calls this method until the result
+    /// is empty. After that, [`Self::hold`] no longer keeps stanzas for the instance.
     pub(super) fn take(&self, instance: &ComponentInstance) -> Vec<UnhandledStanza> {
         let mut taken = Vec::new();
         for (_, number) in &instance.domains {
@@ -213,7 +218,8 @@ impl ComponentInstance {
         self.domains.iter().any(|(own, _)| own.as_str() == domain)
     }
 
-    /// The rows that announce this instance to all nodes, one for each domain.
+    /// Returns the rows that represent this instance in the cluster-wide table of components. There
+    /// is one row for each domain that the instance serves.
     pub fn rows(&self) -> impl Iterator<Item = (InstanceNumber, ComponentRow)> {
         let properties = self.properties();
         let nested = properties.nested.values().flatten().cloned().collect::<Vec<_>>().join("\n");
@@ -250,8 +256,8 @@ impl ComponentInstance {
         self.outbox.len()
     }
 
-    /// Queues a stanza for the instance, unless the instance has already got a stanza with this
-    /// deduplication id.
+    /// Queues a stanza for the instance. If the instance has already received a stanza with this
+    /// deduplication id, the duplicate is dropped.
     ///
     /// # Errors
     /// [`InstanceWriteError`], with the stanzas that must be routed again.
@@ -269,7 +275,8 @@ impl ComponentInstance {
         let request_key = instance_requests::request_key(&original);
         let token = match request_key {
             Some(key) => {
-                // requests may fill the outbox, and as much may be written and not answered yet
+                // room for a full outbox of requests, and for as many again that are written but
+                // unanswered
                 let bytes_max = self.outbox.bytes_max().saturating_mul(2);
                 lock(&self.requests).insert(
                     key,
@@ -305,23 +312,25 @@ impl ComponentInstance {
         }
     }
 
-    /// Sends the instance a stanza from this server itself, such as a request for its features. The
-    /// stanza is dropped if the instance does not read.
+    /// Sends the instance a stanza that originates from this server, such as a request for its
+    /// features. The stanza is dropped if the outbox is full or closed.
     pub fn send_request(&self, stanza: &Stanza) {
         // an instance that does not read is about to be closed
         let _ = self.outbox.push(stanza.write(), InstanceToken::for_own_stanza());
     }
 
-    /// Forgets a lost session, and returns the addresses of this instance to which the session had
-    /// sent presence.
+    /// Forgets a client session that was lost. Returns the component's addresses to which the
+    /// session had sent presence through this instance.
     pub fn forget_presence_sender(&self, session: &FullJid) -> BTreeSet<Jid> {
         lock(&self.presence_senders).take(session)
     }
 
-    /// Finds the request that a stanza answers. Returns the request's delivery token and
-    /// deduplication id, which the answer takes over. Both are empty if no such request is found.
-    /// If no other node keeps the request until the answer has arrived, the token is ended and not
-    /// returned.
+    /// Removes the pending request that `answer` responds to. Returns the request's delivery token
+    /// and deduplication id, for the answer to take over. If there is no such request, both are
+    /// empty.
+    ///
+    /// The token is needed only if another node keeps a copy of the request until the answer
+    /// arrives. Otherwise this method completes the token, and returns an empty one.
     pub(super) fn match_answer(&self, answer: &Stanza) -> AnswerContext {
         let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
             return AnswerContext::default();
@@ -335,15 +344,16 @@ impl ComponentInstance {
         answer_context
     }
 
-    /// Forgets old requests. `instances` is the number of component instances on this node, among
-    /// which the limit `instance_requests::LONG_HELD_TOKENS_MAX` is divided equally.
+    /// Forgets unanswered requests that are too old. `instances` is the number of component
+    /// instances on this node. Each of them gets an equal share of the limit
+    /// `instance_requests::LONG_HELD_TOKENS_MAX`.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));
     }
 
-    /// Returns the stanzas that a closed instance has not handled, in order: the requests that it
-    /// has not answered, and `items`, which were queued but not written to its stream.
+    /// Returns the unhandled stanzas of a closed instance: first its unanswered requests, then
+    /// `items`. `items` are the stanzas that were queued but never written to its stream.
     pub fn take_unhandled(&self, items: Vec<OutboxItem<InstanceToken>>) -> Vec<UnhandledStanza> {
         let unwritten: Vec<UnhandledStanza> =
             items.into_iter().map(|item| self.unhandled(item.token)).collect();
@@ -367,8 +377,8 @@ impl ComponentInstance {
         self.take_unhandled(items)
     }
 
-    /// Whether the stream was closed because the instance does not read. Then the task that has
-    /// closed it routes all stanzas of the instance again.
+    /// Whether the stream was closed because the instance stopped reading and its outbox
+    /// overflowed. If so, the task that closed the stream also reroutes the instance's stanzas.
     pub fn has_overflowed(&self) -> bool {
         self.has_overflowed.load(Ordering::Relaxed)
     }

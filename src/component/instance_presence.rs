@@ -1,5 +1,5 @@
-//! Sessions that have sent presence to a component instance. If their node is lost, the instance
-//! gets unavailable presence from them.
+//! Tracks which client sessions have sent presence to a component instance. If the node of such a
+//! session is lost, the server sends the instance unavailable presence on the session's behalf.
 //!
 //! Several processes of a component can serve the same domain: each is an instance.
 
@@ -11,13 +11,14 @@ use crate::xmpp::jid::{FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of addresses that are recorded for one instance. Further ones are not recorded.
-/// Then a user in a component's chat room may stay there after the user's node is lost. Unmeasured
-/// default: enough for a large conference service.
+/// Maximum number of pairs of session and recipient address that are recorded for one instance.
+/// Presence beyond the limit is not recorded, so its sender may remain in the component's chat room
+/// after the sender's node is lost. This is an unmeasured default, chosen to be enough for a large
+/// conference service.
 const ADDRESSES_MAX: usize = 100_000;
 
-/// The sessions that have sent available presence to a component instance, each with the addresses
-/// of the instance to which it has sent it.
+/// The sessions that have sent available presence to a component instance. For each session, it
+/// records the addresses to which the presence was sent.
 #[derive(Debug, Default)]
 pub(super) struct InstancePresence {
     recipients: BTreeMap<FullJid, BTreeSet<Jid>>,
@@ -25,7 +26,8 @@ pub(super) struct InstancePresence {
 }
 
 impl InstancePresence {
-    /// Records the presence in a stanza that is sent to the instance.
+    /// Updates the record for a stanza that is being sent to the instance. Available presence adds
+    /// an entry, and unavailable presence removes it. Other stanzas are ignored.
     pub(super) fn note(&mut self, stanza: &Bytes) {
         if !stanza.starts_with(b"<presence") {
             return;

@@ -1,9 +1,11 @@
-//! Requests that a component instance has received and not answered. If the instance disconnects,
-//! another one gets these requests.
+//! Tracks the IQ requests that a component instance has received but not yet answered. If the
+//! instance disconnects, these requests are sent to another instance.
 //!
-//! Several processes of a component can serve the same domain: each is an instance. The holder of a
-//! stanza's delivery token is responsible for the stanza, until a client, another node or a store
-//! has taken it over.
+//! Several processes of a component can serve the same domain. Each of them is called an instance.
+//!
+//! A request may come from another node of the cluster. That node keeps a copy, so that it can
+//! resend the request if this node is lost. It drops the copy when this node completes the
+//! request's delivery token.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hasher;
@@ -17,32 +19,35 @@ use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of unanswered requests that are kept for an instance. If there are more, the
-/// oldest are forgotten, and are lost if the instance disconnects. Unmeasured default: more than a
-/// busy component has in progress.
+/// Maximum number of unanswered requests that are tracked for one instance. Beyond that, the oldest
+/// requests are forgotten, so they are not resent if the instance disconnects. This is an
+/// unmeasured default, chosen to be more than a busy component has in progress.
 const REQUESTS_MAX: usize = 262_144;
 
-/// How long a request is kept. Unmeasured default: clients have given up by then, mostly after 30
-/// seconds.
+/// How long an unanswered request is tracked. This is an unmeasured default, chosen because most
+/// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long another node keeps a copy of each request that it has sent to a component of this node.
-/// If this node is lost in that time, the other node sends the request to another instance. After
-/// that time, it keeps copies of only the oldest unanswered requests ([`LONG_HELD_TOKENS_MAX`]).
-/// Unmeasured default: most requests are answered by then. A longer time would make
-/// acknowledgements larger, because they list all requests that the other node must keep.
+/// How long another node must keep its copy of an unanswered request. After this time, the
+/// request's delivery token is completed, so the copy is dropped. Only the oldest requests are
+/// exempt, up to [`LONG_HELD_TOKENS_MAX`] of them.
+///
+/// This is an unmeasured default: most requests are answered within this time. A longer time would
+/// make the acknowledgements between nodes larger, because they list every request whose copy must
+/// be kept.
 const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of unanswered requests that other nodes keep for longer than [`TOKEN_TIME_MAX`].
-/// The limit applies to all components of this node together. It is a quarter of the requests that
-/// one acknowledgement can list (`cluster/inbound`).
+/// Maximum number of unanswered requests whose copies other nodes keep for longer than
+/// [`TOKEN_TIME_MAX`]. All components on this node share the limit. An acknowledgement between
+/// nodes must list each such request, and the limit is a quarter of the room in that list
+/// (`cluster/inbound`).
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
 #[derive(Debug)]
 pub struct UnhandledStanza {
-    /// The serialised stanza. Empty: there is nothing to route again, and only the delivery token
-    /// must be ended.
+    /// The serialised stanza. If it is empty, there is nothing to reroute, and only the delivery
+    /// token remains to be completed.
     pub bytes: Bytes,
     /// The stanza's delivery token.
     pub token: DeliveryToken,
@@ -67,12 +72,12 @@ struct ComponentRequest {
     received_at: Instant,
 }
 
-/// What an answer takes over from its request, so that the request is answered exactly once,
-/// whichever node is lost in the meantime.
+/// The delivery state that an answer inherits from its request. It ensures that the requester
+/// receives exactly one answer, even if a node is lost in the meantime.
 #[derive(Debug, Default)]
 pub(super) struct AnswerContext {
-    /// The delivery token of the request. As long as the token has not ended, the node that has
-    /// sent the request sends it again if this node is lost.
+    /// The request's delivery token. If this node is lost before the token is completed, the node
+    /// that sent the request resends it.
     pub(super) token: DeliveryToken,
     /// The request's deduplication id. If the request is answered twice, both answers get this id,
     /// so that the second one can be recognised.
@@ -80,8 +85,8 @@ pub(super) struct AnswerContext {
 }
 
 impl ComponentRequests {
-    /// Records a request. If there are more than [`REQUESTS_MAX`], or if all of them together
-    /// exceed `bytes_max`, the oldest are forgotten.
+    /// Records a request. If the number of requests then exceeds [`REQUESTS_MAX`], or their total
+    /// size exceeds `bytes_max`, the oldest requests are forgotten.
     pub(super) fn insert(
         &mut self,
         key: u64,
@@ -113,7 +118,8 @@ impl ComponentRequests {
         }
     }
 
-    /// Removes a request that was answered or is routed again. `None`: the request is not recorded.
+    /// Removes a request that was answered or is being rerouted. Returns `None` if no request with
+    /// this key is recorded.
     pub(super) fn remove(&mut self, key: u64) -> Option<AnswerContext> {
         let request = self.requests.remove(&key)?;
         self.bytes = self.bytes.saturating_sub(request.original.len());
@@ -123,8 +129,8 @@ impl ComponentRequests {
         Some(request.answer_context)
     }
 
-    /// Forgets a request that was not answered. Its delivery token ends, because the instance has
-    /// received the request.
+    /// Forgets an unanswered request. Its delivery token is completed, because the instance did
+    /// receive the request.
     fn discard(&mut self, key: u64) {
         if let Some(answer_context) = self.remove(key) {
             answer_context.token.forwarded();
@@ -135,9 +141,11 @@ impl ComponentRequests {
         self.requests.get(&key).is_some_and(|request| request.sequence == sequence)
     }
 
-    /// Forgets the requests that are older than [`REQUEST_TIME_MAX`]. Ends the delivery tokens of
-    /// those older than [`TOKEN_TIME_MAX`], so that the nodes that have sent these requests need
-    /// not keep them any longer. The `held_max` oldest requests keep their tokens.
+    /// Forgets the requests that are older than [`REQUEST_TIME_MAX`].
+    ///
+    /// Also completes the delivery tokens of requests that are older than [`TOKEN_TIME_MAX`], so
+    /// that other nodes can drop their copies. The oldest `held_max` of these requests are exempt
+    /// and keep their tokens.
     pub(super) fn expire(&mut self, now: Instant, held_max: usize) {
         while let Some((key, sequence)) = self.order.front().copied() {
             let is_old = |request: &ComponentRequest| {
@@ -161,7 +169,8 @@ impl ComponentRequests {
                 break;
             }
             let token = &mut request.answer_context.token;
-            // no other node keeps the requests of this node's own clients, which mostly have no id
+            // a token without a deduplication id usually belongs to a client of this node, so no
+            // other node has a copy of the request
             if token.dedup_id() == 0 {
                 continue;
             }

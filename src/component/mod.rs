@@ -2,7 +2,7 @@
 //! `stream` serves it afterwards. `delivery` routes stanzas to the instances that `registry` lists
 //! and `balance` chooses. `delegation` and `privilege` let a component act for the server.
 //!
-//! This file has the listener: the data that all component connections share.
+//! This file defines the listener, which holds the state that all component connections share.
 
 mod affinity;
 pub mod balance;
@@ -51,7 +51,7 @@ use crate::xml::limits::Limits;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 
-/// The listener for components: the data that all their connections share.
+/// Handles incoming component connections, and holds the state that they all share.
 #[derive(Debug)]
 pub struct ComponentListener {
     config: Config,
@@ -66,9 +66,9 @@ pub struct ComponentListener {
 }
 
 impl ComponentListener {
-    /// Creates the data that all component connections share. The caller opens the listeners and
-    /// passes each connection to [`ConnectionHandler::serve`]. `local_domains` are the domains of
-    /// this server itself.
+    /// Creates the state that all component connections share. The caller opens the listening
+    /// sockets and passes each connection to [`ConnectionHandler::serve`]. `local_domains` are the
+    /// domains that the server itself serves.
     ///
     /// # Errors
     /// Only if the crypto provider lacks TLS 1.2 or 1.3.
@@ -98,8 +98,8 @@ impl ComponentListener {
         })
     }
 
-    /// The domain from which this server sends its own requests to components; `None`: this server
-    /// has no domain of its own.
+    /// Returns the domain from which this server sends its own requests to components, or `None` if
+    /// the server has no domain of its own.
     fn own_domain(&self) -> Option<&Domain> {
         self.negotiation_settings.local_domains.first()
     }

@@ -33,13 +33,13 @@ pub struct ComponentSecret(Zeroizing<String>);
 /// Settings for the negotiation of components' streams, the same for all components.
 #[derive(Debug)]
 pub struct ComponentStreamSettings {
-    /// The domains that this server serves itself. The first one is the `from` of stream errors
-    /// that are sent before a component's header was accepted.
+    /// The domains that this server serves itself. If a stream fails before the component's header
+    /// is accepted, the server uses the first of these domains as the `from` of its own header.
     pub local_domains: Vec<Domain>,
     /// The secrets of each component domain. A component may use any secret of its domain.
     pub secrets: BTreeMap<Domain, Vec<ComponentSecret>>,
-    /// Maximum size of a stanza in bytes. It is announced in the stream features (XEP-0478), which
-    /// only components with a `version` in their header get.
+    /// Maximum size of a stanza in bytes. It is announced in the stream features (XEP-0478). The
+    /// server sends stream features only if the component's header has a `version`.
     pub stanza_bytes_max: usize,
 }
 
@@ -58,8 +58,8 @@ pub enum ComponentStreamEvent<'a> {
 pub enum ComponentStreamAction {
     /// Write these bytes.
     Send(Bytes),
-    /// The component's proof was wrong. Log this, and wait before the next action, so that secrets
-    /// cannot be tried quickly.
+    /// The component's handshake was wrong. Log this, and wait before the next action, to slow down
+    /// attempts to guess the secret.
     WrongProof,
     /// Write these bytes, then close the stream.
     Close(Bytes, StreamError),
@@ -90,7 +90,7 @@ pub struct ComponentStreamMachine {
 enum State {
     /// Expects the stream header.
     ExpectHeader,
-    /// Expects the proof of this component, for the stream with this id.
+    /// Expects the component's `<handshake/>`. The string is the stream id.
     ExpectProof(EstablishedComponentStream, String),
     /// No more input is processed.
     Over,
@@ -130,8 +130,9 @@ impl ComponentStreamMachine {
         Self { settings, state: State::ExpectHeader }
     }
 
-    /// Processes one event and appends the resulting actions to `out`. The caller carries them out
-    /// before the next event. `random` makes stream ids, and must be unpredictable.
+    /// Processes one event and appends the resulting actions to `out`. The caller must carry them
+    /// out before it passes the next event. `random` is used to generate stream ids, and must be
+    /// unpredictable.
     pub fn handle(
         &mut self,
         event: ComponentStreamEvent<'_>,
@@ -165,7 +166,8 @@ impl ComponentStreamMachine {
         self.closing_bytes(!matches!(state, State::ExpectHeader), error, random)
     }
 
-    /// The last bytes to write: the error, after a header if none was sent (RFC 6120 §4.9.1.2).
+    /// Returns the last bytes to write on a failed stream: the stream error, preceded by a stream
+    /// header if the server has not sent one yet (RFC 6120 §4.9.1.2).
     fn closing_bytes(
         &self,
         has_header: bool,

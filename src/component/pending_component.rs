@@ -1,5 +1,5 @@
-//! Negotiation of a component's connection, from the accepted socket to the routing table. The
-//! protocol is in `component::negotiation`.
+//! Drives a component's connection from the moment it is accepted until the component is
+//! authenticated and registered for routing. The protocol itself is in `component::negotiation`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,8 +36,8 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 
-/// Delay before a component with a wrong secret gets the error. Unmeasured default; components with
-/// the right secret are not delayed.
+/// How long the server waits before it sends the error to a component with a wrong secret.
+/// Components with the right secret are not delayed. This is an unmeasured default.
 const WRONG_SECRET_DELAY: Duration = Duration::from_secs(1);
 
 /// The connection of a component during its negotiation.
@@ -82,8 +82,8 @@ impl PendingComponent {
         }
     }
 
-    /// Negotiates within the configured time limit, and returns the component's stream and its
-    /// connection. `None`: the negotiation failed, and the connection is closed.
+    /// Runs the negotiation, within the configured time limit. On success, returns the component's
+    /// stream and its connection. On failure, closes the connection and returns `None`.
     pub(super) async fn run(
         mut self,
         tcp: TcpStream,
@@ -124,8 +124,8 @@ impl PendingComponent {
         None
     }
 
-    /// Closes the connection with this error. A listener with direct TLS closes it without the
-    /// error, which could be sent only after a TLS handshake.
+    /// Sends a stream error and closes the connection. With direct TLS, the connection is closed
+    /// without the error, because sending it would require a TLS handshake first.
     pub(super) async fn refuse_connection(mut self, tcp: TcpStream, error: StreamError) {
         if self.tls_mode == ListenerTlsMode::DirectTls {
             return;
@@ -136,9 +136,9 @@ impl PendingComponent {
         self.close(connection, ComponentNegotiationFailure::Refused).await;
     }
 
-    /// Registers the stream on all nodes as an instance of the component: one of the streams that
-    /// serve it. The component receives the answer to its handshake only after this, so that its
-    /// first requests can be answered.
+    /// Registers the authenticated stream with the cluster, as one of the streams that serve the
+    /// component's domain. The answer to the handshake is written only after the registration, so
+    /// that answers to the component's first requests can be routed back to it.
     fn register(mut self, established: EstablishedComponentStream) -> ComponentStream {
         let EstablishedComponentStream { domain, instance: name } = established;
         let component = self.listener.config.domains.get(&domain);
@@ -173,8 +173,8 @@ impl PendingComponent {
         }
     }
 
-    /// Queues the answer to the handshake, and then the messages that announce what the component
-    /// may do.
+    /// Queues the answer to the handshake, followed by the messages that tell the component its
+    /// privileges and delegated namespaces.
     fn welcome(&self, domain: &Domain, component: Option<&Component>) {
         let own_domain = self.listener.own_domain();
         let announcements = component.into_iter().flat_map(|component| {

@@ -1,9 +1,10 @@
-//! Sends presence to the components that the configuration allows to see it (XEP-0356 §7). If a
-//! component has several instances, one of them is responsible for each session: it gets all
-//! broadcast presence of the session. An instance that becomes responsible for an available session
-//! gets the session's current presence.
+//! Sends presence to observers, which are the components that the configuration allows to see it
+//! (XEP-0356 §7).
 //!
-//! Several processes of a component can serve the same domain: each is an instance.
+//! Several processes of a component can serve the same domain. Each of them is called an instance.
+//! Each client session has one responsible instance, which receives all of the session's broadcast
+//! presence. When an instance becomes responsible for an available session, it is sent the
+//! session's current presence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,9 @@ use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Number of sessions whose presence a new instance gets between two pauses. Unmeasured default:
-/// with the pauses, 5,000 a second from each node, far below what fills an outbox.
+/// The presence of many sessions is sent to a new instance in batches of this size, with a pause
+/// after each batch. This is an unmeasured default. It allows 5,000 stanzas per second from each
+/// node, far too few to fill the instance's outgoing queue.
 const PRESENCE_BATCH_MAX: usize = 500;
 
 /// Pause after each batch of [`PRESENCE_BATCH_MAX`] sessions.
@@ -39,9 +41,10 @@ impl ComponentService {
         }
     }
 
-    /// Sends broadcast presence that `account` has got from a contact on another server to the
-    /// components that also receive the presence of contacts ([`PresencePermission::Roster`]).
-    /// Presence from accounts of this server is sent by their own nodes.
+    /// Forwards broadcast presence that `account` received from a contact on another server. It
+    /// goes to the observers that may see the presence of contacts
+    /// ([`PresencePermission::Roster`]). Presence from accounts of this server is ignored here,
+    /// because the sender's node forwards it.
     pub(super) fn send_contact_presence_to_observers(&self, account: &Jid, presence: &Stanza) {
         let Some(from) = presence.from.as_ref().filter(|from| !self.modules.serves(from.domain()))
         else {
@@ -73,9 +76,9 @@ impl ComponentService {
         }
     }
 
-    /// Handles component instances that have connected or disconnected, or that an operator drains.
-    /// If a session of this node has got another responsible instance by this, that instance gets
-    /// the session's presence.
+    /// Handles instances that have connected or disconnected, or that an operator is draining. If
+    /// such a change makes a different instance responsible for a session on this node, sends the
+    /// session's presence to that instance.
     pub(super) fn handle_observer_rows(&self, changes: &[RowChange]) {
         for (domain, _) in self.components.presence_observers() {
             for change in changes {
@@ -92,10 +95,12 @@ impl ComponentService {
         }
     }
 
-    /// Sends the component instances on another node the presence of this node's sessions for which
-    /// they are responsible. Called when one of the two nodes sees the other for the first time or
-    /// again. Before that, instances on other nodes were responsible for the sessions, or the
-    /// instances on that node were told that the sessions are unavailable.
+    /// Sends each instance on `node` the presence of the local sessions for which it is
+    /// responsible.
+    ///
+    /// Called when one of the two nodes sees the other for the first time, or again after losing
+    /// contact. The instances on `node` lack this presence: either other instances were responsible
+    /// until now, or the sessions were reported as unavailable.
     pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
@@ -103,9 +108,11 @@ impl ComponentService {
         }
     }
 
-    /// Sends the presence of those sessions of this node that have got another responsible
-    /// instance, or their first one, by a change of the instances. Before the change, the instances
-    /// were `former` and those of the present ones for which `is_unchanged` returns true.
+    /// Sends the presence of each local session whose responsible instance has changed, including
+    /// sessions that had none before.
+    ///
+    /// The arguments describe the set of instances before the change. That set consists of
+    /// `former`, plus each current instance for which `is_unchanged` returns true.
     fn send_moved_presence(
         &self,
         domain: &Domain,
@@ -127,9 +134,9 @@ impl ComponentService {
         self.send_session_presence(domain, Box::new(has_moved));
     }
 
-    /// Sends the presence of all sessions of this node to all components that receive presence.
-    /// Called after a node was lost: instances may have been lost with it, and it is unknown for
-    /// which sessions they were responsible.
+    /// Sends the presence of every session on this node to all observers. Called after a node was
+    /// lost, because instances may have been lost with that node, and this node cannot tell which
+    /// sessions they were responsible for.
     pub(super) fn send_all_presence_to_observers(&self) {
         for (domain, _) in self.components.presence_observers() {
             self.send_session_presence(domain, Box::new(|_| true));

@@ -68,10 +68,11 @@ impl PrivilegeAccess {
 }
 
 impl Privileges {
-    /// The message that announces the privileges to a component when it connects. `None`: the
-    /// component has no privileges. `to`: the component's domain. `own_domain`: the domain of this
-    /// server that sends the message; `None`: this server has no domain of its own, and the message
-    /// has no sender.
+    /// Builds the message that tells a component its privileges when it connects. Returns `None` if
+    /// the component has no privileges.
+    ///
+    /// The message goes from the server's `own_domain` to the component's domain `to`. If the
+    /// server has no domain of its own, the message has no `from`.
     pub(super) fn announcement(&self, own_domain: Option<&Domain>, to: &Domain) -> Option<Stanza> {
         if *self == Self::default() {
             return None;
@@ -111,15 +112,15 @@ impl Privileges {
 enum PrivilegedAction {
     /// Send this message on behalf of an account.
     SendMessage(Stanza),
-    /// Send this request on behalf of an account; `true`: the component gets the answer wrapped in
-    /// a `<privilege/>` element.
+    /// Send this request on behalf of an account. If the flag is `true`, the answer to the
+    /// component is wrapped in a `<privilege/>` element.
     SendRequest(Stanza, bool),
     /// The action is not allowed, or its content is invalid.
     Refused(StanzaCondition),
 }
 
-/// Carries out the privileged action that a component's stanza requests. If it requests none,
-/// returns the stanza, which the caller then routes.
+/// Carries out the privileged action that a component's stanza requests. If the stanza is an
+/// ordinary one, returns it for the caller to route.
 pub(super) fn perform_privileged_action(
     listener: &Arc<ComponentListener>,
     instance: &Arc<ComponentInstance>,
@@ -155,7 +156,7 @@ pub(super) fn perform_privileged_action(
     None
 }
 
-/// The privileged action that a stanza requests; `None`: it does not request one.
+/// Returns the privileged action that a stanza requests, or `None` for an ordinary stanza.
 fn privileged_action(
     privileges: &Privileges,
     stanza: &Stanza,
@@ -222,8 +223,9 @@ fn privileged_message(message: Stanza, is_local_domain: impl Fn(&str) -> bool) -
     }
 }
 
-/// Makes the answer that the component gets to its privileged `request`. `answer`: the answer as it
-/// arrived for the account. `is_wrapped`: the component gets it inside a `<privilege/>` element.
+/// Builds the reply to a component's privileged `request`. `answer` is the answer that was
+/// addressed to the account on whose behalf the component acted. If `is_wrapped` is true, the reply
+/// carries `answer` inside a `<privilege/>` element.
 fn privileged_answer(request: &Stanza, answer: Stanza, is_wrapped: bool) -> Stanza {
     let (from, to, id) = (request.to.clone(), request.from.clone(), request.id.clone());
     if !is_wrapped {

@@ -1,8 +1,8 @@
 //! Requests that a privileged component makes in the name of an account (XEP-0356 §4, §6). The
 //! server answers such a request as if the account had made it.
 //!
-//! Each account has a home node, which makes all changes of the account, one after the other in the
-//! account queue.
+//! Each account has a home node, which makes all changes to the account. The changes run one at a
+//! time, in a queue for that account (the account queue).
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Topic number of the requests by which a node passes a component's request to the account's home
-/// node.
+/// Identifies the type of cluster request with which a node forwards a component's IQ to the
+/// account's home node.
 pub(super) const TOPIC: u8 = 18;
 
-/// How long the account's home node may take to answer. Unmeasured default: longer than a change
-/// waits for other nodes.
+/// How long this node waits for the account's home node to answer. This is an unmeasured default,
+/// chosen to be longer than the home node itself waits for other nodes when it makes a change.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl ComponentService {
-    /// Answers a request that a component makes in the name of an account of this server. A request
-    /// that changes the account is handled on the account's home node. `None`: the stanza cannot be
-    /// answered, for example because it has no `from`.
+    /// Answers a request that a component makes on behalf of an account of this server. A request
+    /// that changes the account is handled on the account's home node. Returns `None` if the stanza
+    /// cannot be answered, for example because it has no `from`.
     pub async fn answer_privileged_iq(&self, request: Stanza) -> Option<Stanza> {
         let account = request.from.as_ref().map(|from| from.bare())?;
         if !self.modules.serves(account.domain())
@@ -54,7 +54,8 @@ impl ComponentService {
         }
     }
 
-    /// Answers a request that another node has sent to this node as the account's home node.
+    /// Answers a component's request that another node has forwarded here, because this node is the
+    /// account's home node.
     pub(super) fn handle_privileged_iq_request(&self, node_request: NodeRequest) {
         let Ok(request) = Stanza::parse_bytes(node_request.body.clone()) else {
             return warn!("cannot parse a request from another node");

@@ -1,9 +1,10 @@
-//! The component instances that are connected to this node, and the choice of the instance that
-//! gets a stanza, from those of all nodes.
+//! Registry of the component instances that are connected to this node. It also provides the means
+//! to choose, among the instances on all nodes, the one that receives a stanza.
 //!
 //! `delivery` delivers stanzas to the instances.
 //!
-//! Several processes of a component can serve the same domain: each is an instance.
+//! Several processes of a component can serve the same domain. Each of them is called an instance.
+//! The component table is replicated to all nodes, and lists the instances of the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -33,16 +34,16 @@ use crate::util::unix_time::micros;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 
-/// The lowest number of a component instance. Sessions are numbered from 1 at each start of the
-/// node, so none of them reaches this number.
+/// The lowest number that is assigned to a component instance. It keeps these numbers apart from
+/// those of client sessions, which start at 1 whenever the node starts and never get this high.
 const FIRST_NUMBER: InstanceNumber = 1 << 56;
 
 /// A component instance that is connecting.
 #[derive(Debug)]
 pub struct ConnectingInstance {
-    /// The domains that the instance serves; the first is the one that it has asked for.
+    /// The domains that the instance serves. The first is the one in its stream header.
     pub domains: Vec<Domain>,
-    /// The name that the instance has given itself; `None`: the server generates a name.
+    /// The name that the instance chose for itself. If it is `None`, the server generates a name.
     pub name: Option<Box<str>>,
     /// The address that the instance connects from.
     pub address: SocketAddr,
@@ -53,7 +54,7 @@ pub struct ConnectingInstance {
 /// Configuration of one component domain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ComponentRules {
-    /// Domains from which stanzas are accepted; empty: all.
+    /// The domains that may send stanzas to the component. If the set is empty, all domains may.
     pub reachable_from: BTreeSet<Domain>,
     /// Weights of instances by name. An instance that is not listed has weight 1.
     pub weights: BTreeMap<String, u8>,
@@ -84,7 +85,7 @@ pub struct Components {
     instances: DashMap<InstanceNumber, Arc<ComponentInstance>>,
     /// Stanzas for instances of this node that have just disconnected.
     pub(super) late_stanzas: LateComponentStanzas,
-    /// Keeps stanzas in order when they go to other instances than before.
+    /// Keeps a sender's stanzas in order when the instance that receives them changes.
     pub(super) flows: Arc<ComponentFlows>,
     next_number: AtomicU64,
     rules: BTreeMap<Box<str>, ComponentRules>,
@@ -95,16 +96,16 @@ pub struct Components {
     presence_observers: Vec<(Domain, PresencePermission)>,
     /// Secret that authenticates the ids of delegated requests (XEP-0355); the same on all nodes.
     secret: Arc<ClusterSecret>,
-    /// For each domain, the distribution of stanzas among its instances, and the version of the
-    /// component table from which it was computed. If the table has changed since, it is computed
-    /// again at the next use.
+    /// Caches, for each domain, how stanzas are distributed among its instances. Each entry records
+    /// the version of the component table that it was computed from, and is recomputed on the next
+    /// use if the table has changed.
     balances: DashMap<Box<str>, (TableVersion, Arc<Balance>)>,
     /// Held while an instance gets its name, so that no two instances get the same one.
     naming_lock: Mutex<()>,
 }
 
 impl Components {
-    /// The configured components, without any instance yet.
+    /// Creates a registry for the configured components. It has no instances yet.
     pub fn new(
         cluster: Arc<Cluster>,
         rules: BTreeMap<Domain, ComponentRules>,
@@ -136,9 +137,9 @@ impl Components {
         }
     }
 
-    /// Registers an instance, and publishes it to all nodes. Closes an earlier instance of this
-    /// node that has the same name. Returns the new instance, and the stanzas that the earlier one
-    /// has not handled.
+    /// Registers an instance and announces it to all nodes. If an older instance on this node has
+    /// the same name, the older one is closed. Returns the new instance, and the stanzas that the
+    /// older one left unhandled.
     pub fn register(
         &self,
         connecting: ConnectingInstance,
@@ -151,8 +152,8 @@ impl Components {
             .flat_map(|domain| self.cluster.tables().components.find(domain.as_str()))
             .filter(|entry| entry.row.instance == name)
             .collect();
-        // later than all duplicates, even if the clocks of nodes differ: the latest instance keeps
-        // the name
+        // the newest instance keeps the name, so this one must count as newer than all others with
+        // its name, even if the clocks of the nodes differ
         let latest = duplicates.iter().map(|duplicate| duplicate.row.since.saturating_add(1)).max();
         let since = micros(SystemTime::now()).max(latest.unwrap_or(0));
         let mut unhandled = Vec::new();
@@ -198,7 +199,8 @@ impl Components {
     /// Publishes the current state of an instance to all nodes.
     pub fn publish(&self, instance: &ComponentInstance) {
         for (number, row) in instance.rows() {
-            // the entry is locked meanwhile, so that `release` removes the row afterwards
+            // the entry stays locked during the write, so a concurrent `release` removes the row
+            // only afterwards
             if let Some(_registered) = self.instances.get(&number) {
                 self.cluster.put_row(number, EphemeralRow::Component(row));
             }
@@ -234,8 +236,8 @@ impl Components {
         self.rules.get(domain)
     }
 
-    /// The component that answers requests in a namespace instead of the server. `None`: the server
-    /// answers them itself.
+    /// Returns the component to which requests in the namespace `ns` are delegated, or `None` if
+    /// the server answers them itself.
     pub fn delegate(&self, ns: &str) -> Option<&Domain> {
         self.delegation.get(ns)
     }
@@ -250,8 +252,8 @@ impl Components {
         self.secret.secret()
     }
 
-    /// The current distribution of a domain's stanzas among its instances; `None`: there are no
-    /// instances.
+    /// Returns how a domain's stanzas are currently distributed among its instances, or `None` if
+    /// the domain has no instances.
     pub fn balance(&self, domain: &str) -> Option<Arc<Balance>> {
         let table = &self.cluster.tables().components;
         let version = table.version();
@@ -282,9 +284,9 @@ impl Components {
         found.next().map(|(_, policy)| policy.clone()).unwrap_or_default()
     }
 
-    /// Handles changed rows of the component table: closes each instance of this node whose name a
-    /// newer instance on another node has taken. Returns the stanzas that the closed instances have
-    /// not handled.
+    /// Checks changed rows of the component table for name conflicts. If a newer instance on
+    /// another node has the same name as an instance on this node, closes the older one. Returns
+    /// the stanzas that the closed instances left unhandled.
     pub fn check_changes(&self, changes: &[RowChange]) -> Vec<UnhandledStanza> {
         let mut unhandled = Vec::new();
         for change in changes {
@@ -297,9 +299,9 @@ impl Components {
         unhandled
     }
 
-    /// Closes each instance of this node whose name a newer instance has. Called when other nodes
-    /// become visible again, because they may have such instances. Returns the stanzas that the
-    /// closed instances have not handled.
+    /// Closes every instance on this node that has the same name as a newer instance. Returns the
+    /// stanzas that the closed instances left unhandled. Called when other nodes become reachable
+    /// again, because newer instances may have connected there.
     pub fn close_all_conflicting(&self) -> Vec<UnhandledStanza> {
         let mut unhandled = Vec::new();
         for instance in self.local_instances() {
@@ -310,9 +312,9 @@ impl Components {
         unhandled
     }
 
-    /// Closes this node's instances that serve `domain` under this name, except the newest such
-    /// instance in the whole cluster. Returns the stanzas that the closed instances have not
-    /// handled.
+    /// Resolves a conflict between instances of `domain` that share `name`. The newest one in the
+    /// cluster is kept, and any others on this node are closed. Returns the stanzas that the closed
+    /// instances left unhandled.
     fn close_conflicting(&self, domain: &str, name: &str) -> Vec<UnhandledStanza> {
         let entries = self.cluster.tables().components.find(domain);
         let duplicates = || entries.iter().filter(|entry| &*entry.row.instance == name);
@@ -335,8 +337,8 @@ impl Components {
         domains.first().and_then(|domain| self.rules(domain.as_str()))
     }
 
-    /// Generates an instance name: the node's name and the lowest free number. So an instance that
-    /// reconnects to the same node gets its name again.
+    /// Generates an instance name from the node's name and the lowest unused number. An instance
+    /// that reconnects to the same node therefore normally gets its old name back.
     fn free_name(&self, domains: &[Domain]) -> Box<str> {
         let node = &self.cluster.me().name;
         let used_names: BTreeSet<Box<str>> = domains

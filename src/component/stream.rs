@@ -42,10 +42,10 @@ pub(super) struct ComponentStream {
     pub(super) framer: Framer,
     /// Whether the `from` of each stanza must have one of the component's own domains.
     pub(super) checks_from: bool,
-    /// Counts the component's stanzas for its rate limit; `None`: there is no limit.
+    /// Counts the component's stanzas for its rate limit. `None` if there is no limit.
     pub(super) rate_meter: Option<TrafficMeter>,
-    /// Latest subscription stanzas on this stream. Other presence stanzas between the same accounts
-    /// are processed after them.
+    /// The most recent subscription stanzas from this stream. They are remembered so that later
+    /// presence between the same two addresses does not overtake them.
     pub(super) recent_subscriptions: RecentSubscriptions,
     /// Flow control: slows the stream while its recipients' queues are full.
     pub(super) flow_control: DomainFlowControl,
@@ -59,14 +59,14 @@ enum ComponentStreamEnd {
     Failed(StreamError),
     /// The server has ended the stream. Its last bytes are written already, or in the outbox.
     Written,
-    /// This node is stopping. Stanzas are accepted until the component closes its stream.
+    /// This node is stopping. It still accepts stanzas until the component closes its stream.
     NodeStopping,
     /// The connection failed.
     Lost(io::Error),
 }
 
-/// If the stream's task panics, removes the instance from the routing table and routes its
-/// undelivered stanzas again.
+/// A guard that cleans up if the stream's task panics: it removes the instance from the routing
+/// table and reroutes the instance's undelivered stanzas.
 struct ComponentStreamGuard(
     Arc<ComponentListener>,
     Arc<ComponentInstance>,
@@ -87,7 +87,7 @@ impl Drop for ComponentStreamGuard {
 }
 
 impl ComponentStream {
-    /// Serves the stream until it ends, and routes undelivered stanzas again.
+    /// Serves the stream until it ends, and then reroutes the stanzas that were not delivered.
     pub(super) async fn run(
         mut self,
         mut connection: StreamConnection<InstanceToken>,
@@ -96,13 +96,14 @@ impl ComponentStream {
         let (listener, instance) = (Arc::clone(&self.listener), Arc::clone(&self.instance));
         let _guard = ComponentStreamGuard(listener, instance, Arc::clone(&self.outbox));
         let end = self.process_events(&mut connection, &mut drain).await;
-        // from here on, no stanzas are planned for this instance
+        // from here on, routing no longer chooses this instance
         self.listener.components.release(&self.instance);
         let is_stopping = matches!(end, ComponentStreamEnd::NodeStopping);
         if matches!(end, ComponentStreamEnd::NodeStopping | ComponentStreamEnd::Written)
             && !self.instance.has_overflowed()
         {
-            // what the instance has received is still answered, or is being routed again already
+            // the instance will still answer its earlier stanzas, or they are already being
+            // rerouted
             self.listener.service.route_late_stanzas(&self.instance);
         }
         match end {
@@ -143,7 +144,8 @@ impl ComponentStream {
         // the first tick is immediate
         let mut refresh = interval(disco_info::REFRESH_INTERVAL);
         loop {
-            // also those that arrived together with the handshake, or that the rate limit held back
+            // this includes stanzas that arrived with the handshake, or that the rate limit held
+            // back
             let rate_limited_until = match self.process_stanzas(connection) {
                 Ok(rate_limited_until) => rate_limited_until,
                 Err(end) => return end,
@@ -175,15 +177,16 @@ impl ComponentStream {
         }
     }
 
-    /// A timer that ends when the stream may be read again; `None`: it may be read now.
-    /// `rate_limited_until` is the result of [`Self::process_stanzas`].
+    /// Returns a timer that fires when reading from the stream may resume, or `None` if the stream
+    /// may be read now. `rate_limited_until` is the result of [`Self::process_stanzas`].
     fn read_pause(&self, rate_limited_until: Option<Instant>) -> ReadPause {
         let slowed = self.flow_control.slowed_until(self.listener.router.congestion());
         let until = slowed.max(self.flow_control.backpressure_until()).max(rate_limited_until);
         until.map(|until| Box::pin(sleep_until(until.into())))
     }
 
-    /// Until when the rate limit holds back further stanzas; `None`: it holds back none.
+    /// Returns the time at which the rate limit allows the next stanza, or `None` if it allows one
+    /// now.
     fn rate_limited_until(&self) -> Option<Instant> {
         self.rate_meter.as_ref()?.next_allowed_at(Instant::now())
     }
@@ -195,8 +198,9 @@ impl ComponentStream {
         self.listener.config.domains.get(domain)
     }
 
-    /// Handles a stanza that answers a service discovery request of this server. Returns whether
-    /// the component's name or features have changed; `None`: the stanza is not such an answer.
+    /// Handles the component's answer to a service discovery request from this server. Returns
+    /// whether the component's name or features have changed, or `None` if the stanza is not such
+    /// an answer.
     fn handle_disco_answer(&self, stanza: &Stanza) -> Option<bool> {
         let own_domain = self.listener.own_domain();
         disco_info::handle_answer(&self.instance, own_domain, stanza).or_else(|| {
@@ -209,8 +213,8 @@ impl ComponentStream {
         })
     }
 
-    /// Accepts the stanzas that still arrive after this node has ended its own stream because it is
-    /// stopping. Returns when the component closes its stream.
+    /// Keeps processing the component's stanzas until the component closes its stream. Used during
+    /// shutdown, after this node has closed its own side of the stream.
     async fn read_until_close(&mut self, connection: &mut StreamConnection<InstanceToken>) {
         while self.process_stanzas(connection).is_ok() {
             match connection.read().await {
@@ -222,9 +226,9 @@ impl ComponentStream {
         }
     }
 
-    /// Processes the complete stanzas that were read. If the rate limit holds some of them back,
-    /// returns when they may be processed; until then, the stream must not be read. `None`: all
-    /// were processed.
+    /// Processes the complete stanzas in the read buffer. Returns `None` if all were processed. If
+    /// the rate limit stops the processing, returns the time at which it may resume. The stream
+    /// must not be read before that time.
     fn process_stanzas(
         &mut self,
         connection: &mut StreamConnection<InstanceToken>,

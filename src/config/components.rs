@@ -129,7 +129,8 @@ pub(super) fn secret_files(config: &mut Config) -> impl Iterator<Item = &mut Pat
     config.component.domains.values_mut().filter_map(|component| component.secret_file.as_mut())
 }
 
-/// The domains of all components, which must be equal on all nodes. Nodes compare a hash of them.
+/// Returns the domains of all components. They must be the same on every node, which nodes check by
+/// comparing a hash.
 pub(super) fn component_domains(config: &Config) -> BTreeSet<&Domain> {
     config.component.all_domains().map(|(domain, _)| domain).collect()
 }

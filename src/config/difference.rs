@@ -8,8 +8,9 @@ use crate::config::Config;
 use crate::features::config::Setting as _;
 use crate::units::SecretText;
 
-/// Returns the keys whose values differ between two configurations, each with its section, in
-/// alphabetical order. If secrets differ, the last entry is `a secret`.
+/// Returns the keys whose values differ between two configurations, in alphabetical order. Each key
+/// has the form `section.key`. If any secret differs, the text `a secret` is added as the last
+/// entry.
 pub fn differing_keys(one: &Config, other: &Config) -> Vec<String> {
     let table = |config: &Config| Table::try_from(config).unwrap_or_default();
     let mut keys = Vec::new();
@@ -21,8 +22,9 @@ pub fn differing_keys(one: &Config, other: &Config) -> Vec<String> {
     keys
 }
 
-/// The secrets that are in the configuration itself and not in a file. Each comes with the domain
-/// of its component, or with the host of its STUN or TURN server.
+/// Returns the secrets that are written directly in the configuration, rather than in separate
+/// files. Each is paired with a name: the domain of the component, or the host of the STUN or TURN
+/// server, that uses the secret.
 fn secrets(config: &Config) -> Vec<(&str, Option<&SecretText>)> {
     let components = config.component.domains.iter();
     let components =

@@ -1,11 +1,13 @@
-//! Finds listeners with the same port. With such a configuration, the node could not start.
+//! Finds listeners that are configured with the same port, which would prevent the node from
+//! starting.
 
 use std::net::SocketAddr;
 
 use crate::config::Config;
 use crate::net::listen_address::overlap;
 
-/// All TCP listeners that a node with this configuration opens, each with its key.
+/// Returns the addresses of all TCP listeners that this configuration opens, each with the
+/// configuration key that sets it.
 fn configured_listeners(config: &Config) -> Vec<(&'static str, SocketAddr)> {
     let (c2s, web, admin) = (&config.c2s, &config.c2s.websocket, &config.admin);
     let (s2s, component) = (&config.s2s, &config.component);

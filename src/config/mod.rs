@@ -128,8 +128,8 @@ pub struct ServerSection {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogSection {
-    /// `error`, `warn`, `info`, `debug` or `trace`, also for single modules:
-    /// `info,jabiru::cluster=debug`.
+    /// The log level: `error`, `warn`, `info`, `debug` or `trace`. Individual modules can have
+    /// their own level, as in `info,jabiru::cluster=debug`.
     pub level: String,
     /// Text or JSON.
     pub format: LogFormat,
@@ -154,14 +154,15 @@ pub struct SaslSection {
     pub mechanisms: Vec<Mechanism>,
     /// How many times a new password is hashed (RFC 7677 §4: at least 4096).
     pub iterations: Iterations,
-    /// Whether accounts also get keys for SCRAM-SHA-512 while `mechanisms` does not contain it. So
-    /// the mechanism can be offered later, when most accounts have keys for it.
+    /// Whether to store SCRAM-SHA-512 keys for accounts even though `mechanisms` does not list that
+    /// mechanism. This lets an operator enable the mechanism later, once most accounts have the
+    /// keys.
     pub prepare_scram_sha_512: bool,
 }
 
 impl SaslSection {
-    /// Whether new accounts and new passwords get keys for SCRAM-SHA-512: if the mechanism is
-    /// offered, or is to be offered later.
+    /// Whether SCRAM-SHA-512 keys are stored for new accounts and new passwords. This is the case
+    /// if the mechanism is offered, or if `prepare_scram_sha_512` is set.
     pub fn has_sha512_keys(&self) -> bool {
         self.prepare_scram_sha_512 || self.mechanisms.iter().copied().any(is_sha512)
     }
@@ -195,11 +196,12 @@ impl Default for SaslSection {
 
 impl Config {
     /// Reads `files`, the variables in `environment`, and `flags` (`section.key=value`), in this
-    /// order; later values override earlier ones. Relative paths start at the folder of the last
-    /// file.
+    /// order. Later values override earlier ones. Relative paths are resolved against the directory
+    /// of the last file.
     ///
     /// # Errors
-    /// The first mistake in the syntax or type of a value, or else all values that are not allowed.
+    /// If a value has the wrong syntax or type, returns only the first such error. Otherwise
+    /// returns an error for each value that is not allowed.
     pub fn load(
         files: &[PathBuf],
         environment: impl IntoIterator<Item = (String, String)>,
@@ -252,8 +254,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Warnings about unsafe values, and about values that are too high, so that the server uses
-    /// lower ones instead. The server starts nevertheless.
+    /// Returns warnings about values that are unsafe, and about values that are too high and that
+    /// the server therefore caps. These warnings do not prevent the server from starting.
     pub fn warnings(&self) -> Vec<String> {
         bounds::limit_warnings(self)
     }
@@ -308,7 +310,8 @@ impl Config {
         self.server.domains.iter().filter_map(|text| Domain::parse(text).ok()).collect()
     }
 
-    /// Mistakes that are not found by parsing single values, each with its key.
+    /// Returns the errors that parsing alone does not detect, such as conflicts between settings.
+    /// Each is a configuration key and a message.
     fn faults(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
         let mut faults = Vec::new();
         if self.server.domains.is_empty() {
@@ -402,7 +405,7 @@ impl Config {
         faults.into_iter()
     }
 
-    /// Makes relative paths absolute: they begin at `folder`.
+    /// Resolves the relative paths in the configuration against `folder`.
     fn resolve_paths(&mut self, folder: &Path) {
         let paths =
             [&mut self.server.data_dir, &mut self.cluster.cookie_file, &mut self.admin.socket];

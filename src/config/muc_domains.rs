@@ -1,5 +1,5 @@
-//! The domains of chat rooms: those in `[muc] domains`, or by default `conference.` before each
-//! domain in `[server] domains`. A default domain that belongs to a component is omitted.
+//! The domains of chat rooms. They are set by `[muc] domains`. By default, they are the domains in
+//! `[server] domains` with the prefix `conference.`, except for any that a component uses.
 
 use std::collections::BTreeSet;
 

@@ -12,9 +12,9 @@ use crate::units::utf8;
 pub struct ConfigError {
     /// The file, environment variable or flag that contains the error.
     pub source_name: String,
-    /// The line in the file; `None`: the line is unknown, or the error is not in a file.
+    /// The line in the file. `None` if the line is unknown, or if the error is not in a file.
     pub line: Option<usize>,
-    /// The key, with its section; `None`: the error belongs to no key.
+    /// The key, in the form `section.key`. `None` if the error does not concern a particular key.
     pub key: Option<String>,
     /// What is wrong, and what is allowed.
     pub message: String,
@@ -44,8 +44,8 @@ pub(super) struct ConfigSourceText {
 }
 
 impl ConfigSourceText {
-    /// The number of the line that contains the byte `offset`; `None`: the text does not come from
-    /// a file.
+    /// Returns the number of the line that contains the byte at `offset`, or `None` if the text
+    /// does not come from a file.
     fn line_at(&self, offset: usize) -> Option<usize> {
         self.is_file.then(|| line_of(&self.text, offset))
     }
@@ -93,8 +93,8 @@ pub(super) fn key_as_toml(key: &str, value: &str) -> String {
     }
 }
 
-/// Adds the keys of `overrides` to `keys`. If both have a key, tables are merged, and other values
-/// are replaced.
+/// Merges `overrides` into `keys`. If a key exists in both and both values are tables, they are
+/// merged recursively. Otherwise the value from `overrides` wins.
 pub(super) fn merge(keys: &mut toml::Table, overrides: toml::Table) {
     for (key, value) in overrides {
         match (keys.get_mut(&key), value) {
@@ -106,9 +106,8 @@ pub(super) fn merge(keys: &mut toml::Table, overrides: toml::Table) {
     }
 }
 
-/// Creates an error about the value of `key`, with the place where the value comes from: the last
-/// source that sets the key, and the line there. If no source sets the key, the error names the
-/// first source.
+/// Creates an error about the value of `key`. The error points to the line that sets the key, in
+/// the last source that sets it. If no source sets the key, the error names the first source.
 pub(super) fn error_at_key(
     sources: &[ConfigSourceText],
     key: &str,

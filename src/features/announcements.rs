@@ -12,15 +12,15 @@ const CLIENT_STATE: ExtensionInfo = ExtensionInfo {
     ..EMPTY
 };
 
-/// Stanzas that are delivered late contain the time at which they were sent.
-/// `router/offline_storage` adds this time to stored messages, `router/last_activity` to the
-/// presence of offline accounts.
+/// A stanza that is delivered late carries the time at which it was sent. `router/offline_storage`
+/// adds this timestamp to stored messages, and `router/last_activity` adds it to the presence of
+/// offline accounts.
 const DELAYED_DELIVERY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0203: Delayed Delivery", host_features: &[DELAY], ..EMPTY };
 
-/// A message can say whether it may be stored and copied. `session_manager/offline_rules` and
-/// `features/archive/store/preferences` apply the hints about storing, `features/carbons` the one
-/// about copying.
+/// A message can carry hints on whether it may be stored or copied. `session_manager/offline_rules`
+/// and `features/archive/store/preferences` apply the storage hints. `features/carbons` applies the
+/// hint about copying.
 const PROCESSING_HINTS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0334: Message Processing Hints",
     host_features: &[HINTS],
@@ -55,8 +55,8 @@ const NAMESPACE_DELEGATION: ExtensionInfo =
 const STREAM_LIMITS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0478: Stream Limits Advertisement", ..EMPTY };
 
-/// Chat rooms: `features/muc` decides what happens in a room, `features/muc/service` on which nodes
-/// the room is.
+/// Chat rooms. `features/muc` implements the behaviour of a room, and `features/muc/service`
+/// decides which nodes host it.
 const MULTI_USER_CHAT: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0045: Multi-User Chat", ..EMPTY };
 

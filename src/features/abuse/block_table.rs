@@ -1,11 +1,12 @@
-//! Blocks that operators have set by a command or through the API: of servers, of accounts on other
-//! servers, and of clients' networks. Durable rows hold them, so that they apply on all nodes and
-//! survive restarts. Servers blocked in the configuration (`[s2s_manager] block`) are not included.
-//! `features/abuse/blocks` applies the blocks of accounts and networks, and removes blocks that
-//! have expired.
+//! Stores the blocks that operators set with a command or through the API. A block applies to a
+//! server, to an account on another server, or to a network from which clients connect. Servers
+//! that are blocked in the configuration (`[s2s_manager] block`) are not stored here.
+//! `features/abuse/blocks` enforces the blocks of accounts and networks, and removes expired
+//! blocks.
 //!
-//! The rows are in the settings table. Nodes of versions without this feature keep such rows, but
-//! do not apply the blocks.
+//! Each block is a row in the settings table, which is on the disk of every node. Blocks therefore
+//! apply on all nodes and survive restarts. Nodes that run a version without this feature keep the
+//! rows, but do not enforce the blocks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +19,10 @@ use crate::store::value_cache::ValueCache;
 use crate::store::{DurableTables, Table, key_of};
 use crate::util::unix_time::now_seconds;
 
-/// First part of the keys of rows about servers; the blocked domain follows.
+/// Key prefix of the rows that store blocked servers. The rest of the key is the domain.
 const SERVERS: &str = "blocked servers";
-/// First part of the keys of rows about accounts and networks; the blocked address follows.
+/// Key prefix of the rows that store blocked accounts and networks. The rest of the key is the
+/// address.
 const ADDRESSES: &str = "blocked addresses";
 
 /// The block of a domain or address. New fields may only be added at the end.
@@ -30,8 +32,9 @@ pub struct BlockRow {
     pub reason: String,
     /// When the domain or address was blocked, in seconds since 1970.
     pub since: u64,
-    /// When the block expires, in seconds since 1970; `None`: never. Older versions do not know
-    /// this field, so it is stored behind the other fields, and only if it has a value.
+    /// When the block expires, in seconds since 1970, or `None` if it never does. Older versions do
+    /// not know this field, so it is encoded separately: if it is set, it is appended after the
+    /// other fields.
     #[serde(skip)]
     pub until: Option<u64>,
 }
@@ -63,8 +66,8 @@ impl BlockTable {
         self.all().get(address).is_some_and(|block| block.is_in_force(now_seconds()))
     }
 
-    /// All blocks, including expired ones. If the rows cannot be read, returns those that were read
-    /// last.
+    /// Returns all blocks, including expired ones. If the table cannot be read, returns the result
+    /// of the last successful read.
     pub fn all(&self) -> Arc<BlockRows> {
         let changes = self.durable.write_count_of_owner(Table::Settings, self.name);
         self.cache.get_or_read(changes, || {
@@ -76,7 +79,8 @@ impl BlockTable {
         })
     }
 
-    /// Blocks a domain or address for `duration`; `None`: until it is unblocked.
+    /// Blocks a domain or address for `duration`. If `duration` is `None`, the block lasts until it
+    /// is removed.
     ///
     /// # Errors
     ///
@@ -105,8 +109,8 @@ impl BlockTable {
         self.durable.change([DurableChange::remove(Table::Settings, self.key(address))]).await
     }
 
-    /// Removes at most `EXPIRED_BATCH_MAX` blocks that have expired at `now`, in seconds since
-    /// 1970.
+    /// Removes the blocks that have expired by `now`, which is in seconds since 1970. One call
+    /// removes at most `EXPIRED_BATCH_MAX` blocks.
     ///
     /// # Errors
     ///
@@ -114,8 +118,8 @@ impl BlockTable {
     pub async fn remove_expired(&self, now: u64) -> Result<(), ChangeError> {
         let blocks = self.all();
         let expired = blocks.iter().filter(|(_, block)| !block.is_in_force(now));
-        // the change fails on a conflict, so that a block that an operator renews on another node
-        // stays
+        // the change fails on a conflict, so that it cannot remove a block that an operator has
+        // just renewed on another node
         let remove = |address: &String| {
             DurableChange::remove(Table::Settings, self.key(address)).fail_on_conflict()
         };
@@ -127,9 +131,9 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node is the home node of the rows (the node where they are changed), as far as
-    /// this node knows. The home node removes expired blocks. If it has failed to, other nodes
-    /// remove them later.
+    /// Whether this node believes that it is the home node of this table, which is the node
+    /// responsible for removing expired blocks. Other nodes remove them only later, if the home
+    /// node has not done so.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()

@@ -1,7 +1,9 @@
-//! Blocks that operators have set by a command: other servers, accounts on other servers, and
-//! addresses of clients. `s2s/manager` applies the blocks of servers.
+//! Blocks that operators set with a command. A block applies to another server, to an account on
+//! another server, or to a client's IP address or network. `s2s/manager` enforces the blocks of
+//! servers.
 //!
-//! Each stored block has a home node, the one node that makes all changes of its row.
+//! Each block is stored as a row in a replicated table. One node, the row's home node, is
+//! responsible for changing it.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,13 +20,13 @@ use crate::store::change::{ChangeConfirmation, ChangeError};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::{BareJid, Domain, Jid};
 
-/// Maximum number of blocked accounts and networks; further ones are refused. Each new connection
-/// is compared with all blocked networks. Unmeasured default.
+/// Maximum number of blocked accounts and networks. Attempts to block more are refused. Note that
+/// each new connection is checked against every blocked network. This is an unmeasured default.
 const BLOCKS_MAX: usize = 10_000;
 
-/// Nodes other than the home node of a block request the removal of its row if the row still exists
-/// this long after the block has expired. Normally, the home node has already removed the row;
-/// older versions do not remove expired rows.
+/// Number of seconds after a block expires at which any node may remove its row. Normally the home
+/// node has removed the row by then, but a home node that runs an older version does not remove
+/// expired rows.
 const FALLBACK_REMOVAL_SECONDS: u64 = 60;
 
 /// What an operator can block.
@@ -62,18 +64,18 @@ pub struct OperatorBlocks {
     /// Blocked servers.
     pub servers: Arc<BlockTable>,
     others: BlockTable,
-    /// The stored blocks of accounts and networks when the search index was last built from them.
-    /// The index is rebuilt only if the stored blocks have changed since then.
+    /// The stored blocks of accounts and networks from which `index` was last built. The index is
+    /// rebuilt only if the stored blocks differ from this snapshot.
     indexed_rows: Mutex<Arc<Rows>>,
     index: RwLock<BlockIndex>,
-    /// Whether any account or network is blocked. If none is, stanzas and connections pass without
-    /// a search in the index, which would need a lock.
+    /// Whether any account or network is blocked. If not, checks skip `index` and avoid taking its
+    /// lock.
     has_any: AtomicBool,
 }
 
-/// The blocked accounts and networks in a form that is searched for each stanza and each
-/// connection. Each has the time at which its block ends, in seconds since 1970; `None`: the block
-/// does not end by itself.
+/// In-memory index of the blocked accounts and networks, which is searched for each stanza and each
+/// connection. Each entry holds the time at which the block expires, in seconds since 1970, or
+/// `None` if it never does.
 #[derive(Debug, Default)]
 struct BlockIndex {
     accounts: HashMap<Box<str>, Option<u64>>,
@@ -178,9 +180,9 @@ impl OperatorBlocks {
         *indexed_rows = rows;
     }
 
-    /// The blocked accounts and networks, as read by the last [`Self::refresh`]. The caller
-    /// compares them with the result of its previous call. If they have changed, it closes the
-    /// sessions of blocked clients.
+    /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. The caller
+    /// compares successive results to detect a change, and then closes the sessions of blocked
+    /// clients.
     pub(super) fn rows(&self) -> Arc<Rows> {
         Arc::clone(&self.indexed_rows.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -238,8 +240,8 @@ impl OperatorBlocks {
         Ok(confirmation)
     }
 
-    /// Removes the rows of expired blocks. If another node is the home node of a row, this node
-    /// removes it only `FALLBACK_REMOVAL_SECONDS` after the block has expired.
+    /// Removes the rows of expired blocks. If this node is not the home node of a row, it waits
+    /// until `FALLBACK_REMOVAL_SECONDS` after the expiry before it removes the row.
     pub(super) async fn remove_expired(&self) {
         for table in [&*self.servers, &self.others] {
             let expired_before = now_seconds().saturating_sub(if table.is_home_node() {

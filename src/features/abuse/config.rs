@@ -1,4 +1,6 @@
-//! The configuration section `[abuse]`: what strangers may send, and lists of known spammers.
+//! The configuration section `[abuse]`: what strangers may send, and lists of known spammers. A
+//! stranger is a sender that is not in the recipient's roster, and that the recipient has not
+//! written to.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Maximum length of a PubSub node's name. The name is a part of the keys under which the node's
-/// items are stored. Unmeasured default.
+/// Maximum length in bytes of the name of a spammer list's PubSub node. The name is limited because
+/// it is part of the storage key of each item. This is an unmeasured default.
 const NODE_BYTES_MAX: usize = 255;
 
 /// The section `[abuse]`.
@@ -18,27 +20,29 @@ const NODE_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Messages that a stranger may send to one account in a day, until the account answers. 0: no
-    /// limit.
+    /// Maximum number of messages per day that a stranger may send to one account, as long as the
+    /// account has not answered. 0 means no limit.
     pub messages_max: u32,
-    /// Accounts that one address may write to as a stranger in an hour. 0: no limit.
+    /// Maximum number of accounts per hour that one sender may write to as a stranger. 0 means no
+    /// limit.
     pub accounts_max: u32,
-    /// Strangers that may write to one account in an hour. 0: no limit.
+    /// Maximum number of strangers per hour that may write to one account. 0 means no limit.
     pub strangers_max: u32,
     /// Whether strangers may send links.
     pub links: bool,
     /// Whether strangers may send files.
     pub files: bool,
-    /// Whether the rules for strangers also apply to messages that accounts of this server send.
-    /// This server cannot read the roster of a recipient on another server. The sender counts as a
-    /// stranger to such a recipient until the recipient has requested or approved a subscription,
-    /// or has written to the sender.
+    /// Whether the rules for strangers also apply to messages that this server's own accounts send.
+    ///
+    /// If the recipient is on another server, its roster cannot be read. In that case, the sender
+    /// counts as a stranger until the recipient requests or approves a subscription, or writes to
+    /// the sender.
     pub own_accounts: bool,
     /// Accounts and domains to which neither the rules for strangers nor the lists of spammers
     /// apply, as senders or as recipients.
     pub exempt: Vec<String>,
-    /// File with known spammers, one in each line: an account, a domain, or the SHA-256 of one of
-    /// these in hexadecimal. Empty: there is no such file.
+    /// Path of a file that lists known spammers, one per line. An entry is an account, a domain, or
+    /// the hexadecimal SHA-256 hash of either. If the path is empty, no file is read.
     pub spammers_file: PathBuf,
     /// Lists of known spammers that other services publish in real time, through PubSub.
     pub spammer_lists: Vec<SpammerList>,
@@ -57,8 +61,8 @@ pub struct SpammerList {
 
 impl Default for Config {
     fn default() -> Self {
-        // Unmeasured defaults, above what a person does. `messages_max` is off: a service may send
-        // many alerts to one account, and the user of the account can block the service.
+        // These are unmeasured defaults, chosen to be higher than a person needs. `messages_max` is
+        // off, because a service may send many alerts to one account, and the user can block it.
         Self {
             messages_max: 0,
             accounts_max: 200,
@@ -83,17 +87,17 @@ impl Config {
             || !self.files
     }
 
-    /// Whether the server must record to whom each account writes. It must if there are limits for
-    /// strangers or lists of spammers, because these do not apply to an address to which the
-    /// account has written.
+    /// Whether the server must record the addresses that each account writes to. This is needed if
+    /// limits for strangers or lists of spammers are configured, because a sender is exempt from
+    /// both once the recipient has written to that sender.
     pub fn needs_contacted_addresses(&self) -> bool {
         self.limits_strangers()
             || !self.spammers_file.as_os_str().is_empty()
             || !self.spammer_lists.is_empty()
     }
 
-    /// The settings that must be equal on all nodes: all except `spammers_file`, which each node
-    /// reads from its own disk. Nodes compare them to find differences.
+    /// Returns the settings that must be the same on all nodes, so that nodes can compare them.
+    /// Only `spammers_file` is left out, because each node reads that file from its own disk.
     pub fn shared(&self) -> Self {
         Self { spammers_file: PathBuf::new(), ..self.clone() }
     }
@@ -107,7 +111,8 @@ impl Config {
             .collect()
     }
 
-    /// The mistakes in this section: for each, the key, and what is wrong with its value.
+    /// Returns the errors in this section. Each is a configuration key and a message that says what
+    /// is wrong with its value.
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let exempt = self.exempt.iter().filter(|entry| BareJid::parse(entry).is_err());
         let exempt =

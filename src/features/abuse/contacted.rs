@@ -1,5 +1,5 @@
-//! Stores the addresses outside its roster that an account has written to. Such an address is no
-//! stranger to the account.
+//! Remembers which addresses outside its roster an account has written to. The spam rules do not
+//! treat these addresses as strangers to the account.
 //!
 //! The rows are in the table `last`, with the account as the first part of the key. Older versions
 //! of the server do not know these rows, but keep them in this table, and delete them together with
@@ -20,20 +20,24 @@ use crate::store::{DurableTables, Table, key_of};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Maximum number of addresses that are stored for one account. A further address replaces the
-/// oldest. Unmeasured default: more strangers than a person talks with at a time.
+/// Maximum number of addresses that are stored for one account. At the limit, a new address
+/// replaces the oldest one. This is an unmeasured default, chosen to be more strangers than a
+/// person talks to at a time.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
-/// When an account writes to a stored address whose row is at least this old (30 days), the row
-/// gets the present time. So an address that is still in use is not removed as one of the oldest.
+/// Age (30 days) after which the timestamp of a stored address is renewed, the next time the
+/// account writes to that address. This keeps an address that is still in use from being evicted as
+/// one of the oldest.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
-/// Maximum number of entries in `ContactedAddresses::cache`, one for each pair of an account and an
-/// address. They take about 5 MB (not measured). A full cache is emptied.
+/// Maximum number of entries in `ContactedAddresses::cache`. Each entry is an account and one
+/// address that it has written to. When the cache is full, it takes an estimated 5 MB and is
+/// cleared.
 const CACHED_PAIRS_MAX: usize = 200_000;
 
-/// Maximum number of pairs of an account and an address that wait to be stored. While the queue is
-/// full, a further pair is dropped. It is queued again when the account next writes to the address.
+/// Capacity of the queue of (account, address) pairs that are waiting to be stored. If the queue is
+/// full, a new pair is dropped. The pair is queued again the next time the account writes to the
+/// address.
 const QUEUED_PAIRS_MAX: usize = 1_024;
 
 /// An account, and the address that it has written to.
@@ -49,8 +53,8 @@ pub(super) struct ContactedAddresses {
 }
 
 impl ContactedAddresses {
-    /// Creates the recorder, and a channel that receives each account that has written to an
-    /// address, together with this address. The caller must pass these pairs to
+    /// Creates the recorder, and the receiving end of its queue. The queue yields an (account,
+    /// address) pair for each call of `record`. The caller must pass each pair to
     /// [`ContactedAddresses::store`].
     pub(super) fn new(durable: Arc<DurableTables>) -> (Self, mpsc::Receiver<ContactedPair>) {
         let (queue, pairs) = mpsc::channel(QUEUED_PAIRS_MAX);
@@ -58,9 +62,9 @@ impl ContactedAddresses {
         (Self { durable, hasher, cache, queue }, pairs)
     }
 
-    /// Whether the cache shows that `account` has written to `other`. `false` is not certain,
-    /// because the cache is incomplete. [`Self::has_contacted`] also reads the store, but is too
-    /// slow to be called for each message.
+    /// Whether the cache shows that `account` has written to `other`. The cache is incomplete, so
+    /// the result may be a false negative. [`Self::has_contacted`] also reads the store, but is too
+    /// slow to call for every message.
     pub(super) fn is_cached(&self, account: &Jid, other: &Jid) -> bool {
         self.cache.contains(&self.cache_key(account, other))
     }
@@ -128,8 +132,8 @@ impl ContactedAddresses {
     }
 }
 
-/// Reads the time in a stored row: when the account wrote to the address, in seconds since 1970. 0
-/// if the row cannot be decoded, so that it counts as the oldest.
+/// Returns the time in a stored row: when the account wrote to the address, in seconds since 1970.
+/// If the row cannot be decoded, returns 0, so that the row counts as the oldest.
 fn row_time(row: &[u8]) -> u64 {
     postcard::take_from_bytes(row).map_or(0, |(time, _)| time)
 }

@@ -44,15 +44,15 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// How often a node checks whether the blocks of operators or the lists of spammers have changed.
-/// Unmeasured default.
+/// How often a node checks for changes to the operators' blocks and to the lists of spammers. This
+/// is an unmeasured default.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often old reports are removed.
 const REPORT_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Addresses that belong to this server: its domains, its administrators and its load balancers.
-/// With them, the server recognises local stanzas, and refuses to block itself.
+/// The addresses that belong to this server: its domains, administrators and load balancers. The
+/// server uses them to recognise local stanzas, and to avoid blocking itself.
 #[derive(Debug, Default)]
 pub struct LocalEntities {
     /// Domains whose accounts this server hosts (`[server] domains`).
@@ -95,8 +95,8 @@ pub struct AbuseFilter {
     limits_strangers: AtomicBool,
     /// Whether the limits for strangers also apply to accounts of this server.
     limits_local_accounts: AtomicBool,
-    /// Whether the server records to which addresses an account writes. These addresses are no
-    /// strangers to the account.
+    /// Whether the server records the addresses that each account writes to, so that they no longer
+    /// count as strangers to that account.
     records_contacted: AtomicBool,
     tables: AbuseTables,
 }
@@ -117,8 +117,8 @@ pub enum AbuseVerdict {
     Pass,
     /// The stanza is returned to its sender, with an error.
     Refuse(AbuseRefusal),
-    /// The stanza is dropped without an error for its sender, because an answer to a stanza of this
-    /// kind is forbidden or not needed.
+    /// The stanza is dropped silently, because an error reply to this kind of stanza is forbidden
+    /// or unnecessary.
     Drop,
 }
 
@@ -129,14 +129,14 @@ pub enum AbuseRefusal {
     Blocked,
     /// The sender is in a list of spammers.
     Listed,
-    /// The sender is a stranger who has sent as many messages as a stranger may send in a day, and
+    /// The sender is a stranger who has reached the daily limit of messages to this recipient, and
     /// the recipient has not answered.
     Unanswered,
     /// Strangers may not send links.
     Links,
     /// Strangers may not send files.
     Files,
-    /// The sender has written to too many accounts that do not know it.
+    /// The sender has written to too many accounts as a stranger.
     Accounts,
     /// Too many strangers have written to the recipient.
     Strangers,
@@ -309,7 +309,8 @@ impl AbuseFilter {
     }
 
     /// Decides what happens to a stanza from an account of this server. Also records that the
-    /// account has written to the recipient, so that the recipient is no stranger to the account.
+    /// account has written to the recipient, so that the recipient's replies are not treated as
+    /// coming from a stranger.
     pub fn check_outgoing(&self, stanza: &Stanza) -> AbuseVerdict {
         if !self.records_contacted.load(Ordering::Acquire) {
             return AbuseVerdict::Pass;
@@ -350,8 +351,8 @@ impl AbuseFilter {
         AbuseVerdict::Pass
     }
 
-    /// Whether a domain belongs to this server: as a domain of accounts, of chat rooms or of a
-    /// component.
+    /// Whether a domain belongs to this server, that is, whether it hosts this server's accounts,
+    /// chat rooms or one of its components.
     pub fn is_local_domain(&self, domain: &str) -> bool {
         let LocalEntities { domains, conferences, components, .. } = &self.local;
         [domains, conferences, components].iter().any(|names| names.contains(domain))
@@ -373,8 +374,9 @@ impl AbuseFilter {
         if is_answered { AbuseVerdict::Refuse(refusal) } else { AbuseVerdict::Drop }
     }
 
-    /// Whether `other` is not a stranger to `account`: `other` is a contact, or `account` has
-    /// written to it. `true` if the store cannot be read, so that the stanza passes.
+    /// Whether `account` knows `other`, either because `other` is a contact or because `account`
+    /// has written to `other`. If the store cannot be read, returns `true`, so that the stanza
+    /// passes.
     fn knows(&self, account: &Jid, other: &Jid) -> bool {
         let is_known = || -> Result<bool, StoreError> {
             Ok(self.has_contact(account, other, is_known_contact)?
@@ -390,9 +392,9 @@ impl AbuseFilter {
         self.has_contact(sender, remote, has_contact_agreed).unwrap_or_else(pass_unreadable)
     }
 
-    /// Whether the address `other` is a contact of `account`, and `is_accepted` returns `true` for
-    /// this contact. The domain of `other` is looked up too: users of a gateway to another network
-    /// often have only the gateway, a domain, in their roster.
+    /// Whether `account` has a contact entry for `other` that satisfies `is_accepted`. An entry for
+    /// the domain of `other` also counts, because users of a gateway to another network often have
+    /// only the gateway's domain in their roster.
     fn has_contact(
         &self,
         account: &Jid,
@@ -412,8 +414,8 @@ impl AbuseFilter {
         Ok(is_known_contact(&self.tables.contacts.contact(account, other)?))
     }
 
-    /// Applies changes of blocks and lists of spammers, and removes expired blocks and reports.
-    /// Never returns.
+    /// Runs the periodic maintenance, and never returns. It picks up changes to the blocks and to
+    /// the lists of spammers, and removes expired blocks and reports.
     async fn run_maintenance(self: Arc<Self>) {
         let (mut last_cleanup, mut blocks) = (Instant::now(), Arc::default());
         let (mut rules, mut known_version, mut known_changes) = (None, None, Vec::new());
@@ -492,8 +494,8 @@ fn is_known_contact(contact: &Contact) -> bool {
     contact.item.is_some() || is_related || contact.subscription.is_approved
 }
 
-/// Whether the contact of an account has itself requested or approved a subscription. What the
-/// account has put into its roster, or has requested, does not count.
+/// Whether the contact has shown consent, by requesting or approving a subscription. Actions of the
+/// roster's owner, such as adding the contact or requesting a subscription, do not count.
 fn has_contact_agreed(contact: &Contact) -> bool {
     let state = contact.subscription.state;
     state.has_from() || state.has_to() || state.is_pending_in()

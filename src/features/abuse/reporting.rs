@@ -21,7 +21,8 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{BLOCKING, CLIENT, OLD_REPORTING, REPORTING, STANZA_ID};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of reports in one blocking request; further ones are ignored. Unmeasured default.
+/// Maximum number of reports that are accepted in one blocking request. Further ones are ignored.
+/// This is an unmeasured default.
 const REPORTS_MAX: usize = 10;
 
 /// Announces XEP-0377, and applies the rules of [`AbuseFilter`] to stanzas that local accounts
@@ -44,7 +45,8 @@ impl Extension for Reporting {
         spawn_critical("lists of spammers", spammer_lists::keep_up_to_date(Arc::clone(router)));
     }
 
-    /// Handles notifications of changed lists of spammers. Returns `false` for other stanzas.
+    /// Handles a PubSub notification about a change in a list of spammers. Returns `false` for any
+    /// other stanza.
     fn handle_host_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) -> bool {
         spammer_lists::handle_event(router, stanza)
     }
@@ -74,8 +76,8 @@ impl From<AbuseVerdict> for HookVerdict {
     }
 }
 
-/// Stores the reports that a blocking request contains. Returns the messages that inform the
-/// administrators. The addresses stay blocked even if a report cannot be stored.
+/// Stores the abuse reports in a blocking request, and returns the messages that notify the
+/// administrators. A failure to store a report does not affect the block itself.
 pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element) -> Vec<Effect> {
     let items = block.elements().filter(|item| item.is("item", BLOCKING));
     let reports = items.filter_map(|item| {
@@ -121,8 +123,8 @@ fn parse_report(reported: &Jid, report: &Element) -> AbuseReport {
     AbuseReport::new(reported, reason, &text, ids.collect())
 }
 
-/// The message that informs one administrator of a report; `None`: the domain of `reporter` is not
-/// valid.
+/// Builds the message that notifies one administrator of a report. Returns `None` if the domain of
+/// `reporter` is not valid.
 fn admin_message(reporter: &BareJid, report: &AbuseReport, admin: &BareJid) -> Option<Effect> {
     let domain = Domain::parse(reporter.domain()).ok()?;
     let text = match report.text.as_str() {

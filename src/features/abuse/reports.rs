@@ -1,9 +1,9 @@
 //! Reports of abuse that users attach to a block (XEP-0377). They are kept for the administrators.
 //!
-//! The reports are stored in the settings table, because nodes of older versions keep rows there
-//! that they do not know.
+//! The reports are stored in the replicated settings table, because nodes that run older versions
+//! preserve unknown rows in that table.
 //!
-//! The reports of one reporter have a home node, the one node that makes all changes of their rows.
+//! All changes to the reports of one reporter are made on a single node, their home node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,16 +17,16 @@ use crate::store::{DurableTables, Table, key_of, owner_of};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Start of the keys under which reports are stored. The address of the reporter and the id of the
-/// report follow.
+/// Key prefix of the stored reports. The rest of the key is the reporter's address and the report's
+/// id.
 const ROWS_OWNER_PREFIX: &str = "abuse reports of ";
 
-/// Maximum number of reports that are kept from one reporter. A further report replaces the oldest.
-/// Unmeasured default.
+/// Maximum number of reports that are kept from one reporter. At the limit, a new report replaces
+/// the oldest one. This is an unmeasured default.
 const REPORTS_PER_ACCOUNT_MAX: usize = 50;
 
-/// Maximum number of reports that are stored from one account in an hour. Further ones are dropped.
-/// Unmeasured default: enough for a person who blocks a wave of spam.
+/// Maximum number of reports per hour that are stored from one account. Further ones are dropped.
+/// This is an unmeasured default, chosen to be enough for a person who blocks a wave of spam.
 const HOURLY_MAX: usize = 20;
 
 /// How long a report is kept: 90 days.
@@ -41,19 +41,20 @@ const REASON_BYTES_MAX: usize = 255;
 /// Maximum number of messages in a report; further ones are left out.
 const STANZAS_MAX: usize = 20;
 
-/// Maximum length in bytes of a reported message's id. The same limit applies to the address that
-/// has assigned the id. Messages that exceed it are left out of the report.
+/// Maximum length in bytes of the `id` and of the `by` address in a reported message's stanza id
+/// (XEP-0359). If either is longer, the message is left out of the report.
 const ID_BYTES_MAX: usize = 255;
 
 /// Number of rows that [`AbuseReports::all`] reads from the store at a time.
 const PAGE_ROWS: usize = 256;
 
-/// For this long after a message about a reported address, the administrators get no other message
-/// about the same address. `jabiru reports` lists all reports. Unmeasured default.
+/// Minimum time between two notifications to the administrators about the same reported address.
+/// The command `jabiru reports` still lists every report. This is an unmeasured default.
 const NOTIFY_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of reported addresses about which the administrators get messages within
-/// `NOTIFY_AGAIN_AFTER`. They get none about further addresses. Unmeasured default.
+/// Maximum number of reported addresses that the administrators are notified about within
+/// `NOTIFY_AGAIN_AFTER`. Reports about further addresses cause no notification. This is an
+/// unmeasured default.
 const NOTIFIED_ADDRESSES_MAX: usize = 30;
 
 /// A report of abuse, in the form in which it is stored. New fields are only ever added at the end,
@@ -68,8 +69,8 @@ pub struct AbuseReport {
     pub reason: String,
     /// What the reporter has written; may be empty.
     pub text: String,
-    /// The reported messages, each by its stanza id (XEP-0359): first the address that has assigned
-    /// the id, then the id.
+    /// The stanza ids (XEP-0359) of the reported messages, as pairs of the `by` address and the
+    /// `id`.
     pub stanzas: Vec<(String, String)>,
 }
 
@@ -84,7 +85,7 @@ pub struct StoredAbuseReport {
     pub report: AbuseReport,
 }
 
-/// A page of reports, and the id of the first report on the next page. `None`: this is the last
+/// A page of reports, and the id of the first report on the next page. The id is `None` on the last
 /// page.
 pub type AbuseReportPage = (Vec<StoredAbuseReport>, Option<String>);
 
@@ -98,8 +99,9 @@ pub struct AbuseReports {
 }
 
 impl AbuseReport {
-    /// Creates a report with the current time. Texts that are too long are cut off. Messages with
-    /// too long ids, and those beyond `STANZAS_MAX`, are left out.
+    /// Creates a report with the current time. `reason` and `text` are truncated if they are too
+    /// long. Entries of `stanzas` with an overlong id are left out, and at most `STANZAS_MAX`
+    /// entries are kept.
     pub fn new(reported: &Jid, reason: &str, text: &str, stanzas: Vec<(String, String)>) -> Self {
         let is_short = |(by, id): &(String, String)| by.len().max(id.len()) <= ID_BYTES_MAX;
         Self {
@@ -129,7 +131,7 @@ impl AbuseReport {
     }
 }
 
-/// Cuts a text to at most `bytes_max` bytes, between characters.
+/// Truncates a text to at most `bytes_max` bytes, at a character boundary.
 fn truncate(text: &str, bytes_max: usize) -> String {
     let ends = text.char_indices().map(|(at, char)| at + char.len_utf8());
     let end = ends.take_while(|end| *end <= bytes_max).last().unwrap_or(0);
@@ -141,9 +143,11 @@ impl AbuseReports {
         Self { durable, notified: Mutex::default() }
     }
 
-    /// Stores a report. Returns `false`, without storing it, if the reporter has made `HOURLY_MAX`
-    /// reports in the last hour. Must be called in the queue of the reporter's account, at the home
-    /// node of this account, so that calls for one reporter do not overlap.
+    /// Stores a report and returns `true`. If the reporter has already made `HOURLY_MAX` reports in
+    /// the last hour, stores nothing and returns `false`.
+    ///
+    /// Calls for the same reporter must not overlap. The caller must therefore run this in the job
+    /// queue of the reporter's account, on that account's home node.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -198,8 +202,8 @@ impl AbuseReports {
         }
     }
 
-    /// A page of at most `limit` reports, the oldest first. It begins with the report that has the
-    /// id `from`, or with the oldest of all if `from` is empty.
+    /// Returns a page of at most `limit` reports, oldest first. The page starts at the report whose
+    /// id is `from`. If `from` is empty, it starts at the oldest report.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -207,8 +211,8 @@ impl AbuseReports {
         Ok(page_of(self.all()?, from, limit))
     }
 
-    /// Removes the reports with these ids, one after the other. Stops at the first id that no
-    /// report has, and returns this id.
+    /// Removes the reports with these ids, in order. If an id is unknown, stops there and returns
+    /// that id. Returns `None` if all reports were removed.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -250,8 +254,8 @@ impl AbuseReports {
         Ok(())
     }
 
-    /// Whether the caller must send the administrators a message about this report. If this returns
-    /// `true`, the message counts as sent.
+    /// Whether the caller should notify the administrators of this report. A result of `true` also
+    /// records the notification as sent, for the rate limits.
     pub fn should_notify(&self, report: &AbuseReport, now: Instant) -> bool {
         let mut notified = self.notified.lock().unwrap_or_else(PoisonError::into_inner);
         notified.retain(|_, at| now.saturating_duration_since(*at) < NOTIFY_AGAIN_AFTER);

@@ -1,7 +1,7 @@
 //! Subscribes to real-time lists of known spammers: PubSub nodes (XEP-0060) with one item for each
 //! spammer. The item's id is the SHA-256 hash of the spammer's address, or the address itself.
 //!
-//! One node of the cluster, the home node of the list's rows, subscribes and fetches all items.
+//! For each list, one node of the cluster (the list's home node) subscribes and fetches all items.
 //! Notifications may arrive on any node. `features/abuse/spammers` stores the items for all nodes.
 
 use std::collections::{BTreeSet, HashMap};
@@ -28,14 +28,14 @@ use crate::xmpp::stanza::Stanza;
 /// Interval at which [`keep_up_to_date`] checks whether a configured list must be fetched.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval at which all items of a list are fetched again, because notifications may be lost.
-/// Unmeasured default.
+/// Interval at which a whole list is fetched again, in case notifications were lost. This is an
+/// unmeasured default.
 const REFETCH_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
 /// The pause after the first failed attempt to fetch a list. It doubles with each further failure,
-/// up to `RETRY_MAX`. Unmeasured default.
+/// up to `RETRY_MAX`. This is an unmeasured default.
 const RETRY_MIN: Duration = Duration::from_secs(2);
-/// The longest pause after failed attempts to fetch a list. Unmeasured default.
+/// The longest pause between attempts to fetch a list. This is an unmeasured default.
 const RETRY_MAX: Duration = Duration::from_secs(3_600);
 
 /// Number of items of a list that are requested at a time. They must fit into one stanza.
@@ -44,12 +44,12 @@ const PAGE_ITEMS: usize = 500;
 /// Maximum number of pages of a list that are fetched. The items on further pages are ignored.
 const PAGES_MAX: usize = 200;
 
-/// Maximum number of times that all items of a list are fetched in a row. They are fetched again if
-/// a notification has changed the stored list in the meantime, because the fetched pages may
-/// contain an item that was removed. Unmeasured default.
+/// Maximum number of times in a row that a whole list is fetched. A fetch is repeated if a
+/// notification changed the stored list while the fetch was running, because the fetched pages may
+/// then contain an item that has been removed. This is an unmeasured default.
 const FETCHES_MAX: usize = 5;
 
-/// When a list is fetched next, and the pause before the next attempt if that fails.
+/// The time of the next fetch of a list, and how long to wait before a retry if that fetch fails.
 #[derive(Debug, Clone, Copy)]
 struct NextListFetch {
     at: Instant,
@@ -130,7 +130,8 @@ async fn fetch_list(router: &dyn RouterHandle, list: &SpammerList) -> Result<usi
     }
 }
 
-/// Fetches the ids of all items of a list. `from`: this server's address, which sends the requests.
+/// Fetches the ids of all items of a list. `from` is the address of this server that is used as the
+/// sender of the requests.
 async fn fetch_items(
     router: &dyn RouterHandle,
     list: &SpammerList,
@@ -183,9 +184,9 @@ async fn query_list(
     }
 }
 
-/// Stores the changes of lists that a notification reports. `message`: any message that is
-/// addressed to one of this server's domains. Returns `false` if it is not a notification of a
-/// configured list.
+/// If `message` is a PubSub notification for a configured list, stores the changes that it reports
+/// and returns `true`. Otherwise returns `false`. The caller may pass any message that is addressed
+/// to one of this server's domains.
 pub(super) fn handle_event(router: &Arc<dyn RouterHandle>, message: &Stanza) -> bool {
     let Kind::Message(MessageType::Normal | MessageType::Headline) = message.kind else {
         return false;
@@ -220,8 +221,8 @@ pub(super) fn handle_event(router: &Arc<dyn RouterHandle>, message: &Stanza) -> 
     is_handled
 }
 
-/// The ids of the items on a page, and the id after which the next page begins; `None`: there are
-/// no further pages.
+/// Parses one page of a list. Returns the ids of its items, and the id after which the next page
+/// begins. The latter is `None` if there are no further pages.
 fn read_page(answer: &Stanza, node: &str) -> (Vec<String>, Option<String>) {
     let elements = answer.elements().unwrap_or_default();
     let Some(pubsub) = elements.iter().find(|element| element.is("pubsub", PUBSUB)) else {
@@ -239,8 +240,8 @@ fn item_ids(items: &Element, name: &str) -> Vec<String> {
     named.filter_map(|element| element.attribute("id").map(str::to_owned)).collect()
 }
 
-/// Reads how a notification changes a PubSub node; `None`: the message reports no change of this
-/// node.
+/// Parses the change to the PubSub node `node` that a notification reports. Returns `None` if the
+/// message reports no change to that node.
 fn read_event(message: &Stanza, node: &str) -> Option<SpammerListEvent> {
     let elements = message.elements().ok()?;
     let event = elements.iter().find(|element| element.is("event", PUBSUB_EVENT))?;

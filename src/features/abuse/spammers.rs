@@ -1,9 +1,10 @@
-//! Lists of known spammers: a file of the operator, and PubSub nodes that other services publish in
-//! real time. `features/abuse/spammer_lists` subscribes to the nodes.
+//! Lists of known spammers. They come from a file that the operator maintains, and from real-time
+//! lists, which other services publish as PubSub nodes. `features/abuse/spammer_lists` subscribes
+//! to the real-time lists.
 //!
-//! The items of a PubSub node are stored in durable rows. So one cluster node fetches them for all
-//! cluster nodes, and a restart does not lose them. The rows are in the settings table, because
-//! cluster nodes of older versions keep unknown rows there.
+//! The items of a real-time list are stored in a replicated table on disk, so only one cluster node
+//! has to fetch them, and they survive a restart. The settings table is used, because cluster nodes
+//! that run older versions preserve unknown rows there.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
@@ -22,19 +23,19 @@ use crate::store::{DurableTables, Table, key_of};
 use crate::units::utf8;
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Maximum number of entries in one list; further ones are ignored. Unmeasured default.
+/// Maximum number of entries in one list. Further ones are ignored. This is an unmeasured default.
 const ENTRIES_MAX: usize = 100_000;
 
-/// Maximum size of the operator's file. A larger file is not read, and the entries from the last
-/// successful reading stay in use.
+/// Maximum size of the operator's file. If the file is larger, it is not read, and the previously
+/// loaded entries stay in use.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Maximum number of faulty entries of a list that are logged one by one. If there are more, their
 /// total number is logged too.
 const FAULTS_LOGGED_MAX: usize = 10;
 
-/// Maximum number of rows that are changed in one transaction. A transaction with this many rows is
-/// not too large, even if all items have the maximum length.
+/// Maximum number of rows that are changed in one transaction. It keeps a transaction within the
+/// size limit even if every item has the maximum length.
 const ROWS_PER_CHANGE_MAX: usize = 200;
 
 /// Length of a SHA-256 hash.
@@ -184,8 +185,8 @@ impl Spammers {
         self.has_any.store(len(&self.file) + len(&self.feeds) > 0, Ordering::Release);
     }
 
-    /// Reads the operator's file again, and replaces the entries that came from it. If the file
-    /// cannot be read, these entries stay. If `path` is empty, they are removed.
+    /// Reloads the entries from the operator's file. If the file cannot be read, the previously
+    /// loaded entries stay in use. If `path` is empty, they are removed.
     pub fn read_file(&self, path: &Path, protected: &ProtectedAddresses) {
         if path.as_os_str().is_empty() {
             return self.replace(&self.file, SpammerSet::default());
@@ -212,7 +213,8 @@ impl Spammers {
         self.replace(&self.file, spammers);
     }
 
-    /// Replaces the entries of all real-time lists with the stored items of `lists`.
+    /// Reloads the in-memory entries of the real-time lists from the items that are stored for
+    /// `lists`.
     ///
     /// # Errors
     /// [`StoreError`]; the entries then stay as they were.
@@ -245,8 +247,8 @@ impl Spammers {
     }
 }
 
-/// Modification time and size of a file, by which a change of the file is noticed. `None` if they
-/// cannot be read.
+/// Returns the modification time and size of a file, which are used to detect changes to it.
+/// Returns `None` if they cannot be read.
 pub(super) fn file_version(path: &Path) -> Option<(SystemTime, u64)> {
     let metadata = std::fs::metadata(path).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
@@ -269,8 +271,8 @@ pub fn stored_items(
     Ok(rows.into_iter().filter_map(|(item, _)| String::from_utf8(item).ok()).collect())
 }
 
-/// Changes the stored items of a list of spammers: removes the items `remove`, and adds the items
-/// `put`. Items beyond the first `ENTRIES_MAX` are not added.
+/// Updates the stored items of a list: removes those in `remove`, and adds those in `put`. Once the
+/// list has `ENTRIES_MAX` items, no more are added.
 ///
 /// # Errors
 /// [`ChangeError`]; some of the items may already have been changed.
@@ -297,9 +299,10 @@ pub async fn change_items(
     Ok(())
 }
 
-/// Updates the stored items of a list after the PubSub service was asked for all of them.
-/// `current`: the items in the service's answer. `before`: the items that were stored when the
-/// request was sent. Changes that the service has announced between request and answer are kept.
+/// Updates the stored items of a list with the result of a full fetch. `current` contains the
+/// fetched items. `before` contains the items that were stored when the fetch began. Only the
+/// difference between the two is applied, so changes from notifications that arrived during the
+/// fetch are preserved.
 ///
 /// # Errors
 /// [`ChangeError`].

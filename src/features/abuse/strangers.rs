@@ -1,6 +1,7 @@
-//! Counts what strangers send, and applies the limits. The caller decides who is a stranger.
+//! Counts what strangers send, and enforces the limits on it. A stranger is a sender that the
+//! recipient does not know; the caller decides who that is.
 //!
-//! Each node counts for itself, in memory. The caller passes the current time.
+//! Each node keeps its own counters, in memory. The caller passes the current time.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,16 +20,16 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{CALLS, CLIENT};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of entries in each table of counters. They take about 10 MB for each table (not
-/// measured). While a table is full, senders and recipients that are not yet in it are not counted.
+/// Maximum number of entries in each table of counters. A full table takes an estimated 10 MB.
+/// While a table is full, new senders and recipients are not counted.
 const COUNTERS_MAX: usize = 200_000;
 
-/// Shortest interval between two searches for expired entries in a full table of counters.
-/// Unmeasured default.
+/// Minimum time between two sweeps that remove expired entries from a full table of counters. This
+/// is an unmeasured default.
 const SWEEP_SECONDS: u64 = 10;
 
-/// How long this node remembers that a recipient knows a sender, before it reads the rosters again.
-/// Unmeasured default.
+/// How long this node caches the fact that a recipient knows a sender, before it reads the roster
+/// again. This is an unmeasured default.
 const KNOWN_SECONDS: u64 = 600;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -59,17 +60,18 @@ struct StrangerCounter {
     /// The end of the 24 hours in which the sender's messages to the account are counted.
     until: u64,
     messages: u32,
-    /// Until this time, the recipient is taken to know the sender. 0: the sender is a stranger.
+    /// Until this time, the recipient is assumed to know the sender. It is 0 if the sender is a
+    /// stranger.
     known_until: u64,
 }
 
-/// Limits how many accounts a sender writes to, or how many strangers write to a recipient. A key
-/// is the hash of the sender's or recipient's address. Each key has a quota for an hour, which is
-/// refilled gradually.
+/// A rate limiter with an hourly quota for each address, which refills gradually. One such limiter
+/// restricts how many accounts a sender may write to. Another restricts how many strangers may
+/// write to a recipient.
 #[derive(Debug, Default)]
 struct HourlyRateLimiter {
-    /// For each sender or recipient, by the hash of the address: when the hourly quota is full
-    /// again if it is not used until then.
+    /// The time at which each address will have its full quota again, if it uses no more of it. The
+    /// key is the hash of the address.
     full_at: DashMap<u64, Instant, DefaultHashBuilder>,
     swept_at: AtomicU64,
 }
@@ -111,8 +113,8 @@ impl StrangerLimits {
     ) -> Result<(), AbuseRefusal> {
         let CheckedStanza { stanza, from, to, is_recipient_local } = checked;
         let seconds = now.saturating_duration_since(self.started).as_secs();
-        // all occupants of a room on another server count as one sender: nothing in a stanza proves
-        // that its sender is a room, and an occupant could change the nickname instead of waiting
+        // All occupants of a room on another server count as one sender. A stanza does not prove
+        // that it comes from a room, and an occupant could evade the limit by changing nickname.
         let key = self.key(from.bare_str(), to.bare_str());
         let pair = self.pairs.get(&key).map(|pair| *pair).unwrap_or_default();
         let is_message = matches!(stanza.kind, Kind::Message(_));
@@ -176,8 +178,8 @@ impl StrangerLimits {
         Ok(())
     }
 
-    /// Whether this node has let a message with text or a subscription request from `from` to `to`
-    /// pass. `false` also if the counter for these two addresses has been removed since then.
+    /// Whether this node has recently allowed `from` to send `to` a text message or a subscription
+    /// request. Returns `false` once the counter for this pair of addresses has been removed.
     pub(super) fn has_written(&self, from: &Jid, to: &Jid) -> bool {
         self.pairs.contains_key(&self.key(from.bare_str(), to.bare_str()))
     }
@@ -203,9 +205,9 @@ impl StrangerLimits {
 }
 
 impl HourlyRateLimiter {
-    /// Takes one use from the hourly quota of `key`, the hash of an address. Returns `false` if all
-    /// `uses_max` uses of the quota are taken (0: no limit). `seconds`: the same time as `now`, in
-    /// seconds since [`StrangerLimits::started`].
+    /// Takes one use from the hourly quota of the address whose hash is `key`. Returns `false` if
+    /// the quota is exhausted. `uses_max` is the size of the quota, where 0 means no limit.
+    /// `seconds` is `now`, expressed in seconds since [`StrangerLimits::started`].
     fn try_acquire(&self, key: u64, uses_max: u32, now: Instant, seconds: u64) -> bool {
         if uses_max == 0 {
             return true;
@@ -230,9 +232,9 @@ fn try_begin_sweep(swept_at: &AtomicU64, seconds: u64) -> bool {
             .is_ok()
 }
 
-/// Whether a message may contain text, so that the limits for strangers may apply to it. To be
-/// fast, it only searches for the names of elements such as `body`, and does not parse the XML:
-/// many messages are typing notifications, receipts and calls, which have no text.
+/// Whether a message might contain text, and so might be subject to the limits for strangers. This
+/// is a quick pre-check that searches the bytes for element names such as `body`, without parsing
+/// the XML. It rules out the many typing notifications, receipts and call messages.
 fn may_have_text(stanza: &Stanza) -> bool {
     let payload = &stanza.payload;
     matches!(stanza.kind, Kind::Message(kind) if kind != MessageType::Error)

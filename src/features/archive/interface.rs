@@ -1,5 +1,5 @@
-//! The archives as the router, chat rooms and operators' commands use them: see
-//! `crate::router::archive::MessageArchive`.
+//! Implements `crate::router::archive::MessageArchive`, the interface through which the router,
+//! chat rooms and operators' commands use the message archives.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// The archive of an account during the delivery of a message. The end of the archive, its
-/// [`Tail`], is locked, so no other message can enter the archive.
+/// An account's archive, locked while one message is being delivered. The lock is on the end of the
+/// archive (its [`Tail`]), so no other message can be appended in the meantime.
 struct LockedArchive<'a> {
     store: &'a ArchiveStore,
     account: &'a BareJid,

@@ -1,11 +1,12 @@
-//! Decides when this node compares its archives with those of each other node: when the members of
-//! the cluster have changed, and then once a minute. Only one comparison runs at a time.
+//! Schedules comparisons, in which this node compares its message archives with those of another
+//! node and fetches the records that it lacks. A record is an archived message, or the removal of
+//! one. This node compares with each other node whenever the cluster membership changes, and then
+//! once a minute. Only one comparison runs at a time.
 //!
-//! Records are archived messages, and removals of messages. After a comparison, this node has all
-//! records that it needs up to a certain position in the other node's log. It stores this position
-//! as a mark, and the next comparison covers only archives that have changed after it. Marks become
-//! invalid when archives are divided among other nodes than before, or when this node has lost
-//! records.
+//! After a comparison, this node has all the records that it needs up to a certain position in the
+//! other node's log. It stores this position as a mark, and the next comparison covers only the
+//! archives that have changed since the mark. Marks become invalid when the set of nodes that store
+//! archives changes, or when this node loses records.
 
 use std::collections::BTreeMap;
 
@@ -24,25 +25,25 @@ const INTERVAL_MILLIS: u64 = 60_000;
 /// Pause before a failed comparison is repeated, in milliseconds.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// How long a regular comparison waits, in milliseconds, after the other node has listed its
-/// changed archives. New records may still be on their way to this node, and would otherwise be
-/// fetched needlessly. A comparison does not wait if this node has to catch up with the other one,
-/// for example because the members of the cluster have changed.
+/// How long a periodic comparison pauses, in milliseconds, after the other node has listed its
+/// changed archives. The pause lets records that are still in transit arrive, so that they are not
+/// fetched needlessly. There is no pause if this node needs to catch up with the other node, for
+/// example after a membership change.
 const GRACE_MILLIS: u64 = 3_000;
 
-/// How long, in milliseconds, the other nodes wait for a lost node before they copy its archives.
-/// Until then, each of these archives is on two nodes instead of three. Unmeasured default: longer
-/// than an upgrade or a reboot.
+/// How long the cluster waits for a lost node to return, in milliseconds, before it copies that
+/// node's archives to other nodes. During the wait, these archives have two copies instead of
+/// three. This is an unmeasured default, chosen to be longer than an upgrade or a reboot.
 const ABSENCE_MILLIS: u64 = 900_000;
 
 impl ReplicationCore {
-    /// Decides which comparisons are needed after the members have changed. Returns the nodes that
-    /// have joined, or have come back after a short absence: the caller asks them to compare their
-    /// archives with this node's.
+    /// Schedules the comparisons that are needed after a change in the cluster membership. Returns
+    /// the nodes that have joined, or have returned after a short absence. The caller asks each of
+    /// these nodes to start its own comparison with this node.
     pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
         let members = &self.members;
         let state = &mut self.comparison;
-        // the state of this node does not say whether its disk works
+        // this node's membership state does not show whether its disk works
         let may_be_home = |member: &ClusterMember| match member.node.id == members.me() {
             true => members.is_home_candidate(),
             false => is_settled(member),
@@ -65,14 +66,14 @@ impl ReplicationCore {
         }
         for member in members.iter() {
             match member.state {
-                // the others take over its archives while it is still there
+                // the other nodes take over the archives of a leaving node before it is gone
                 NodeState::Leaving => drop(state.names.remove(&member.node.name)),
                 _ => drop(state.names.insert(member.node.name.clone(), None)),
             }
         }
         if has_changed {
-            // This node may have become the home node of other archives, and the former home node
-            // may have sent its last records only to some of the others.
+            // This node may have become the home node of more archives, and their former home node
+            // may have sent its last records to only some of the nodes.
             state.caught_up_with.clear();
             state.changed_at = now;
             state.due = members.others().map(|member| (member.node.id, now)).collect();
@@ -83,8 +84,8 @@ impl ReplicationCore {
         new
     }
 
-    /// Schedules an immediate comparison with each other node. Called after a stall of this
-    /// process, during which other nodes may have added messages to archives.
+    /// Schedules an immediate comparison with every other node. Called after this process has
+    /// stalled, because other nodes may have archived messages in the meantime.
     pub(super) fn catch_up_with_all(&mut self, now: u64) {
         let nodes: Vec<NodeId> = self.comparison.due.keys().copied().collect();
         nodes.into_iter().for_each(|node| self.catch_up_with(now, node));
@@ -104,8 +105,8 @@ impl ReplicationCore {
         }
     }
 
-    /// Schedules comparisons with all other nodes after [`RETRY_MILLIS`] at the latest, because
-    /// this node could not write some records to its disk and must fetch them again.
+    /// Schedules a comparison with every other node, to start within [`RETRY_MILLIS`]. Called when
+    /// this node has failed to write records to its disk, and must fetch them again.
     pub(super) fn note_failed_write(&mut self, now: u64) {
         let state = &mut self.comparison;
         state.caught_up_with.clear();
@@ -130,8 +131,8 @@ impl ReplicationCore {
         out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
     }
 
-    /// Starts the next comparison if one is due, or continues one that has waited for
-    /// [`GRACE_MILLIS`].
+    /// Starts the next comparison if one is due. If the running comparison is paused and its pause
+    /// of [`GRACE_MILLIS`] is over, resumes it.
     pub(super) fn continue_comparison(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
         let may_come_back = |lost_at: &Option<u64>| {
@@ -217,8 +218,8 @@ impl ReplicationCore {
         self.fetch_for_comparison(now, node, missing, out);
     }
 
-    /// Continues the running comparison after missing records were requested. `is_complete`: all of
-    /// them were fetched; if not, the comparison ends and is repeated later.
+    /// Continues the running comparison after an attempt to fetch missing records. `is_complete`
+    /// says whether all of them were fetched. If not, the comparison ends and is retried later.
     pub(super) fn handle_fetch_end(
         &mut self,
         now: u64,

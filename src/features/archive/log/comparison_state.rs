@@ -1,6 +1,8 @@
-//! What a node knows about the comparisons of its records with those of other nodes. A record is an
-//! archived message, or the removal of one; its owner is the account or chat room that has the
-//! archive. The owner's home node makes all changes of the archive.
+//! The state of comparisons, in which this node compares its message archives with those of another
+//! node and fetches the records that it lacks.
+//!
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room to
+//! which the archive belongs. The owner's home node makes all changes to the archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +19,20 @@ use crate::features::archive::log::requests::{ListedOwner, decode};
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
-    /// The nodes among which archives are divided: all members that are not leaving, and lost nodes
-    /// that may come back. The value is the time at which a node was lost; `None`: the node is a
-    /// member, or was one when this node last ran.
+    /// The nodes across which archives are distributed. These are the cluster members that are not
+    /// leaving, and lost nodes that may still return. For a lost node, the value is the time at
+    /// which it was lost. The value is `None` for a current member, and for a node that was a
+    /// member before this node restarted.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
-    /// The members of the cluster after their last change, by which the next change is recognised.
-    /// For each member: the number of its arrival (`ClusterMember::arrival`), which changes if the
-    /// node leaves and returns, and whether it may be a home node.
+    /// A snapshot of the cluster members, used to detect the next membership change. The number is
+    /// the member's `ClusterMember::arrival`, which changes when the node leaves and returns. The
+    /// flag says whether the member is eligible to be a home node.
     pub(super) candidates: BTreeMap<NodeId, (u64, bool)>,
     /// When the next comparison with each of the other members begins.
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// When the members of the cluster last changed. Also set when this node may have missed a
-    /// change of the members.
+    /// When the cluster membership last changed, or when this node last had reason to suspect that
+    /// it missed a change.
     pub(super) changed_at: u64,
     pub(super) running: Option<ArchiveComparison>,
 }
@@ -38,10 +41,11 @@ pub(super) struct ComparisonState {
 /// because the stored form has no field names.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marks {
-    /// The nodes among which archives were divided: see [`ComparisonState::names`].
+    /// The nodes across which archives were distributed at the time of these comparisons. See
+    /// [`ComparisonState::names`].
     pub(super) names: Vec<NodeName>,
-    /// For each other node, a position in that node's log. This node has all records up to there
-    /// that it needs.
+    /// For each other node, the position in that node's log up to which this node has all the
+    /// records that it needs.
     pub(super) positions: BTreeMap<NodeName, StorePosition>,
 }
 
@@ -51,15 +55,14 @@ pub(super) struct ArchiveComparison {
     pub(super) node: NodeId,
     pub(super) name: NodeName,
     pub(super) names: Vec<NodeName>,
-    /// The end of the other node's log when the comparison began; `None`: the other node has not
-    /// answered yet.
+    /// The position of the end of the other node's log when the comparison began. It is `None`
+    /// until the other node has answered.
     pub(super) position: Option<StorePosition>,
-    /// The other node may need several answers to list the owners of its archives. This is the
-    /// owner after which the next answer begins; `None`: there was no answer yet, or the list is
-    /// complete.
+    /// The paging cursor for the other node's list of archive owners: the next page begins after
+    /// this owner. It is `None` before the first page and after the last.
     pub(super) next: Option<Box<str>>,
-    /// Set while the comparison waits for records that may still be on their way to this node: the
-    /// end of the wait, and the owners whose archives are compared then.
+    /// Set while the comparison is paused to let records in transit arrive. Contains the time at
+    /// which the pause ends, and the owners whose archives are to be compared then.
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
     /// The comparison must be repeated, for example because the members have changed since it
     /// began.
@@ -72,8 +75,8 @@ pub(super) struct ArchiveComparison {
 impl ComparisonState {
     pub(super) fn new(marks: Option<&[u8]>) -> Self {
         let marks: Marks = marks.and_then(decode).unwrap_or_default();
-        // Otherwise a node that starts would take the first members that it sees for all nodes, and
-        // copy archives that others keep.
+        // Without the stored names, a starting node would mistake the first members that it sees
+        // for the whole cluster, and would copy archives that other nodes keep.
         let names = marks.names.iter().map(|name| (name.clone(), None)).collect();
         Self { marks, names, ..Self::default() }
     }
@@ -82,9 +85,9 @@ impl ComparisonState {
         members.others().all(|member| self.caught_up_with.contains(&member.node.id))
     }
 
-    /// The nodes among which archives are divided. Empty: there are at most three nodes, so each
-    /// has all archives. The list stays empty while nodes of such a small cluster come and go, so
-    /// the results of earlier comparisons stay valid.
+    /// Returns the nodes across which archives are distributed. With at most three nodes, every
+    /// node stores all archives, and the list is empty. It then stays the same when nodes come and
+    /// go, which keeps the results of earlier comparisons valid.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

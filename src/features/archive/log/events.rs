@@ -1,5 +1,9 @@
-//! Events and actions of the state machine in `replication`. A record is an archived message, or
-//! the removal of one; its owner is the account or chat room that has the archive.
+//! The inputs (events) and outputs (actions) of the state machine in `replication`, which
+//! replicates message archives between nodes.
+//!
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room to
+//! which the archive belongs. Each node stores its records on disk in a log. In a comparison, a
+//! node finds out which records it lacks, and fetches them from another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,14 +30,15 @@ pub enum ReplicationEvent {
         /// The records to store.
         records: Vec<OwnedRecord>,
     },
-    /// Fetch all records of an owner that other nodes have and this one lacks.
+    /// Complete this node's copy of one owner's archive, by fetching the missing records from other
+    /// nodes.
     Complete {
         /// Identifies the request in [`ReplicationAction::FinishCompletion`].
         number: u64,
         /// The account or chat room whose records are fetched.
         owner: Box<str>,
     },
-    /// Another node requests that records are stored ([`LogRequest::Store`]).
+    /// Another node asks this node to store records ([`LogRequest::Store`]).
     StoreRequest {
         /// Identifies the request in [`ReplicationAction::Reply`].
         number: u64,
@@ -44,28 +49,28 @@ pub enum ReplicationEvent {
     Answer {
         /// The `request` of the [`ReplicationAction::SendRequest`] that is answered.
         request: u64,
-        /// The encoded answer; `None`: the request has failed, for example because the node has not
-        /// answered in time.
+        /// The encoded answer, or `None` if the request failed, for example because it timed out.
         answer: Option<Bytes>,
     },
-    /// A [`ReplicationAction::Write`] has ended: the log of this node has stored the records, or
-    /// could not.
+    /// A [`ReplicationAction::Write`] to this node's log has finished, successfully or not.
     Written {
         /// The `write` of the [`ReplicationAction::Write`] that was carried out.
         write: u64,
-        /// `Ok`: all records of the write are on this node's disk.
+        /// `Ok` if all records of the write are on this node's disk.
         result: Result<(), StoreError>,
     },
     /// The log of this node has been read: see [`ReplicationAction::Read`].
     Read {
         /// The `read` of the [`ReplicationAction::Read`] that was carried out.
         read: u64,
-        /// Which records this node may lack, as requests to other nodes.
+        /// The records that this node may be missing, in the form in which they are requested from
+        /// other nodes.
         result: Result<Vec<WantedRecords>, StoreError>,
     },
-    /// A file was damaged, so any records may be missing on this node.
+    /// A file of the log was damaged, so this node may have lost any of its records.
     RecordsLost,
-    /// Fetch all records that another node has, by a comparison that starts as soon as possible.
+    /// Start a comparison with another node as soon as possible, to fetch the records that this
+    /// node lacks.
     CatchUp {
         /// The node to compare with: it is about to leave the cluster, or was out of contact with
         /// this node.
@@ -101,8 +106,9 @@ pub enum ReplicationAction {
         write: u64,
         /// The records to store.
         records: Vec<OwnedRecord>,
-        /// Whether another node has sent the records. If so, clients may have received newer
-        /// messages already, and `store::late_messages` must check the positions of the records.
+        /// Whether the records came from another node. If so, clients may already have received
+        /// newer messages, so `store::late_messages` must check whether the records arrived out of
+        /// order.
         is_foreign: bool,
     },
     /// Read the log of this node.
@@ -116,16 +122,16 @@ pub enum ReplicationAction {
     FinishAppend {
         /// The `number` of the [`ReplicationEvent::Append`] that is answered.
         number: u64,
-        /// Each of the records is on at least this many disks; an error: some records are on no
-        /// disk.
+        /// The number of disks that each record has reached, at a minimum. It is an error if some
+        /// record could not be stored on any disk.
         result: Result<u32, StoreError>,
     },
-    /// Tell the sender of [`ReplicationEvent::Complete`] that the records of the owner were
-    /// fetched, or could not be.
+    /// Tell the sender of [`ReplicationEvent::Complete`] whether the owner's missing records were
+    /// fetched.
     FinishCompletion {
         /// The `number` of the [`ReplicationEvent::Complete`] that is answered.
         number: u64,
-        /// Whether this node has all records of the owner that other members of the cluster have.
+        /// Whether this node now has every record that other cluster members have for the owner.
         is_complete: bool,
     },
     /// Write the marks, which are the results of comparisons with other nodes, to the disk. After a

@@ -1,9 +1,14 @@
-//! Frames: the unit in which the files of the log, its journals and segments, are written and
-//! checked. A frame has a header of 16 bytes and a payload. The header has the kind of the payload,
-//! its length, a checksum of these two and a checksum of the payload (u32 each, little endian).
+//! Frames are the checksummed units in which the files of the message archive log are written.
+//! These files are journals, to which new records (archived messages) are appended, and segments,
+//! into which full journals are rewritten.
 //!
-//! If a part of a file is damaged, the next intact frame is found by its header. The checksums
-//! begin with a random number, the salt of the file, so that no message can contain a valid header.
+//! A frame is a 16-byte header followed by a payload. The header has four little-endian `u32`
+//! fields: the kind of the payload, its length, a checksum of these two fields, and a checksum of
+//! the payload.
+//!
+//! If part of a file is damaged, the reader skips ahead to the next valid header. All checksums are
+//! seeded with the file's salt, a random number, so that the content of a message cannot imitate a
+//! valid header.
 
 use std::fs::File;
 use std::io;
@@ -18,12 +23,13 @@ pub(super) const HEADER_BYTES: usize = 16;
 /// damaged.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 256 << 20;
 
-/// A damaged file is searched for the next frame in blocks of this many bytes. A block that the
-/// disk cannot read is skipped as a whole, because each attempt to read from a failing disk can
-/// take many seconds.
+/// Size of the blocks in which a damaged file is read while searching for the next frame. If the
+/// disk cannot read a block, the whole block is skipped, because each attempt to read from a
+/// failing disk can take many seconds.
 const SEARCH_BYTES: usize = 1 << 20;
 
-/// The error number that the operating system reports if the disk cannot read a place (`EIO`).
+/// The error number (`EIO`) that the operating system reports if the disk cannot read part of a
+/// file.
 const READ_FAILED: i32 = 5;
 
 /// What the payload of a frame contains.
@@ -76,8 +82,8 @@ pub(super) enum Damage {
 }
 
 impl Damage {
-    /// The damage to a file that an error of a read operation reveals. [`Damage::None`]: the error
-    /// has another reason, such as missing permissions.
+    /// Returns the kind of file damage that a read error indicates. Returns [`Damage::None`] if the
+    /// error has another cause, such as missing permissions.
     pub(super) fn of(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Self::Content,
@@ -102,8 +108,8 @@ fn checksum(salt: u32, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Appends a frame to `out`; `write` appends the payload. `salt`: the random number of the file,
-/// which all its checksums include, so that no message in a payload can look like a valid frame.
+/// Appends a frame to `out`. The closure `write` must append the payload. `salt` is the file's
+/// random checksum seed, which prevents the content of a message from imitating a valid frame.
 pub(super) fn encode_frame(
     out: &mut Vec<u8>,
     salt: u32,
@@ -125,8 +131,8 @@ pub(super) fn encode_frame(
     header.copy_from_slice(words.as_flattened());
 }
 
-/// Parses the header of a frame, and returns the kind, the length and the checksum of the payload.
-/// `None`: the header is not valid. `salt`: see [`encode_frame`].
+/// Parses a frame header, and returns the payload's kind, length and checksum. Returns `None` if
+/// the header is not valid. `salt` is the file's checksum seed (see [`encode_frame`]).
 fn parse_header(salt: u32, header: &[u8]) -> Option<(FrameKind, usize, u32)> {
     let word = |at: usize| header.get(4 * at..4 * at + 4)?.try_into().ok();
     let magic: [u8; 4] = word(0)?;
@@ -137,11 +143,12 @@ fn parse_header(salt: u32, header: &[u8]) -> Option<(FrameKind, usize, u32)> {
     is_valid.then_some((kind, length, u32::from_le_bytes(word(3)?)))
 }
 
-/// Reads the payload of a frame whose place is known. `salt`: see [`encode_frame`].
+/// Reads the frame at `place`, verifies it, and returns its payload. `salt` is the file's checksum
+/// seed (see [`encode_frame`]).
 ///
 /// # Errors
-/// `InvalidData` if the frame is damaged, and errors of the operating system. [`is_damage`] tells
-/// which of them mean damage.
+/// Returns `InvalidData` if the frame is damaged, and passes on errors from the operating system.
+/// Use [`is_damage`] to find out whether an error indicates damage.
 pub(super) fn read_frame(
     file: &File,
     salt: u32,
@@ -207,8 +214,8 @@ fn read_frame_at(file: &File, salt: u32, offset: u64) -> io::Result<(FrameKind, 
 }
 
 /// Returns the offset of the first valid header at or after `offset`. If there is none, returns
-/// `length`, the size of the file. Skips places that the disk cannot read, and records them in
-/// `damage`.
+/// `length`, the size of the file. Blocks that the disk cannot read are skipped, and `damage` is
+/// updated to reflect them.
 fn find_header(
     file: &File,
     salt: u32,

@@ -1,11 +1,14 @@
-//! The journal: records in the order in which they were stored. A record is an archived message, or
-//! the removal of one; its owner is the account or chat room that has the archive. A batch of
-//! records is written, in one or more frames (`frame`), and synced in one step. An index in memory
-//! says where each record is, until the journal is rewritten as segments.
+//! A journal is a file to which the records of message archives are appended as they arrive. A
+//! record is an archived message, or the removal of one. Its value is the message itself, and its
+//! owner is the account or chat room to which the archive belongs.
 //!
-//! After the last record there may be padding: a frame with zeros, which the next batches replace.
-//! Without it, the file would grow with each batch, and each sync would also write the metadata of
-//! the file.
+//! Records are written and synced in batches. A batch consists of one or more checksummed frames
+//! (`frame`). An in-memory index locates each record, until the full journal is rewritten as
+//! segment files, which are grouped by owner.
+//!
+//! The last record may be followed by padding: a frame of zeros, which later batches overwrite.
+//! Without it, the file would grow with each batch, and each sync would also have to write the
+//! file's metadata.
 
 use std::fs::File;
 use std::io;
@@ -29,19 +32,21 @@ use crate::features::archive::log::record::{
 /// The approximate size of a frame. If a frame is damaged, all its records are lost.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// The size of new padding, in bytes. Padding is zeros after the last record. The next batches
-/// replace it, so that the file does not grow with each batch. Unmeasured default: enough for some
-/// hundred records. Each batch computes the checksum of the padding again, which takes some
-/// microseconds.
+/// Number of zero bytes that are added as padding after the last record. Later batches overwrite
+/// the padding, so that the file does not grow with each batch.
+///
+/// This is an unmeasured default, chosen to be enough for a few hundred records. Each batch
+/// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// New padding is added only after batches of at most this many bytes. Larger batches mostly follow
-/// each other and would use up the padding at once, so it would save nothing. Unmeasured default.
+/// New padding is added only after a batch of at most this many bytes. A larger batch is usually
+/// followed by more large ones, which would use up the padding at once, so padding would not help.
+/// This is an unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// A full journal is read into memory as a whole. The size of this memory is rounded up to a
-/// multiple of this number of bytes: journals are full at about the same size, so the next one fits
-/// into the same memory.
+/// The buffer into which a whole journal is read has its size rounded up to a multiple of this many
+/// bytes. Full journals are all about the same size, so the rounding lets the buffer be reused for
+/// the next journal.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -55,7 +60,8 @@ pub(super) struct JournalFile {
     pub(super) path: PathBuf,
     salt: u32,
     file: File,
-    /// The size of the part of the file whose records can be read, without the padding.
+    /// The number of bytes at the start of the file that contain readable records. Padding is not
+    /// counted.
     bytes: AtomicU64,
     index: RwLock<JournalIndex>,
     /// The most serious damage that was found when the file was read.
@@ -66,24 +72,24 @@ pub(super) struct JournalFile {
 struct JournalIndex {
     owners: HashMap<Box<str>, Vec<RecordPlace>>,
     count: usize,
-    /// The least and the greatest id of the records; `None`: there are no records.
+    /// The lowest and the highest record id, or `None` if there are no records.
     bounds: Option<(RecordId, RecordId)>,
 }
 
-/// Entry of the index in memory: where the value of a record is in the file. There are hundreds of
-/// thousands of entries, of 32 bytes each.
+/// An entry of the in-memory index, which says where a record's value is in the file. An index has
+/// hundreds of thousands of these entries, and each takes 32 bytes.
 #[derive(Debug, Clone, Copy)]
 struct RecordPlace {
     id: RecordId,
     offset: u64,
-    /// The size of the value in bytes; [`REMOVED`]: the record is a removal and has no value.
+    /// The size of the value in bytes, or [`REMOVED`] if the record is a removal and has no value.
     size: u32,
     checksum: u32,
 }
 
 impl RecordPlace {
-    /// Creates the entry of a record in the index. `value`: the offset of the value in the file,
-    /// and the value itself; `None`: the record is a removal.
+    /// Creates the index entry for a record. `value` contains the file offset and the bytes of the
+    /// record's value. It is `None` if the record is a removal.
     fn new(id: RecordId, value: Option<(u64, &[u8])>) -> Self {
         let Some((offset, value)) = value else {
             return Self { id, offset: 0, size: REMOVED, checksum: 0 };
@@ -101,11 +107,11 @@ impl RecordPlace {
 #[derive(Debug)]
 pub(super) struct JournalWriter {
     pub(super) journal: Arc<JournalFile>,
-    /// A write or a sync has failed. A later sync of this file may report success although data is
-    /// lost, so the next batch goes to a new journal.
+    /// Whether a write or a sync has failed. If so, the next batch goes to a new journal, because a
+    /// later sync of this file could report success even though data was lost.
     pub(super) has_failed: bool,
-    /// The time from which the age of the journal counts, in microseconds since 1970. The
-    /// maintenance of the log sets it when it first checks the journal; `None` until then.
+    /// The time from which the journal's age is measured, in microseconds since 1970. It is `None`
+    /// until the log's periodic maintenance first checks the journal.
     pub(super) begun: Option<u64>,
     /// The size of the file, with the padding.
     file_bytes: u64,
@@ -144,8 +150,8 @@ impl JournalIndex {
 }
 
 impl JournalFile {
-    /// Creates an empty journal. `salt`: a random number that is part of all checksums in the file:
-    /// see [`encode_frame`].
+    /// Creates an empty journal. `salt` is a random number that seeds all checksums in the file
+    /// (see [`encode_frame`]).
     pub(super) fn create(path: PathBuf, number: u64, salt: u32) -> io::Result<Self> {
         use std::os::unix::fs::OpenOptionsExt;
         let mut options = std::fs::OpenOptions::new();
@@ -154,8 +160,8 @@ impl JournalFile {
         Ok(Self { number, path, salt, file, bytes, index, damage: Mutex::default() })
     }
 
-    /// Opens a journal that an earlier run of this node has written. Its file name contains
-    /// `number` and `salt`. If it is damaged, some of its records may be lost.
+    /// Opens a journal that this node wrote before it restarted. `number` and `salt` come from the
+    /// file's name. If the file is damaged, some of its records may be lost.
     pub(super) fn open(path: PathBuf, number: u64, salt: u32) -> io::Result<Self> {
         let file = File::open(&path)?;
         let mut index = JournalIndex::default();
@@ -193,12 +199,13 @@ impl JournalFile {
         *self.damage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The least and the greatest id of the records; `None`: there are no records.
+    /// Returns the lowest and the highest record id, or `None` if there are no records.
     pub(super) fn bounds(&self) -> Option<(RecordId, RecordId)> {
         self.read_index(|index| index.bounds)
     }
 
-    /// At most `limit` records of an owner from the id `from` on, in ascending order.
+    /// Returns up to `limit` of an owner's records whose ids are at least `from`, in ascending
+    /// order.
     pub(super) fn records_from(
         &self,
         owner: &str,
@@ -209,9 +216,9 @@ impl JournalFile {
         places.into_iter().map(|place| self.read(place, None)).collect()
     }
 
-    /// Reads the whole journal at once, for [`Self::intact_records_from`]. Uses `memory` if it is
-    /// large enough. `None`: that is not possible, for example because the disk cannot read a part
-    /// of the file.
+    /// Reads the whole journal into memory, for use with [`Self::intact_records_from`]. The buffer
+    /// `memory` is reused if it is large enough. Returns `None` if the read fails, for example
+    /// because the disk cannot read part of the file.
     pub(super) fn read_content(&self, memory: BytesMut) -> Option<Bytes> {
         let bytes = usize::try_from(self.bytes()).ok()?;
         let mut content = match memory.capacity() >= bytes {
@@ -223,11 +230,13 @@ impl JournalFile {
         Some(content.freeze())
     }
 
-    /// Reads records like [`Self::records_from`], but leaves out damaged ones instead of failing.
-    /// Returns the intact records, whether any were damaged, and the id of the last record that was
-    /// read, damaged or not, after which the caller can continue. That id is `None` if there are no
-    /// records from `from` on. `content`: the result of [`Self::read_content`]; `None`: each record
-    /// is read from the file.
+    /// Reads records like [`Self::records_from`], but skips damaged records instead of failing.
+    /// `content` is the result of [`Self::read_content`]. If it is `None`, each record is read from
+    /// the file.
+    ///
+    /// Returns the intact records, a flag that says whether any record was damaged, and the id of
+    /// the last record examined. The caller can continue after that id. The id is `None` if the
+    /// owner has no records at or after `from`.
     pub(super) fn intact_records_from(
         &self,
         content: Option<&Bytes>,
@@ -247,7 +256,7 @@ impl JournalFile {
         Ok((records, has_damage, places.last().map(|place| place.id)))
     }
 
-    /// At most `limit` records of an owner up to the id `to`, in descending order.
+    /// Returns up to `limit` of an owner's records whose ids are at most `to`, in descending order.
     pub(super) fn records_back_from(
         &self,
         owner: &str,
@@ -275,7 +284,7 @@ impl JournalFile {
         })
     }
 
-    /// The size of an owner's records from the id `from` on, in bytes.
+    /// Returns the total size in bytes of an owner's records whose ids are at least `from`.
     pub(super) fn bytes_from(&self, owner: &str, from: RecordId) -> u64 {
         self.read_places(owner, |places| {
             let start = places.partition_point(|place| place.id < from);
@@ -284,8 +293,8 @@ impl JournalFile {
         })
     }
 
-    /// The owners that follow `after` in the order of their names, at most `limit`. Each comes with
-    /// the id of its first record.
+    /// Returns up to `limit` owners whose names sort after `after`, in sorted order. Each owner is
+    /// paired with the id of its first record.
     pub(super) fn owners_after(&self, after: &str, limit: usize) -> Vec<(Box<str>, RecordId)> {
         self.read_index(|index| {
             let later = index.owners.iter().filter(|(owner, _)| &***owner > after);
@@ -316,8 +325,8 @@ impl JournalFile {
             .unwrap_or_default()
     }
 
-    /// Reads a record from `content`, the result of [`Self::read_content`], or from the file if
-    /// that is `None`.
+    /// Reads the record at `place`. `content` is the result of [`Self::read_content`]. If it is
+    /// `None`, the record is read from the file.
     fn read(&self, place: RecordPlace, content: Option<&Bytes>) -> io::Result<LogRecord> {
         if place.is_removal() {
             return Ok(LogRecord { id: place.id, value: None });
@@ -357,8 +366,8 @@ impl JournalWriter {
         Self { journal, has_failed: false, begun: None, file_bytes: 0, buffer: Vec::new() }
     }
 
-    /// Appends records. They are on the disk when this method returns, and can be read from then
-    /// on.
+    /// Appends records and syncs the file. When this method returns successfully, the records are
+    /// on disk and visible to readers.
     pub(super) fn append(&mut self, records: &[OwnedRecord]) -> io::Result<()> {
         let JournalFile { salt, file, bytes: journal_bytes, index, .. } = &*self.journal;
         let start = journal_bytes.load(Ordering::Relaxed);
@@ -384,7 +393,7 @@ impl JournalWriter {
         }
         if let Err(error) = written {
             self.has_failed = true;
-            // the records of the failed batch must not come back with the next start, if possible
+            // try to keep the records of the failed batch from reappearing after a restart
             let _ = file.set_len(start);
             return Err(error);
         }
@@ -401,14 +410,16 @@ impl JournalWriter {
     }
 }
 
-/// Adds the padding that follows the records of a batch. `end`: where the records end in the file;
-/// `file_bytes`: the size of the file before the batch is written. Returns the size afterwards.
+/// Appends padding to an encoded batch, if padding is needed. `end` is the file offset at which the
+/// batch's records end. `file_bytes` is the size of the file before the batch is written. Returns
+/// the size that the file will have afterwards.
 fn add_padding(batch: &mut Vec<u8>, salt: u32, end: u64, file_bytes: u64) -> u64 {
     let (records_bytes, header_end) = (batch.len(), end + HEADER_BYTES as u64);
     if file_bytes <= end && records_bytes > PADDED_BATCH_BYTES {
         return end;
     }
-    // the zeros of the present padding, of which the batch replaces a part, are in the file already
+    // if the batch overwrites only part of the existing padding, the remaining zeros are already in
+    // the file
     let present = file_bytes.checked_sub(header_end).and_then(|zeros| usize::try_from(zeros).ok());
     let zeros = present.unwrap_or(PADDING_BYTES);
     // journals ignore frames of this kind, also in versions that write no padding

@@ -1,6 +1,6 @@
-//! Which nodes keep the archive of an owner, which is an account or a chat room: the three with the
-//! highest rendezvous hashes. The first of them is the home node, the second becomes the home node
-//! if the first is lost.
+//! Decides which nodes store the archive of an owner (an account or a chat room). These are the
+//! three nodes with the highest rendezvous hashes for the owner. The highest is the owner's home
+//! node, which makes all changes to the archive. If it is lost, the second highest takes over.
 
 use crate::cluster::home_node::rendezvous_hash;
 use crate::cluster::node::NodeName;

@@ -1,25 +1,27 @@
-//! The log of archives: messages are appended, kept by three nodes, and deleted with whole files
-//! when they expire. `replicated_log` connects it to the cluster, and `store` decides what is
-//! written to it and read from it.
+//! The replicated log that stores message archives. Messages are appended to files on three nodes,
+//! and expire when a whole file is deleted. `replicated_log` connects the log to the cluster, and
+//! `store` decides what is written to it and read from it.
 //!
 //! # Records
 //!
-//! A record has an owner (a bare JID), an id and a value, which is opaque here. The upper half of
-//! the id is the time of the record, the lower half is random. A record never changes, and its id
-//! is never used again. The removal of a record is a record with the same id and without a value;
-//! it wins over the value in whatever order the two arrive. So two copies of an archive are merged
-//! by taking the records of both: no timestamps of writers are needed, a repeated record has no
-//! effect, and two home nodes during a network split cannot overwrite anything.
+//! A record has an owner (a bare JID), an id, and a value that this module treats as opaque. The
+//! upper half of the id is the record's timestamp, and the lower half is random. A record never
+//! changes, and its id is never reused. To remove a record, a node writes a removal: a record with
+//! the same id and no value. The removal wins, whichever of the two arrives first.
 //!
-//! A removal has the time of its record and expires with it, so removals need no time limit of
-//! their own.
+//! Two copies of an archive are therefore merged by taking the union of their records. The merge
+//! needs no write timestamps, and duplicates have no effect. Even if a network split leaves an
+//! archive with two home nodes (the nodes that write to it), neither can overwrite anything.
+//!
+//! A removal has the same timestamp as the record that it removes, and expires together with that
+//! record. Removals therefore need no expiry time of their own.
 //!
 //! # The files of one node
 //!
-//! `store` writes new records to a journal. Those that arrive during a sync are written together
-//! afterwards. It rewrites full journals as segments, in which the records of each owner stand
-//! together, and merges small segments. All records of a segment are from one span of time, an
-//! eighth of the time that messages are kept, so expired messages are deleted with their file.
+//! `store` appends new records to a journal file. Records that arrive during a sync are written
+//! afterwards as one batch. `store` rewrites full journals as segment files, in which the records
+//! are grouped by owner, and it merges small segments. Each segment covers one time span, an eighth
+//! of the retention period, so expired messages are deleted by deleting their file.
 //!
 //! | what happens | what follows |
 //! |---|---|
@@ -34,19 +36,19 @@
 //!
 //! # Which nodes have an archive
 //!
-//! The three nodes with the highest rendezvous hashes for the owner (`keepers`). The first is the
-//! home node. It sends new records to the two others while its own disk writes them, and confirms
-//! them when two disks have them. If a node fails to store them, a further one gets them. With one
-//! node, one disk is enough. If another node has become the home node in the meantime, its disk
-//! must have the records as well, because it reads the archive and gives new messages positions
-//! after the last one.
+//! An archive is stored on the three nodes with the highest rendezvous hashes for its owner
+//! (`keepers`). The first of them is the home node. It sends new records to the other two while it
+//! writes them to its own disk, and confirms them once they are on two disks. If a node fails to
+//! store the records, they are sent to a further node. In a cluster of one node, one disk is
+//! enough. If another node has become the home node in the meantime, the records must reach its
+//! disk as well, because that node serves reads and places new messages after the last one it has.
 //!
-//! Nothing guarantees that a node gets every record in this way: it may be slow, restarted or cut
-//! off. So each node regularly asks every other one which archives have changed, compares digests,
-//! and fetches what it lacks (`comparison`, `requests`). The answering node remembers nothing about
-//! this. Numbering the records that one node sends to another would not make the comparison
-//! unnecessary: such numbers become useless when a disk is replaced or damaged, or when other nodes
-//! than before keep an archive.
+//! This does not guarantee that a node receives every record, because it may be slow, restarting or
+//! unreachable. Each node therefore regularly asks every other node which archives have changed,
+//! compares digests, and fetches what it lacks (`comparison`, `requests`). The answering node keeps
+//! no state for this. Sequence numbers on the records sent between two nodes could not replace the
+//! comparison: they become useless when a disk is replaced or damaged, or when an archive moves to
+//! different nodes.
 //!
 //! | what happens | what follows |
 //! |---|---|
@@ -74,12 +76,12 @@
 //! - **Commands.** No node has all archives if there are more than three. Backups, exports and purges
 //!   ask each home node for its archives. A backup has them as rows of the durable table, so every
 //!   version can restore it. Restored messages stay in that table; imported ones go to the log.
-//! - **Versions.** Nodes that do not know the log ignore its requests. While one of them is a member, or
-//!   was lost less than an hour ago, messages go to the durable table; the protocol version of the links
-//!   shows this. Pages are merged
-//!   from the table and the log, so old messages stay visible until they expire. If such a node joins
-//!   later, new messages go to the table again, and where it is the home node, clients do not see what
-//!   is only in the log.
+//! - **Versions.** Nodes that run a version without the log ignore its requests. They are
+//!   recognised by the protocol version of their connections. While such a node is a member, or was
+//!   lost less than an hour ago, messages go to the durable table. Query results are merged from
+//!   the table and the log, so old messages stay visible until they expire. If such a node joins
+//!   later, new messages go to the table again. In the archives for which it is the home node,
+//!   clients then do not see messages that are only in the log.
 
 mod frame;
 pub mod state_file;
