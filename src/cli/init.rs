@@ -1,4 +1,5 @@
-//! Command `init`: the first configuration of a node, with a cookie and a certificate.
+//! Command `init`: writes the first configuration of a node, with a certificate and a cookie (the
+//! secret that all nodes share). A seed is a host at which new nodes look for the cluster.
 
 use std::fmt::Display;
 use std::fs::{self, Permissions};
@@ -31,15 +32,15 @@ pub struct InitArgs {
     /// The folder for the new files.
     #[arg(default_value = SYSTEM_FOLDER)]
     folder: PathBuf,
-    /// A domain that the service has accounts in: the part of their addresses after the @. Can be
-    /// given several times. Without it, the command asks for the domain.
+    /// A domain of the service: the part of user addresses after the @. Can be given several times.
+    /// If it is omitted, the command asks for the domain.
     #[arg(long = "domain", value_name = "DOMAIN", value_parser = read_domain)]
     domains: Vec<Domain>,
     /// The name of this node. Default: the host name.
     #[arg(long)]
     name: Option<NodeName>,
     /// A host at which new nodes look for the cluster, with or without a port; can be given several
-    /// times. Give all nodes the same list, even those that are in it.
+    /// times. Use the same list on all nodes, including the listed hosts themselves.
     #[arg(long = "seed", value_name = "HOST", value_parser = read_seed)]
     seeds: Vec<String>,
 }
@@ -164,8 +165,9 @@ fn is_system(args: &InitArgs) -> bool {
     args.folder == Path::new(SYSTEM_FOLDER)
 }
 
-/// The ids of the service's user and group, from `/etc/passwd`, where packages and `useradd
-/// --system` write them. `None`: there is no such user.
+/// Returns the user id and group id of the system user that runs the service, or `None` if this
+/// user does not exist. The ids are read from `/etc/passwd`, where the packages and
+/// `useradd --system` create the user.
 fn service_user() -> Option<(u32, u32)> {
     let users = fs::read_to_string("/etc/passwd").ok()?;
     let mut user = users

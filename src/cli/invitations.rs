@@ -36,7 +36,7 @@ struct NewInvitationArgs {
     /// An account that becomes a contact of the new one: user@domain
     #[arg(long, value_name = "ACCOUNT")]
     contact: Option<String>,
-    /// Several people can use the invitation, each for one account.
+    /// Let several people use the invitation, each to create one account.
     #[arg(long, conflicts_with = "account")]
     reusable: bool,
     /// How long the invitation is valid: 12h, 7d. Default: `[invitations] keep`.

@@ -70,7 +70,8 @@ pub fn cert(args: &CertArgs) -> Exit {
     Exit::Done
 }
 
-/// Writes a certificate for these domains, its key and its authority into new files in `folder`.
+/// Generates a certificate authority and a certificate for `domains`. Writes both certificates and
+/// the server's private key into new files in `folder`.
 pub(super) fn write_certificate(domains: &[String], folder: &Path) -> Result<(), String> {
     let generated =
         generate_certificate(domains).map_err(|error| format!("no certificate: {error}"))?;

@@ -16,16 +16,17 @@ use crate::config::Config;
 use crate::units::Span;
 
 /// How long `jabiru stop` and `jabiru leave` wait until the process of the stopped node has ended.
-/// Longer than `THREADS_TIME_MAX`, the time that the process gives its threads to end.
+/// The limit is longer than `THREADS_TIME_MAX`, which is how long that process waits for its own
+/// threads.
 const END_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long a node may take to answer whether it is ready. Unmeasured default.
+/// Time limit for the node's answer to a readiness check. This is an unmeasured default.
 const READY_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum size in bytes of a node's answer whether it is ready. Unmeasured default.
+/// Maximum size in bytes of the node's answer to a readiness check. This is an unmeasured default.
 const READY_BYTES_MAX: u64 = 64 << 10;
 
-/// Pause between two checks whether the process of the stopped node has ended.
+/// Interval at which the command checks whether the process of the stopped node has ended.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Arguments of `jabiru drain`.
@@ -71,7 +72,7 @@ pub fn ready(load: impl Fn() -> Result<Config, Exit>) -> Exit {
     }
 }
 
-/// Drains the node: it sends new clients to other nodes.
+/// Tells the node to drain, that is, to send new clients to other nodes.
 pub fn drain(args: &DrainArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let wait = args.deadline.map_or(Duration::ZERO, Span::get);
     let request = ControlRequest::Drain { deadline: args.deadline };
@@ -84,7 +85,7 @@ pub fn undrain(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Ex
     send_request(args, &load, &ControlRequest::Undrain).map_or_else(|exit| exit, print_response)
 }
 
-/// Lets the node read its configuration again.
+/// Tells the node to reload its configuration.
 pub fn reload(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     send_request(args, &load, &ControlRequest::Reload).map_or_else(|exit| exit, print_response)
 }
@@ -101,8 +102,8 @@ pub fn stop(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
 pub(super) struct NodeProcess(i32);
 
 impl NodeProcess {
-    /// Finds the process that listens on the control socket. `None` if there is none, or if the
-    /// system does not tell its id.
+    /// Finds the process that listens on the control socket. Returns `None` if no process listens
+    /// there, or if the operating system does not report the process id.
     pub(super) fn find(args: &SocketArgs, load: LoadConfig<'_>) -> Option<Self> {
         let path = args.path(load).ok()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().ok()?;
@@ -117,18 +118,20 @@ impl NodeProcess {
     }
 }
 
-/// Whether a process has ended. `stat`: the content of `/proc/PID/stat`, or `None` if there is no
-/// such file. `threads`: the number of its threads.
+/// Whether a process has ended. `stat` is the content of `/proc/PID/stat`, or `None` if that file
+/// does not exist. `threads` is the number of threads that the process has.
 ///
 /// A zombie (a process whose parent has not read its exit code) counts as ended if it has only one
-/// thread. Further threads still wait for a disk, and keep files open.
+/// thread. Any additional thread is still waiting for disk I/O and keeps the files of the process
+/// open.
 fn has_ended(stat: Option<&str>, threads: usize) -> bool {
     let state = stat.and_then(|stat| stat.rsplit_once(") ")).map(|(_, state)| state);
     state.is_none_or(|state| state.starts_with(['Z', 'X']) && threads <= 1)
 }
 
-/// Prints the answer to `stop` or `leave` after the process of the node has ended, because the node
-/// can be started again only then. If `process` is `None`, the answer is printed at once.
+/// Waits until the node's process has ended, and then prints the response to `stop` or `leave`. The
+/// command waits because the node cannot be started again while its old process exists. If
+/// `process` is `None`, the response is printed at once.
 pub(super) fn print_response_at_end(
     response: ControlResponse,
     process: Option<NodeProcess>,

@@ -1,5 +1,5 @@
-//! Parses the log filter. Directives can name modules by their present names, and by their names in
-//! the released version.
+//! Parses the log filter. Modules have been renamed since the released version, so a directive may
+//! name a module by either its present or its former name.
 
 mod former_modules;
 
@@ -19,8 +19,9 @@ pub(super) fn log_filter(level: &str) -> Result<EnvFilter, ParseError> {
     Ok(EnvFilter::try_new(with_present_modules(level))?.add_directive(quiet))
 }
 
-/// Extends a log filter that names modules by their former names: adds the same directives with the
-/// present names. The original directives stay, because some of the names are still in use.
+/// Makes a log filter work even if it uses former module names. For each directive with a former
+/// name, adds an equivalent directive with the present name. The original directives are kept,
+/// because some of the former names are still in use.
 fn with_present_modules(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')

@@ -14,7 +14,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// Maximum number of warnings and errors that one place in the source may write within [`PERIOD`].
-/// Unmeasured default: more than an operator reads one by one.
+/// This is an unmeasured default, chosen to be more lines than an operator would read.
 const LINES_MAX: u64 = 50;
 
 /// How long repeated lines are counted. After this time, the log reports how many were left out,
@@ -39,7 +39,7 @@ struct RepeatedLine {
 }
 
 impl LogLimiter {
-    /// Logs after each period which lines were left out. Never returns.
+    /// At the end of each period, logs how many repeated lines were left out. Never returns.
     pub(super) async fn run(self) {
         let mut ticks = interval(PERIOD);
         loop {

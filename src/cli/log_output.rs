@@ -9,8 +9,8 @@ use rustix::fs::fstat;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// The environment variable in which systemd names the device and the inode of the journal's
-/// stream, if the output of a service goes there.
+/// Environment variable that systemd sets if the output of a service goes to the journal. It
+/// contains the device and inode numbers of that output stream.
 const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
 
 static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
@@ -18,7 +18,8 @@ static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
     stream.is_some_and(|stream| is_stream(io::stderr(), &stream))
 });
 
-/// Whether `file` is the one that `stream` names by its device and inode (`DEVICE:INODE`).
+/// Whether `file` has the device and inode numbers given in `stream`, which has the form
+/// `DEVICE:INODE`.
 fn is_stream(file: impl AsFd, stream: &str) -> bool {
     fstat(file).is_ok_and(|file| format!("{}:{}", file.st_dev, file.st_ino) == stream)
 }
@@ -54,7 +55,7 @@ impl<'a> MakeWriter<'a> for LogOutput {
     }
 }
 
-/// Writes log lines to `output`, each after the prefix for its level.
+/// Writes log lines to `output`, and starts each line with the prefix for its level.
 #[derive(Debug)]
 pub(super) struct LineWriter<W> {
     prefix: &'static str,

@@ -13,7 +13,7 @@ use crate::cli::lifecycle::{NodeProcess, print_response_at_end};
 use crate::cli::{Exit, table};
 use crate::config::Config;
 
-/// How long `join` and `leave` may take: data is copied between nodes.
+/// Time limit for `join` and `leave`. It is long because both commands copy data between nodes.
 const JOIN_LEAVE_TIME_MAX: Duration = Duration::from_secs(180);
 
 /// How long `join` waits for the restart of a node that was removed from the cluster. Such a node
@@ -40,7 +40,8 @@ pub struct JoinArgs {
 pub struct LeaveArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// The name of the node to remove. It need not run. Default: the node that this command asks.
+    /// The name of the node to remove, which does not have to be running. Default: the node that
+    /// this command connects to.
     node: Option<String>,
 }
 
@@ -62,7 +63,7 @@ pub struct EventsArgs {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Show at most this many events, the newest.
+    /// Show at most this many of the newest events.
     #[arg(long, default_value_t = EVENTS_SHOWN)]
     limit: usize,
 }
@@ -99,7 +100,7 @@ pub fn bootstrap(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> 
     send_request(args, &load, &ControlRequest::Bootstrap).map_or_else(|exit| exit, print_response)
 }
 
-/// Removes a node for good.
+/// Permanently removes a node from the cluster.
 pub fn leave(args: &LeaveArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let request = ControlRequest::Leave { node: args.node.clone() };
     let process = NodeProcess::find(&args.socket, &load);
@@ -126,7 +127,7 @@ pub fn nodes(args: &NodesArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
     }
 }
 
-/// Shows what happened to the nodes.
+/// Shows the event history of the cluster's nodes.
 pub fn events(args: &EventsArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     match send_request(&args.socket, &load, &ControlRequest::Events { limit: args.limit }) {
         Ok(ControlResponse::Events { events, .. }) if args.json => print_json(&events),

@@ -61,7 +61,7 @@ use crate::util::supervision::spawn_critical;
 /// If `--config` names no configuration file, the first of these that exists is used.
 const CONFIG_FILES: [&str; 2] = ["jabiru.toml", "/etc/jabiru/jabiru.toml"];
 
-/// How long the process waits at its end for threads that read or write files.
+/// How long the exiting process waits for threads that are still reading or writing files.
 const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A masterless XMPP cluster server.
@@ -70,8 +70,8 @@ const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 struct Cli {
     #[command(subcommand)]
     command: CliCommand,
-    /// A configuration file. Of several, later ones override earlier ones. Default: jabiru.toml
-    /// in this folder, or /etc/jabiru/jabiru.toml.
+    /// A configuration file. If several are given, later files override earlier ones. Default:
+    /// jabiru.toml in this folder, or /etc/jabiru/jabiru.toml.
     #[arg(short, long = "config", global = true, value_name = "FILE")]
     config: Vec<PathBuf>,
     /// Set a configuration key, for example cluster.name=a. This overrides all files and
@@ -84,7 +84,8 @@ struct Cli {
 enum CliCommand {
     /// Run a node with this configuration. The process ends when the node stops.
     Serve,
-    /// Check the configuration and all files that it names, or how another server is reached.
+    /// Check the configuration and all files that it names, or check the connection to another
+    /// server.
     Check(check::CheckArgs),
     /// Write a first configuration with a cookie and a certificate, and show what to do next.
     Init(init::InitArgs),
@@ -94,7 +95,7 @@ enum CliCommand {
     Cert(keys::CertArgs),
     /// Show the state of the cluster: its nodes, and what is wrong.
     Status(node::StatusArgs),
-    /// Show nodes, sessions, rates, queues and events live, and what is wrong.
+    /// Show a live view of nodes, sessions, rates, queues, events and problems.
     Top(top::TopArgs),
     /// Show the sessions of clients, on all nodes.
     Sessions(node::SessionsArgs),
@@ -105,8 +106,8 @@ enum CliCommand {
     Invite(invitations::InviteArgs),
     /// End the sessions of an account, or of one full JID.
     Kick(node::KickArgs),
-    /// Write all accounts, rosters and other durable data into a file, as of one moment. The node
-    /// keeps running.
+    /// Write a consistent snapshot of all accounts, rosters and other durable data into a file. The
+    /// node keeps running.
     Backup(node::BackupArgs),
     /// Bring back lost data from a backup, on all nodes. The nodes keep running.
     Restore(node::RestoreArgs),
@@ -120,8 +121,8 @@ enum CliCommand {
     Ban(account_data::BanArgs),
     /// Let a banned account log in again.
     Unban(account_data::UnbanArgs),
-    /// Block another server, an account on another server, or the address of clients, for a time or
-    /// for good.
+    /// Block another server, an account on another server, or a client IP address, either
+    /// temporarily or permanently.
     Block(abuse::BlockArgs),
     /// Lift a block.
     Unblock(abuse::UnblockArgs),
@@ -143,7 +144,8 @@ enum CliCommand {
     Announce(send::AnnounceArgs),
     /// Show the connected components, on all nodes.
     Components(components::ComponentsArgs),
-    /// Drain one instance of a component, or cancel the drain.
+    /// Drain one instance of a component (send its traffic to the other instances), or cancel the
+    /// drain.
     Component(components::ComponentArgs),
     /// Show the connections with other servers, on all nodes, or close some.
     S2s(s2s::S2sArgs),
@@ -158,11 +160,11 @@ enum CliCommand {
     /// Add this running node to the cluster of another node. The data of both is merged. Also
     /// brings back a node that was removed.
     Join(membership::JoinArgs),
-    /// Start a new cluster with this new node, without waiting for its seeds (other nodes). Needed
-    /// only if `jabiru status` says so.
+    /// Start a new cluster with this new node, without waiting for the other nodes in its list of
+    /// seeds. Needed only if `jabiru status` says so.
     Bootstrap(control_socket::SocketArgs),
-    /// Remove a node for good. A running node hands over its data and stops; a node that is gone
-    /// is forgotten.
+    /// Remove a node from the cluster permanently. If the node is running, it hands over its data
+    /// and stops. If it is gone, the other nodes forget it.
     Leave(membership::LeaveArgs),
     /// Show whether this node serves clients. The exit code is 0 if it does, 1 if not, and 3 if no
     /// node answers.
@@ -174,8 +176,8 @@ enum CliCommand {
     Undrain(control_socket::SocketArgs),
     /// Stop the node without losing messages, and wait until its process has ended.
     Stop(control_socket::SocketArgs),
-    /// Let the running node read its configuration again, and show what has changed and what needs
-    /// a restart. If the configuration has a mistake, nothing changes.
+    /// Reload the configuration of the running node, and show what has changed and what needs a
+    /// restart. If the configuration has a mistake, nothing changes.
     Reload(control_socket::SocketArgs),
     /// Renew the certificates that the cluster orders by ACME.
     Acme(acme::AcmeArgs),
@@ -299,8 +301,8 @@ pub fn run() -> ExitCode {
     exit.into()
 }
 
-/// The configuration files and flags that the command line names. Without `--config`, the first
-/// file of [`CONFIG_FILES`] that exists.
+/// Returns the configuration files and `--set` flags given on the command line. If there is no
+/// `--config`, the first existing file in [`CONFIG_FILES`] is used.
 fn config_origin(cli: &Cli) -> ConfigOrigin {
     let mut files = cli.config.clone();
     if files.is_empty() {

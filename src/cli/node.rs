@@ -20,10 +20,13 @@ use crate::config::Config;
 use crate::store::backup;
 use crate::units::Span;
 
-/// Path in the request for a backup to standard output. `jabiru backup` passes its standard output
-/// as an open file with the request, and the node writes to that file, not to the path. A node of
-/// an older version does not use the open file, but opens the path. The path is invalid on purpose,
-/// so that such a node reports an error instead of writing the backup to a wrong place.
+/// Placeholder path that `jabiru backup` puts in its request when the backup goes to standard
+/// output.
+///
+/// A current node does not open the path: it writes to a file descriptor that is passed with the
+/// request. A node of an older version ignores the descriptor and opens the path. The path is
+/// deliberately invalid, so that such a node reports an error instead of writing the backup to the
+/// wrong place.
 const STANDARD_OUTPUT: &str = "/dev/stdout/-";
 
 /// How many sessions `jabiru sessions` shows without `--limit`.
@@ -90,7 +93,7 @@ pub struct BackupArgs {
     #[command(flatten)]
     socket: SocketArgs,
     /// The file to write, which only you can read. An existing file is replaced when the new one is
-    /// complete. -: standard output.
+    /// complete. Use - for standard output.
     file: PathBuf,
 }
 
@@ -99,13 +102,13 @@ pub struct BackupArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// The backup. -: standard input.
+    /// The backup file. Use - for standard input.
     file: PathBuf,
     /// Also replace data that has changed since the backup: the newer values are lost.
     #[arg(long)]
     overwrite: bool,
-    /// Bring back everything: also data that was deleted since the backup, and the offline
-    /// messages of that time.
+    /// Restore everything, including data that was deleted since the backup and the offline
+    /// messages that the backup contains.
     #[arg(long)]
     all: bool,
 }
@@ -192,8 +195,8 @@ struct UserAddArgs {
     /// The account, as user@domain.
     #[arg(required_unless_present = "list")]
     account: Option<String>,
-    /// The file with the password in its first line. Without it the password
-    /// is asked for, or read from standard input if that is no terminal.
+    /// A file with the password in its first line. Without this option, the command prompts for the
+    /// password, or reads it from standard input if standard input is not a terminal.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// A file with one account and its password per line, for example CSV from a spreadsheet.
@@ -207,8 +210,8 @@ struct UserAddArgs {
 pub struct PasswordArgs {
     /// The account, as user@domain.
     pub(super) account: String,
-    /// The file with the password in its first line. Without it the password
-    /// is asked for, or read from standard input if that is no terminal.
+    /// A file with the password in its first line. Without this option, the command prompts for the
+    /// password, or reads it from standard input if standard input is not a terminal.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
@@ -392,8 +395,8 @@ pub fn restore(args: &RestoreArgs, load: impl Fn() -> Result<Config, Exit>) -> E
         .map_or_else(|exit| exit, print_response)
 }
 
-/// Copies a backup from standard input into a temporary file without a name. The node reads a
-/// backup twice, which is not possible with a pipe.
+/// Copies a backup from standard input into an unnamed temporary file. The copy is needed because
+/// the node reads a backup twice, which a pipe does not allow.
 fn standard_input() -> io::Result<File> {
     let path = std::env::temp_dir().join(format!("jabiru-{}", std::process::id()));
     let mut options = File::options();
@@ -428,7 +431,7 @@ fn list_accounts(
         Ok(accounts) => {
             let lines: String = accounts.iter().map(|account| format!("{account}\n")).collect();
             match io::stdout().write_all(lines.as_bytes()) {
-                // a closed pipe is no error: the reader, for example `head`, needs no more
+                // a closed pipe is not an error: the reader, for example `head`, has read enough
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     eprintln!("jabiru: the list is incomplete: {error}");
                     Exit::Failed
@@ -440,9 +443,9 @@ fn list_accounts(
     }
 }
 
-/// Reads the password from a file, a pipe or the keyboard. `is_new`: whether this is a new
-/// password, which must be typed twice at the keyboard. The password is never a command-line
-/// argument, because other users of the machine can see the arguments of a process.
+/// Reads the password from a file, a pipe or the keyboard. If `is_new` is true, a password entered
+/// at the keyboard must be typed twice. The password is never a command-line argument, because
+/// other users of the machine can see the arguments of a process.
 fn read_password(args: &PasswordArgs, is_new: bool) -> Result<String, Exit> {
     let read = || -> io::Result<String> {
         if let Some(path) = &args.password_file {

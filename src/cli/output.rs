@@ -1,5 +1,6 @@
-//! Macros for the output of commands. If the reader closes the pipe early, as in
-//! `jabiru user list | head`, they end the command. Those of the standard library would panic.
+//! Replacements for the printing macros of the standard library, which panic if the reader closes
+//! the pipe early, as in `jabiru user list | head`. In that case, these macros end the command
+//! instead.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};

@@ -14,11 +14,11 @@ use crate::units::Span;
 pub struct PurgeArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// What to delete. With `accounts`, all data of the accounts is deleted too; accounts in
-    /// `[admin] admins` stay.
+    /// What to delete. Deleting `accounts` also deletes all their data. Accounts listed in
+    /// `[admin] admins` are never deleted.
     what: PurgeableData,
-    /// Minimum age, for example 365d: how long ago an account was last online, or a message was
-    /// stored.
+    /// Minimum age of what is deleted, for example 365d. The age of an account is the time since it
+    /// was last online. The age of a message is the time since it was stored.
     #[arg(long, value_name = "TIME")]
     older_than: Span,
     /// Only accounts and chat rooms of this domain.

@@ -41,16 +41,17 @@ enum S2sCommand {
         /// The reason, for the list of blocked domains.
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
-        /// How long the block lasts, for example 2h or 7d. Without it: until `unblock`.
+        /// How long the block lasts, for example 2h or 7d. By default, it lasts until `unblock` is
+        /// run.
         #[arg(long = "for", value_name = "TIME")]
         duration: Option<Span>,
     },
-    /// Lift the block of a domain that `block` has blocked.
+    /// Lift a block that was set with the `block` command.
     Unblock {
         /// The domain of the other server.
         domain: String,
     },
-    /// Show the domains that `block` has blocked.
+    /// List the domains that were blocked with the `block` command.
     Blocked,
 }
 

@@ -18,7 +18,8 @@ pub struct SendArgs {
     /// The sender: an account or a domain of this service.
     #[arg(required_unless_present = "stanza")]
     from: Option<String>,
-    /// The recipient: an account, one of its sessions, or a domain; also on another server.
+    /// The recipient: an account, one of its sessions, or a domain. The recipient may be on another
+    /// server.
     #[arg(required_unless_present = "stanza")]
     to: Option<String>,
     /// The text of the message.
@@ -27,7 +28,7 @@ pub struct SendArgs {
     /// The type of the message.
     #[arg(long = "type", value_enum, default_value_t = TextMessageType::Chat)]
     kind: TextMessageType,
-    /// Send the stanza in this file instead of a message with a text. -: standard input.
+    /// Send the stanza in this file instead of a text message. Use - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "to", "text", "kind"])]
     stanza: Option<PathBuf>,
 }

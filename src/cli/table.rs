@@ -14,8 +14,8 @@ use crate::admin::report::{ClusterStatus, NodeStatus};
 use crate::util::unix_time::{since_1970, system_time};
 use crate::xmpp::date::utc;
 
-/// Table of all nodes, followed by a summary, everything that is wrong, and remarks that are no
-/// faults.
+/// Formats the output of `jabiru status`: a table of all nodes, followed by a summary, all
+/// problems, and informational notes.
 pub fn status(status: &ClusterStatus) -> String {
     let head = [
         "NODE",
@@ -55,8 +55,8 @@ pub fn status(status: &ClusterStatus) -> String {
     format!("{}\n{}", format_columns(&rows), lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// The notes of a cluster status, one per line: remarks that are no faults. If there is an alarm
-/// with the same text, its advice is added.
+/// Returns the informational notes of a cluster status, one per line. If an alarm has the same text
+/// as a note, the alarm's advice to the operator is appended to that note.
 fn notes(status: &ClusterStatus) -> impl Iterator<Item = String> {
     status.notes.iter().map(|note| {
         let alarm = status.alarms.iter().find(|alarm| alarm.words == *note);
@@ -122,8 +122,8 @@ fn status_row(node: &NodeStatus, from: &str) -> Vec<String> {
     ]
 }
 
-/// The state of a node. If the node is draining, also how many sessions are left, and how long
-/// until their clients are told to reconnect.
+/// Describes the state of a node. For a draining node, the text also says how many sessions are
+/// left, and how much time remains until their clients are told to reconnect.
 fn node_state(node: &NodeStatus) -> String {
     match (node.state.as_str(), node.sessions, node.draining_for) {
         ("draining", Some(left), Some(seconds)) => {
@@ -137,8 +137,8 @@ fn node_state(node: &NodeStatus) -> String {
     }
 }
 
-/// Table of client sessions. `count` is the number of all sessions, also of those that are not
-/// shown.
+/// Table of client sessions. `count` is the total number of sessions, including those that are not
+/// in `sessions`.
 pub fn sessions(sessions: &[SessionInfo], count: usize) -> String {
     let mut rows =
         vec![["JID", "NODE", "ADDRESS", "PRIORITY", "SINCE"].map(str::to_owned).to_vec()];
@@ -276,8 +276,8 @@ pub(super) fn format_duration(span: Duration) -> String {
     }
 }
 
-/// Aligns the cells of all rows in columns. Control characters become spaces, because users choose
-/// some of the texts, and a terminal would obey them.
+/// Aligns the cells of all rows in columns. Control characters are replaced with spaces, because
+/// some cells contain text from users, and a terminal would interpret such characters as commands.
 pub(super) fn format_columns(rows: &[Vec<String>]) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |at: usize| {

@@ -1,6 +1,6 @@
-//! Duty to acknowledge a delivery. A delivery is a message from another node, which keeps a copy
-//! until this node acknowledges the message. Upper modules process deliveries: those that use the
-//! cluster, for example `router`.
+//! The obligation to acknowledge a delivery. A delivery is a message from another node, which keeps
+//! a copy until this node acknowledges the message. Deliveries are processed by upper modules,
+//! meaning the modules that use the cluster, such as `router`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,9 +30,10 @@ pub struct AckDuty {
     number: u64,
     body: Bytes,
     tries: u8,
-    /// Number that [`ClusterEvents`] gave to the event with this delivery; 0 until upper modules
-    /// take the delivery. If the event is still the latest one when they acknowledge the delivery,
-    /// the acknowledgement is sent at once.
+    /// Sequence number of the event in which [`ClusterEvents`] passed this delivery to upper
+    /// modules, or 0 while the delivery is still queued. `acknowledge` uses the number to find out
+    /// whether upper modules have moved on to a later event. If they have not, the acknowledgement
+    /// is sent at once.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,
@@ -59,18 +60,19 @@ impl AckDuty {
 
     /// Acknowledges the delivery after it was processed, so that the sending node may forget it.
     ///
-    /// The acknowledgement is sent at once if this is the latest event that upper modules have
-    /// taken, because the sending node may wait for it: a chat room waits until its backup node has
-    /// a copy of each change. If they have taken another event since, the acknowledgement may be
-    /// sent some milliseconds later, together with others.
+    /// If upper modules have not yet moved on to the next cluster event, the acknowledgement is
+    /// sent at once, because the sending node may be waiting for it. For example, a chat room waits
+    /// until its backup node has a copy of each change. Otherwise the acknowledgement may be
+    /// delayed by a few milliseconds and batched with other acknowledgements.
     pub fn acknowledge(mut self) {
         self.is_done = true;
         self.queue_ack(self.event == self.cluster.events.current());
     }
 
-    /// Tells the sending node to forget the delivery before this node has processed it. Used for
-    /// messages that may be lost if this node fails, so that other nodes need not keep them while a
-    /// client is slow. If processing fails later, the delivery is not repeated.
+    /// Tells the sending node to forget the delivery before this node has processed it. The sender
+    /// then does not have to keep its copy while a slow client holds up processing. Use this only
+    /// for messages whose loss is acceptable if this node fails. If processing fails later, the
+    /// delivery is not repeated.
     pub fn release(&self) {
         if !self.is_released.swap(true, Ordering::Relaxed) {
             self.cluster.unacknowledged.fetch_sub(1, Ordering::Relaxed);

@@ -1,9 +1,10 @@
-//! The address that other nodes use to reach this one. The address is fixed if `advertise` is set,
-//! or if this node listens on a single address. Otherwise this node announces an address of its
-//! host, and another one if the host loses that address. Its identity stays the same.
+//! Chooses the address that other nodes use to reach this one. The address is fixed if
+//! `[cluster] advertise` is set, or if this node listens on a single address. Otherwise this node
+//! announces one of its host's addresses, and switches to another if the host loses that address.
+//! The node's identity does not change with its address.
 //!
-//! If all nodes change their addresses at once, they find each other only by seeds that are host
-//! names.
+//! Seeds are the configured addresses or host names at which other nodes may run. If all nodes
+//! change their addresses at once, they can find each other only through seeds that are host names.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
@@ -18,23 +19,25 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::seeds;
 
-/// Interval at which this node checks whether its host still has the announced address, while any
-/// other node is silent or lost. Unmeasured default: about the time in which other nodes notice a
-/// lost link.
+/// Interval at which this node checks that its host still has the announced address. It applies
+/// while any other node is silent or lost. This is an unmeasured default, chosen to be about the
+/// time that other nodes need to notice a lost connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval at which this node checks whether its host still has the announced address, while it
-/// hears all other nodes. Unmeasured default: rarely, because each check takes some system calls.
+/// Interval at which this node checks that its host still has the announced address. It applies
+/// while all other nodes are responding. This is an unmeasured default, chosen to be long because
+/// each check costs several system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Destination that stands for any other host. A node that knows no other one announces the local
-/// address from which the kernel would send to this destination. The address is reserved for
-/// documentation (RFC 5737), so the kernel selects the default route. Nothing is sent there.
+/// Dummy destination for finding the local address of the default route. A node that knows no other
+/// node announces that local address. The destination is reserved for documentation (RFC 5737), so
+/// the kernel selects the default route for it. No packet is sent there.
 const ANYWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// Address to announce to other nodes if none is configured: `bound`, the address of the listening
-/// socket. If the socket listens on all addresses, the result is the local address from which this
-/// host reaches one of the `seeds` (addresses where other nodes may run).
+/// Returns the address to announce to other nodes if none is configured. `bound` is the address of
+/// the listening socket. If `bound` is a specific address, it is returned unchanged. If the socket
+/// listens on all addresses, the result is the local address from which this host reaches one of
+/// the `seeds`.
 pub(super) fn default_address(bound: SocketAddr, seeds: &[String]) -> SocketAddr {
     if !bound.ip().is_unspecified() {
         return bound;
@@ -52,7 +55,7 @@ pub(super) async fn follow_changes(cluster: &Arc<Cluster>, gossip: &Gossip, conf
     }
     loop {
         sleep(CHECK_INTERVAL).await;
-        // after the timeout, a check is due as well
+        // check the address when notified, or after the timeout at the latest
         let _ = timeout(REST_INTERVAL, cluster.address_check_due.notified()).await;
         let before = cluster.address();
         if is_host_address(before.ip()) {
@@ -81,9 +84,9 @@ fn is_host_address(ip: IpAddr) -> bool {
     !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// The local address from which this host reaches one of `targets`, preferably not a loopback
-/// address. `None`: there is no route to any target. `listen_ip`: the address that this node
-/// listens on; if it is an IPv4 address, IPv6 targets are ignored.
+/// Returns the local address from which this host reaches one of `targets`, preferring an address
+/// other than loopback. Returns `None` if there is no route to any target. `listen_ip` is the
+/// address that this node listens on. If `listen_ip` is an IPv4 address, IPv6 targets are ignored.
 fn local_ip_towards(
     listen_ip: IpAddr,
     targets: impl Iterator<Item = SocketAddr>,

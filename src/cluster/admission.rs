@@ -1,6 +1,9 @@
-//! Asks the nodes at the seeds (addresses where other nodes may run) for admission, before this
-//! node becomes visible. So a second node with the name of a running one (a copied data directory,
-//! for example) disturbs no other node, and a removed node learns that it was removed.
+//! Before this node becomes visible in the cluster, it asks its seeds for admission. Seeds are the
+//! configured addresses at which other nodes may run.
+//!
+//! Asking first has two benefits. A node that has the name of a running node (because its data
+//! directory was copied, for example) is refused before it can disturb the cluster. A node that was
+//! removed from the cluster learns of its removal.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,12 +25,12 @@ use crate::cluster::seeds::resolve_seeds;
 /// Time limit for the answer of a seed. A running node answers in milliseconds.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long this node waits for the answers of the other seeds after the first answer.
+/// Once the first seed has answered, this node waits at most this long for the remaining seeds.
 const OTHERS_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// How long this node repeats its request while another node has its name. The other node may be
-/// the former process of this one, which has just died. The cluster notices such a death within a
-/// second.
+/// How long this node keeps asking for admission if it is told that its name is in use. The name
+/// may belong to this node's previous process, which has just died. The cluster notices such a
+/// death within a second.
 const NAME_TAKEN_TIME_MAX: Duration = Duration::from_secs(3);
 /// Pause between two requests while another node has the name of this node.
 const NAME_TAKEN_PAUSE: Duration = Duration::from_millis(200);
@@ -53,9 +56,9 @@ pub enum Admission {
     Alone,
 }
 
-/// Asks the nodes at all addresses of `seeds` whether `me` may join. `newest`: the newest protocol
-/// version that this node speaks. `revokes_removal`: if `me` was removed from the cluster, also
-/// asks them to revoke the removal.
+/// Asks the nodes at all addresses of `seeds` whether `me` may join. `newest` is the newest
+/// protocol version that this node speaks. If `revokes_removal` is true and `me` was removed from
+/// the cluster, the nodes are also asked to revoke that removal.
 ///
 /// # Errors
 /// If no certificate can be generated.
@@ -104,10 +107,12 @@ async fn ask_seeds(
     admission
 }
 
-/// Returns the answer that counts more: `current`, or the new one from the node at `by`.
-/// `NameTaken` (another node has this node's name) counts most, because perhaps only one of the
-/// asked nodes has a link with that other node. `Removed` counts less than `Admitted`, because a
-/// node may not know yet that the removal was revoked.
+/// Combines the answers of several seeds. Returns whichever takes precedence: `current`, or the new
+/// `verdict` from the node at `by`.
+///
+/// `NameTaken` (another node has this node's name) has the highest precedence, because the node
+/// that uses the name may be connected to only one of the seeds. `Admitted` takes precedence over
+/// `Removed`, because a seed may not know yet that the removal was revoked.
 fn stronger_answer(
     current: Admission,
     by: SocketAddr,

@@ -1,5 +1,6 @@
-//! Admission check for nodes that connect: they must have the cookie, a name that no other running
-//! node has, and must not have been removed.
+//! Admission check for a node that connects to this one. The node must know the cookie (the
+//! cluster's shared secret), must not have the name of another running node, and must not have been
+//! removed from the cluster.
 
 use std::sync::{Arc, Weak};
 
@@ -9,10 +10,12 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::node::ClusterNode;
 use crate::cluster::proof::{AdmissionVerdict, HandshakeRequest};
 
-/// Decides whether to admit `node`, which has proved that it knows the cookie. A node that only
-/// asks whether it would be admitted is refused if another running node has its name. A node that
-/// requests a [`HandshakeRequest::Link`] is not refused for that reason: of two connected nodes
-/// with the same name, the core keeps the one that started later.
+/// Decides whether to admit `node`, which has already proved that it knows the cookie.
+///
+/// If another running node has the same name, the result depends on `request`. A request that only
+/// asks for admission is refused. A request for a lasting connection ([`HandshakeRequest::Link`])
+/// is not refused, because the cluster state machine resolves the conflict: it keeps whichever of
+/// the two nodes started later.
 pub(super) async fn decide_admission(
     cluster: &Arc<Cluster>,
     node: &ClusterNode,

@@ -1,5 +1,7 @@
-//! Configuration section `[cluster]`: name and addresses of this node, and where to find others.
-//! Timings of the cluster core are in `core_settings`.
+//! Configuration section `[cluster]`: the name and addresses of this node, and where to find other
+//! nodes. Gossip is the UDP protocol by which nodes discover each other and detect failures. The
+//! timings of the cluster core (the state machine for membership and messaging) are in
+//! `core_settings`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -23,42 +25,44 @@ pub struct Config {
     /// Address at which this node receives gossip (UDP) and connections of other nodes (TCP).
     #[serde(deserialize_with = "listen")]
     pub listen: SocketAddr,
-    /// Address that other nodes use to reach this one. Default: the address in `listen`. If
-    /// `listen` is the unspecified address, the default is the local address from which this host
-    /// reaches the nodes in `seeds`; if the host loses that address, this node announces another
-    /// one.
+    /// Address that other nodes use to reach this one. The default is the address in `listen`. If
+    /// `listen` is a wildcard address, the default is the local address from which this host
+    /// reaches the nodes in `seeds`. If the host later loses that local address, this node
+    /// announces another one.
     pub advertise: Option<SocketAddr>,
     /// Addresses or host names, each with a port, at which other nodes may run. A name is resolved
     /// again at every attempt, and each of its addresses is tried.
     pub seeds: Vec<String>,
-    /// File with the cookie, the secret that all nodes of the cluster share. Only its owner may be
-    /// able to read it. If it has two lines, this node uses the cookie in the first line, and
-    /// accepts both. A changed file is read again within seconds. The environment variable
-    /// `JABIRU_COOKIE` takes precedence.
+    /// File with the cookie, the secret that all nodes of the cluster share. The file must be
+    /// readable only by its owner. It may contain two cookies, one per line: this node then uses
+    /// the first, and accepts both from other nodes. Changes to the file take effect within
+    /// seconds. The environment variable `JABIRU_COOKIE` takes precedence over the file.
     pub cookie_file: PathBuf,
     /// Newest protocol version that this node speaks with others, 1 to 3. Each pair of nodes
-    /// negotiates the newest version that both speak. Lower this only if nodes of an older version
-    /// cause errors, until they are upgraded.
+    /// negotiates the newest version that both speak. Lower this only as a temporary measure, if
+    /// nodes that have not been upgraded yet cause errors.
     pub protocol_max: u8,
-    /// Interval at which this node sends gossip while a node may be lost or new. Otherwise the
-    /// interval is one second. Suitable values are 100 ms for 20 nodes, 200 ms for 100 nodes, and
-    /// 500 ms for more nodes.
+    /// Interval at which this node sends gossip while it suspects that another node has failed or
+    /// is joining. At other times the interval is one second. Suitable values are 100 ms for 20
+    /// nodes, 200 ms for 100 nodes, and 500 ms for more nodes.
     pub gossip_interval: Span,
     /// Threshold of gossip's failure detector: a node counts as silent if it has not answered for
     /// `phi` / 2 gossip intervals. With the defaults, this takes 400 ms.
     pub phi: u8,
-    /// How long gossip remembers what a dead node has announced, so that only changes are
-    /// transferred if the node returns. The address of a dead node is remembered until the node is
-    /// removed from the cluster.
+    /// How long gossip keeps the state that a dead node had announced. If the node returns within
+    /// this time, only changes to that state are transferred. The limit does not apply to the
+    /// node's address, which is kept until the node is removed from the cluster.
     pub dead_nodes_kept: Span,
-    /// Maximum number of other nodes, including those that were lost less than `purge_after` ago.
-    /// This node refuses further ones.
+    /// Maximum number of other nodes that this node accepts. A lost node still counts towards the
+    /// limit until `purge_after` has passed.
     pub nodes_max: usize,
-    /// How long this node keeps the ephemeral rows of a lost node, which say who is connected
-    /// there. If the node returns earlier, only changes are transferred.
+    /// How long this node keeps its copy of a lost node's ephemeral rows (the records of who is
+    /// connected to that node). If the lost node returns within this time, only the changes to its
+    /// rows are transferred.
     pub purge_after: Span,
-    /// How long the tombstone of a removed durable row (the record of its removal) is kept. A node
-    /// that was away for longer discards those of its rows that the other nodes no longer have.
+    /// How long tombstones are kept. A tombstone records that a row was removed from the replicated
+    /// database. If a node was away for longer than this, it discards any of its rows that the
+    /// other nodes no longer have.
     pub tombstones_kept: Span,
 }
 
@@ -102,7 +106,8 @@ impl Config {
         self.gossip_interval.get() * u32::from(self.phi) / 2
     }
 
-    /// Settings of the cluster core: those in `[cluster]`, and defaults for the others.
+    /// Returns the settings of the cluster core. Settings that `[cluster]` does not cover get their
+    /// default values.
     pub fn core_settings(&self) -> CoreSettings {
         CoreSettings {
             death_confirmation: self.gossip_interval.get() * 3 / 2,

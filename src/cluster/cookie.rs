@@ -28,7 +28,7 @@ pub const COOKIE_VARIABLE: &str = "JABIRU_COOKIE";
 pub enum CookieKeyPurpose {
     /// Encrypting gossip datagrams.
     Gossip,
-    /// Proving to another node, when a connection begins, that this node knows the cookie.
+    /// Proving in the handshake with another node that this node knows the cookie.
     Mesh,
     /// Generating login parameters for accounts that do not exist (decoy accounts).
     DecoyAccounts,
@@ -36,7 +36,7 @@ pub enum CookieKeyPurpose {
     Dialback,
     /// Encrypting secrets in the durable tables.
     StoredSecrets,
-    /// Fingerprint of the cookie, by which operators see whether all nodes have the same cookie.
+    /// Computing a fingerprint that lets operators check whether all nodes have the same cookie.
     Fingerprint,
 }
 

@@ -1,10 +1,15 @@
-//! Cluster state machine without I/O. A neighbour is a node that has a link (a direct connection)
-//! with this one. Ephemeral rows say who is connected to which node. Envelopes carry deliveries:
-//! messages that the receiving node must acknowledge when it has processed them.
+//! The core: the cluster's state machine, without I/O. It consumes events ([`CoreEvent`]) and emits
+//! actions ([`CoreAction`]). The driver (the module `driver`, or the simulation) runs the core and
+//! provides the clock, sockets, tasks and random numbers. This file connects the core's components,
+//! mainly `membership`, `replicator` and `reliable_delivery`.
 //!
-//! The core consumes events ([`CoreEvent`]) and emits actions ([`CoreAction`]). This file connects
-//! its parts, mainly `membership`, `replicator` and `reliable_delivery`. Clock, sockets, tasks and
-//! random numbers come from `driver`, or from the simulation.
+//! A link is a direct connection between two nodes, and a neighbour is a node that has a link with
+//! this one. A member is a node that this node considers alive. Gossip is the UDP protocol that
+//! discovers nodes and checks whether they are alive.
+//!
+//! Ephemeral rows are replicated in-memory records of who is connected to which node. A delivery is
+//! a message that the receiving node must acknowledge after processing it. Each delivery travels in
+//! a numbered envelope. A flush sends the queued row changes, envelopes and acknowledgements.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,8 +46,8 @@ pub struct ClusterCore {
     heartbeat_last: Moment,
     heartbeat_next: Moment,
     digest_next: Moment,
-    /// The node to which this node last sent a [`FramePayload::Digest`]. The next digest goes to
-    /// the node with the next greater id.
+    /// The node that was sent the latest [`FramePayload::Digest`] (a summary of this node's
+    /// ephemeral rows). Digests go to the other nodes in turn, in the order of their ids.
     digest_sent_to: NodeId,
     /// Whether this node has left the cluster, and has told the other nodes so. The core then
     /// ignores all events.
@@ -50,8 +55,8 @@ pub struct ClusterCore {
 }
 
 impl ClusterCore {
-    /// Creates a core that knows no other node. Only this core may write `tables`. `seed`: a random
-    /// number, used to spread connection attempts in time.
+    /// Creates a core that knows no other node. Nothing but this core may write to `tables`. `seed`
+    /// is a random number from which the jitter of connection attempts is derived.
     pub fn new(
         me: ClusterNode,
         settings: CoreSettings,
@@ -159,8 +164,8 @@ impl ClusterCore {
         &self.members
     }
 
-    /// The state that this node announces, and since when it announces this state, in milliseconds
-    /// on its monotonic clock ([`Moment::millis`]).
+    /// Returns the state that this node announces to other nodes, and the time at which that state
+    /// began. The time is in milliseconds on this node's monotonic clock ([`Moment::millis`]).
     pub fn announced_state(&self) -> (NodeState, u64) {
         let Membership { state, is_store_writable, state_since, .. } = self.membership;
         (announced_state(state, is_store_writable), state_since)
@@ -171,7 +176,7 @@ impl ClusterCore {
         &self.counts
     }
 
-    /// Number of this node's envelopes that the receiving nodes have not received yet.
+    /// Number of envelopes from this node that have not reached their destination nodes yet.
     pub fn undelivered(&self) -> usize {
         self.reliable_delivery.undelivered()
     }
@@ -186,10 +191,10 @@ impl ClusterCore {
         self.tick_next
     }
 
-    /// When the driver must pass the next event to the core at the latest. If [`Self::next_tick`]
-    /// has come by then, that event is a [`CoreEvent::Tick`]. Otherwise it is a
-    /// [`CoreEvent::Flush`], which sends an acknowledgement that is due. Any event may change this
-    /// time.
+    /// Deadline by which the driver must call the core again. At the deadline, the driver passes a
+    /// [`CoreEvent::Tick`] if [`Self::next_tick`] has been reached. Otherwise it passes a
+    /// [`CoreEvent::Flush`], so that a pending acknowledgement is sent. Any event may change the
+    /// deadline.
     pub fn next_wakeup(&self) -> Moment {
         if self.has_left {
             return Moment::START.after(Duration::MAX);
@@ -197,9 +202,9 @@ impl ClusterCore {
         self.reliable_delivery.next_ack().map_or(self.tick_next, |ack| ack.min(self.tick_next))
     }
 
-    /// Whether the acknowledgements of processed deliveries can wait for the next wake-up
-    /// ([`Self::next_wakeup`]), and need no flush of their own. This is so if an acknowledgement
-    /// was sent just before, and the wake-up is at most [`ACK_INTERVAL`] away.
+    /// Whether new acknowledgements can wait for the next wake-up ([`Self::next_wakeup`]) instead
+    /// of causing a flush now. They can wait if this node has just sent an acknowledgement and the
+    /// wake-up is at most [`ACK_INTERVAL`] away.
     pub(super) fn is_ack_planned(&self, now: Moment) -> bool {
         self.next_wakeup() <= now.after(ACK_INTERVAL) && self.reliable_delivery.was_just_acked(now)
     }
@@ -221,9 +226,8 @@ impl ClusterCore {
         !matches!(self.membership.path(id), LinkPath::None)
     }
 
-    /// Whether a frame is arriving on the link by which this node reaches the node `id`: its
-    /// beginning was received, but not its end. Then a long answer may be on its way over a slow
-    /// link.
+    /// Whether a frame has been partly received on the link through which this node reaches the
+    /// node `id`. If so, a large response from that node may still be arriving over a slow link.
     pub fn is_receiving_from(&self, id: NodeId) -> bool {
         let link = match self.membership.path(id) {
             LinkPath::None => None,
@@ -234,8 +238,8 @@ impl ClusterCore {
         link.is_some_and(|link| link.is_mid_frame)
     }
 
-    /// Whether a neighbour reports a link with the node `id`, but this node has not accepted it as
-    /// a member yet.
+    /// Whether the node `id` is about to become a member: a neighbour reports a link with `id`, but
+    /// this node has not yet accepted `id` as a member.
     pub fn is_pending_member(&self, id: NodeId) -> bool {
         self.membership.is_pending_member(id)
     }
@@ -246,9 +250,11 @@ impl ClusterCore {
         self.membership.has_pending_members()
     }
 
-    /// Whether gossip must ask other nodes if they are alive, and which ones. `None`: it need not
-    /// ask any. An empty set: it must ask some nodes, no matter which, because some members have no
-    /// link with each other. Otherwise, it must ask the nodes in the set, which may be lost or new.
+    /// Returns the nodes that gossip must probe to find out whether they are alive. These nodes may
+    /// have failed, or may be new. Returns `None` if no probing is needed.
+    ///
+    /// An empty set means that gossip must probe some nodes but may choose them freely. This
+    /// happens when some members have no link with each other.
     pub fn needs_gossip(&self, now: Moment) -> Option<BTreeSet<NodeId>> {
         self.membership.needs_gossip(now).then(|| self.membership.doubtful(now))
     }
@@ -270,16 +276,16 @@ impl ClusterCore {
         self.tick_next = self.time_of_next_tick(now);
     }
 
-    /// Whether this node hears all others and waits for none of them, so that
-    /// [`Self::do_periodic_work`] has nothing urgent to do.
+    /// Whether [`Self::do_periodic_work`] has nothing urgent to do. That is the case if all other
+    /// nodes are responding and this node is not waiting for a reply from any of them.
     fn is_quiet(&self, now: Moment) -> bool {
         !self.membership.needs_gossip(now)
             && self.reliable_delivery.is_settled()
             && self.replicator.is_settled()
     }
 
-    /// Checks all time limits, and repeats requests and envelopes that may be lost. If it is time
-    /// for a digest, sends one: a summary of the ephemeral rows that this node has.
+    /// Checks all time limits, and repeats requests and envelopes that may be lost. Also sends a
+    /// digest (a summary of this node's copy of the ephemeral rows) if one is due.
     fn do_periodic_work(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         self.membership.close_silent_links(now, out);
         self.update_membership(now, out);
@@ -299,8 +305,8 @@ impl ClusterCore {
         }
     }
 
-    /// When the next [`CoreEvent::Tick`] is due. While this node hears all others, that is the time
-    /// of its next heartbeat, so an idle node wakes only for heartbeats.
+    /// When the next [`CoreEvent::Tick`] is due. While all other nodes are responding, the tick is
+    /// due at this node's next heartbeat, so that an idle node wakes only for heartbeats.
     fn time_of_next_tick(&self, now: Moment) -> Moment {
         let CoreSettings { tick_interval, heartbeat_interval, .. } = self.settings;
         if self.membership.needs_gossip(now) {
@@ -312,8 +318,9 @@ impl ClusterCore {
         doubt.map_or(heartbeat, |doubt| doubt.min(heartbeat))
     }
 
-    /// Emits an action for each queue of envelopes that has become blocked
-    /// ([`CoreAction::QueueBlocked`]) or is no longer blocked.
+    /// Emits an action for each outgoing queue of envelopes that has become blocked
+    /// ([`CoreAction::QueueBlocked`]) or unblocked since the last call. A queue is blocked if its
+    /// first envelope has gone unconfirmed for `blocked_after`.
     fn report_blocked_queues(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         // a longer step means that this process was stalled and could not read acknowledgements, or
         // that nothing was under way until now
@@ -333,7 +340,8 @@ impl ClusterCore {
     }
 
     /// Sends the collected row changes, envelopes and acknowledgements. Row changes are sent before
-    /// envelopes, so that the receiver of an envelope has the rows that this node has.
+    /// envelopes, so that the receiver's copy of this node's rows is up to date when an envelope
+    /// arrives.
     pub(super) fn flush(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         self.send_own_changes(out);
         for to in self.reliable_delivery.nodes_with_due_envelopes() {
@@ -357,9 +365,9 @@ impl ClusterCore {
         has_path
     }
 
-    /// Acknowledges the envelopes of `to`, if there is anything to acknowledge. Called when other
-    /// frames are being sent to that node anyway, because a separate acknowledgement a little later
-    /// would cost both nodes more.
+    /// Sends any pending acknowledgement to the node `to`. Called when other frames are being sent
+    /// to that node anyway, because sending the acknowledgement separately would cost both nodes
+    /// more.
     fn send_shared_ack(&mut self, now: Moment, to: NodeId, out: &mut Vec<CoreAction>) {
         if let Some(ack) = self.reliable_delivery.take_shared_ack(now, to) {
             let _ = self.send(to, FramePayload::Ack(ack), out);
@@ -476,8 +484,8 @@ impl ClusterCore {
         }
     }
 
-    /// Announces a changed state of this node (for example, that it accepts clients from now on) to
-    /// all neighbours at once, in heartbeats.
+    /// Sends heartbeats to all neighbours at once, to tell them that this node's state has changed
+    /// (for example, that it now accepts clients).
     fn announce_state(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         // later than a heartbeat with the former state that was sent in the same millisecond
         let since = now.millis().max(self.membership.state_since) + 1;
@@ -503,9 +511,12 @@ impl ClusterCore {
         }
     }
 
-    /// Called when a heartbeat of `from` has arrived. All nodes send their heartbeats together with
-    /// the member that has the least id, so that an idle node wakes once for several of them. So if
-    /// `from` is this member, this node sends its own heartbeats now, unless it has just sent some.
+    /// Synchronizes this node's heartbeats with those of the member with the lowest id. All nodes
+    /// do this, so that an idle node wakes only once for several heartbeats.
+    ///
+    /// Called when a heartbeat from the node `from` arrives. If `from` is the member with the
+    /// lowest id, this node sends its own heartbeats now, unless it has sent them within the last
+    /// half interval.
     pub(super) fn follow_heartbeat(
         &mut self,
         now: Moment,

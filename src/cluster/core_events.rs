@@ -1,7 +1,10 @@
-//! Events that the cluster core consumes, and actions that it emits. The driver (the module
-//! `driver` or the simulation) carries them out. Upper modules are those that use the cluster, for
-//! example `router`. Ephemeral rows say who is connected to which node. Envelopes carry deliveries
-//! to other nodes.
+//! Events that the core (the cluster's state machine) consumes, and actions that it emits. The
+//! driver (the module `driver`, or the simulation) supplies the events and carries out the actions.
+//! Upper modules are the modules that use the cluster, such as `router`.
+//!
+//! A member is a node that this node considers alive. Ephemeral rows are replicated in-memory
+//! records of who is connected to which node. A delivery is a message to another node that must be
+//! acknowledged. Each delivery travels in a numbered envelope.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,10 +46,10 @@ pub enum CoreEvent {
     /// The driver has no more events at the moment: the core sends the collected row changes and
     /// envelopes.
     Flush,
-    /// All nodes that gossip reports alive, except this one. The driver must send this event at
-    /// least once per gossip interval, because the core observes whether the heartbeat counters
-    /// grow. The event is not needed while [`needs_gossip`](super::core::ClusterCore::needs_gossip)
-    /// returns `None`.
+    /// The other nodes that the gossip protocol reports alive. The driver must send this event at
+    /// least once per gossip interval, because the core watches whether each node's gossip
+    /// heartbeat counter keeps increasing. The driver may omit the event while
+    /// [`needs_gossip`](super::core::ClusterCore::needs_gossip) returns `None`.
     Gossip(Vec<GossipPeer>),
     /// A connection is established, and both sides have proved that they know the cookie.
     LinkUp {
@@ -82,9 +85,9 @@ pub enum CoreEvent {
         /// The decoded frame.
         frame: MeshFrame,
     },
-    /// A frame of the core exceeds the size limit and was not written. If the frame contains an
-    /// envelope, the core returns the envelope to upper modules, so that it does not block the
-    /// following ones.
+    /// The driver did not write an outgoing frame, because the frame exceeds the size limit. If the
+    /// frame contains an envelope, the core returns that envelope to upper modules, so that later
+    /// envelopes are not blocked behind it.
     FrameTooLarge {
         /// The connection that the frame was for.
         link: LinkId,
@@ -117,8 +120,8 @@ pub enum CoreEvent {
     SendUnacked {
         /// The receiving node.
         to: NodeId,
-        /// Number of the payload's kind, for example request or answer, as defined in
-        /// `node_request`.
+        /// Identifies the kind of payload, for example a request or an answer. The values are
+        /// defined in `node_request`.
         channel: u8,
         /// The payload.
         body: Bytes,
@@ -127,7 +130,7 @@ pub enum CoreEvent {
     DeliveryProcessed {
         /// The sending node.
         from: NodeId,
-        /// The number that the sending node gave the envelope with the delivery.
+        /// Sequence number of the delivery's envelope, assigned by the sending node.
         number: u64,
     },
     /// Another node may be waiting until its latest delivery is acknowledged: send the
@@ -139,9 +142,9 @@ pub enum CoreEvent {
     },
     /// This node has a new state: announce it to the other nodes.
     StateChanged(NodeState),
-    /// This node's store has begun or ceased to accept changes. While it accepts none, this node is
-    /// chosen as home node (which makes all changes of an account or a room) only if no other node
-    /// can be.
+    /// This node's database has become writable (`true`) or unwritable (`false`). While the
+    /// database is unwritable, this node is chosen as a home node only if no other node is
+    /// eligible. A home node is the node that makes all changes to an account or a room.
     StoreWritable(bool),
     /// A node was removed from the cluster, usually by an operator, but still runs: no longer treat
     /// it as a member.
@@ -151,9 +154,10 @@ pub enum CoreEvent {
     },
     /// This node stops: the core says goodbye to the other nodes and ignores all further events.
     Leave,
-    /// This process did not run for some time, for example because its host was suspended. The core
-    /// then declares no node dead for a moment, because data from other nodes may wait to be read.
-    /// The core also detects such stalls itself, by late events.
+    /// This process was stalled, for example because its host was suspended. For a short time
+    /// afterwards, the core does not declare any node dead, because data from other nodes may still
+    /// be waiting to be read. The core also detects stalls by itself, from long gaps between
+    /// events.
     Stalled,
 }
 
@@ -199,7 +203,7 @@ pub enum CoreAction {
     Delivery {
         /// The sending node.
         from: NodeId,
-        /// The number that the sending node gave the envelope with the delivery.
+        /// Sequence number of the delivery's envelope, assigned by the sending node.
         number: u64,
         /// The payload.
         body: Bytes,
@@ -219,8 +223,8 @@ pub enum CoreAction {
     UnackedMessage {
         /// The sending node.
         from: NodeId,
-        /// Number of the payload's kind, for example request or answer, as defined in
-        /// `node_request`.
+        /// Identifies the kind of payload, for example a request or an answer. The values are
+        /// defined in `node_request`.
         channel: u8,
         /// The payload.
         body: Bytes,
@@ -230,31 +234,31 @@ pub enum CoreAction {
     UnackedMessageLost {
         /// The node that should have received the payload.
         to: NodeId,
-        /// Number of the payload's kind, for example request or answer, as defined in
-        /// `node_request`.
+        /// Identifies the kind of payload, for example a request or an answer. The values are
+        /// defined in `node_request`.
         channel: u8,
         /// The payload.
         body: Bytes,
     },
-    /// The path to a node (a direct link, or one through a third node) has changed, or there is
-    /// none any more. Requests and answers on their way between the two nodes
-    /// ([`CoreEvent::SendUnacked`]) may be lost.
+    /// The path to a node has changed or was lost. A path is either a direct connection or a route
+    /// through a third node. Requests and answers that were in transit between the two nodes
+    /// ([`CoreEvent::SendUnacked`]) may have been lost.
     PathChanged {
-        /// The node that is reached by another path than before, or not at all.
+        /// The node whose path has changed or was lost.
         to: NodeId,
     },
-    /// The set of cluster members, or the state of a member, has changed. When a node becomes a
-    /// member, all its ephemeral rows become visible; when it is lost, they are hidden. No
-    /// [`CoreAction::Rows`] reports these rows: read them from
-    /// [`EphemeralTables`](super::ephemeral_tables::EphemeralTables).
+    /// The set of cluster members, or the state of a member, has changed. A node's ephemeral rows
+    /// become visible when the node becomes a member, and are hidden when the node is lost. The
+    /// core emits no [`CoreAction::Rows`] for such a change in visibility, so read the affected
+    /// rows from [`EphemeralTables`](super::ephemeral_tables::EphemeralTables).
     Members(Arc<ClusterMembers>),
     /// A node has become a member.
     MemberJoined {
         /// The new member.
         node: ClusterNode,
-        /// How long the new member was away, if it was a member before and has not been restarted
-        /// since. `None`: the node is new or was restarted, or its rows have been deleted in the
-        /// meantime.
+        /// How long the node was away, if it is a former member that has returned without a
+        /// restart. `None` if the node is new, was restarted, or was away so long that its
+        /// ephemeral rows were deleted.
         away: Option<Duration>,
         /// Number of members, including this node.
         nodes: usize,
@@ -268,9 +272,9 @@ pub enum CoreAction {
         /// Number of remaining members, including this node.
         nodes: usize,
     },
-    /// The queue of envelopes to a node is blocked: its first envelope has waited for
-    /// [`blocked_after`](super::core_settings::CoreSettings::blocked_after) without a confirmation
-    /// that the node has received it. Reported once, until [`CoreAction::QueueUnblocked`].
+    /// The queue of envelopes to a node is blocked: the node has not confirmed receipt of the first
+    /// envelope within [`blocked_after`](super::core_settings::CoreSettings::blocked_after). The
+    /// action is not repeated for this queue until after a [`CoreAction::QueueUnblocked`].
     QueueBlocked {
         /// The node for which the envelopes in the queue are meant.
         node: ClusterNode,
@@ -286,7 +290,7 @@ pub enum CoreAction {
         /// Number of queues to other nodes that are still blocked.
         blocked: usize,
     },
-    /// Visible rows of the ephemeral tables have changed.
+    /// Ephemeral rows that belong to current members have changed.
     Rows(Vec<RowChange>),
     /// Another process with this node's name was started later than this one: this process must
     /// end.

@@ -1,6 +1,10 @@
-//! Limits, timings and counters of the cluster core. A neighbour is a node that has a link (a
-//! direct connection) with this one. Ephemeral rows say who is connected to which node. Envelopes
-//! carry messages that the receiving node must acknowledge.
+//! Limits, timings and counters of the core, the cluster's state machine.
+//!
+//! A link is a direct connection between two nodes, and a neighbour is a node that has a link with
+//! this one. A member is a node that this node considers alive. Gossip is the UDP protocol that
+//! discovers nodes and checks whether they are alive. Ephemeral rows are replicated in-memory
+//! records of who is connected to which node. Envelopes carry messages that the receiving node must
+//! acknowledge.
 //!
 //! The counters start at zero with the process. Operators set some of the limits and timings in
 //! `[cluster]`, see `config`.
@@ -11,67 +15,71 @@ use std::time::Duration;
 /// round trips well under 50 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreSettings {
-    /// Interval at which the core checks its time limits while any node may be silent, lost or new.
-    /// Otherwise the core checks them at each heartbeat or, if it waits for no other node, once per
-    /// `digest_interval`. Unmeasured default.
+    /// Interval at which the core checks its timeouts while it is unsure whether some node is
+    /// alive. At other times the core checks them less often: at each heartbeat if it is waiting
+    /// for another node, and otherwise once per `digest_interval`. This is an unmeasured default.
     pub tick_interval: Duration,
-    /// Interval of heartbeats on each link (a connection to another node). Measured: 100 ms gave no
-    /// false alarm with both CPU cores busy.
+    /// Interval at which heartbeats are sent on each link. In measurements with both CPU cores
+    /// busy, 100 ms never made a live node look dead.
     pub heartbeat_interval: Duration,
-    /// A link on which nothing was received for this long is no longer fresh: this node stops
-    /// reporting it to its neighbours. Received envelopes that are older than this are refused,
-    /// unless slow links raise the limit (see `envelope_age_max`). Default: three heartbeat
-    /// intervals.
+    /// If nothing is received on a link for this long, this node no longer reports the link to its
+    /// neighbours as working. The same value is the maximum age at which a received envelope is
+    /// accepted, although slow links raise that age limit (see `envelope_age_max`). The default is
+    /// three heartbeat intervals.
     pub fresh_max: Duration,
     /// After this time without data on a link, this node asks in gossip whether the other node is
     /// alive. Default: two heartbeat intervals.
     pub doubt_after: Duration,
-    /// Highest value of the age limit for received envelopes. The limit is `fresh_max` while all
-    /// links are fast; slow links raise it, up to this value. The default is enough for a very slow
-    /// round trip between continents (not measured).
+    /// Upper bound of the age limit above which received envelopes are refused. While all links are
+    /// fast, the age limit is `fresh_max`. Slow links raise the age limit, up to this bound. The
+    /// default allows for a very slow round trip between continents (not measured).
     pub envelope_age_max: Duration,
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// If the host of a lost node refuses connections, and gossip has heard nothing of the node for
-    /// this long, this node declares it dead. If this node has other neighbours, it does not wait,
-    /// because they would report a link with the lost node. Default: one and a half gossip
-    /// intervals (not measured).
+    /// How long gossip must have heard nothing from a node whose host refuses connections, before
+    /// this node declares it dead. The wait applies only if this node has no other neighbours.
+    /// Otherwise it is unnecessary, because those neighbours would report any link that they still
+    /// have with the node. The default is one and a half gossip intervals (not measured).
     pub death_confirmation: Duration,
     /// If at least this much time passes between two events, the core concludes that this process
-    /// was stalled. Without a stall, one and a quarter heartbeat intervals pass at most. That time
-    /// and `stall_min` together must be less than `fresh_max`: then a stall that is too short to be
-    /// detected makes no link look silent.
+    /// was stalled.
+    ///
+    /// The longest normal gap between events is 1.25 heartbeat intervals. The sum of that gap and
+    /// `stall_min` must be less than `fresh_max`, so that a stall too short to be detected cannot
+    /// make a link look silent.
     pub stall_min: Duration,
-    /// How long this node declares no other node dead after its own process was stalled. Default:
-    /// three heartbeat intervals.
+    /// After its own process was stalled, this node waits this long before it declares any other
+    /// node dead. The default is three heartbeat intervals.
     pub stall_guard: Duration,
-    /// A member with which no node has had a link for this long ceases to be a member, even if
-    /// gossip reports it alive. Unmeasured default.
+    /// If no node has had a link with a member for this long, the member is dropped, even if gossip
+    /// reports it alive. This is an unmeasured default.
     pub unreachable_max: Duration,
     /// How long the ephemeral rows of a node are kept after it has ceased to be a member. If the
-    /// node returns earlier, only the missed changes are transferred. Unmeasured default.
+    /// node returns within this time, only the missed changes are transferred. This is an
+    /// unmeasured default.
     pub purge_after: Duration,
     /// Interval at which this node sends a digest (versions and a checksum of ephemeral rows) to
     /// one of the other nodes in turn. The receiver requests the changes that it has missed.
     pub digest_interval: Duration,
     /// Pause after the first failed attempt to connect to another node. Each further failure
-    /// doubles the pause until it reaches `redial_max`. Unmeasured default.
+    /// doubles the pause until it reaches `redial_max`. This is an unmeasured default.
     pub redial_min: Duration,
-    /// Longest pause between two attempts to connect to another node. In this pause, two nodes
-    /// whose connection has failed send their frames through a third node. Unmeasured default.
+    /// Longest pause between two attempts to connect to another node. Until their connection is
+    /// restored, the two nodes communicate through a third node. This is an unmeasured default.
     pub redial_max: Duration,
-    /// How long this node waits for an acknowledgement of envelopes that may have been lost, for
-    /// example because the path to the other node has changed. Then this node repeats the first of
-    /// these envelopes, and the answer says which of them have arrived. Unmeasured default, longer
-    /// than a round trip on a fast link.
+    /// How long this node waits for an acknowledgement when envelopes may have been lost, for
+    /// example after the route to the other node has changed. When the time is up, this node
+    /// resends the first of these envelopes as a probe. The reply shows which envelopes have
+    /// arrived. This is an unmeasured default, chosen to be longer than a round trip on a fast
+    /// link.
     pub probe_after: Duration,
     /// Maximum number of other nodes; further ones are refused and counted in
     /// [`CoreCounts::nodes_refused`]. The gossip library supports about 1,180.
     pub nodes_max: usize,
-    /// The queue of envelopes to another node is reported as blocked if its first envelope waits
-    /// for this long without a confirmation that the node has received it. Unmeasured default, far
-    /// above what any round trip or stall takes.
+    /// If another node has not confirmed receipt of the first queued envelope within this time, the
+    /// queue to that node is reported as blocked. This is an unmeasured default, chosen to be far
+    /// longer than any round trip or stall.
     pub blocked_after: Duration,
     /// Maximum total size in bytes of the envelopes that one peer has not acknowledged. An envelope
     /// that would exceed it is not queued, but returned at once to the module that sent it.
@@ -82,8 +90,9 @@ pub struct CoreSettings {
     /// How many of the latest changes to this node's ephemeral rows are kept for peers that missed
     /// some of them. A peer that missed more gets a snapshot of all rows.
     pub recent_changes_max: usize,
-    /// Approximate size in bytes of the ephemeral rows in one frame, before compression. Envelopes
-    /// wait while such a frame is sent. Unmeasured default: a gigabit link sends it in 1 ms.
+    /// Approximate number of bytes of ephemeral rows that are sent in one frame, before
+    /// compression. The size is limited because envelopes have to wait while such a frame is being
+    /// sent. This is an unmeasured default, chosen so that a gigabit link sends the frame in 1 ms.
     pub snapshot_part_bytes: usize,
 }
 
@@ -118,8 +127,9 @@ impl Default for CoreSettings {
 /// Counters of the cluster core since its start. Tests and the simulation check them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounts {
-    /// How often another node was refused because of [`CoreSettings::nodes_max`], or admitted
-    /// without its ephemeral rows because of [`OWNERS_MAX`](super::row_owners::OWNERS_MAX).
+    /// How often another node exceeded a limit: it was either refused because of
+    /// [`CoreSettings::nodes_max`], or admitted without its ephemeral rows because of
+    /// [`OWNERS_MAX`](super::row_owners::OWNERS_MAX).
     pub nodes_refused: u64,
     /// How often another node ceased to be a member.
     pub hidden: u64,
@@ -133,7 +143,8 @@ pub struct CoreCounts {
     /// Envelopes of this node that could not be delivered, and were returned to the module that had
     /// sent them.
     pub returned: u64,
-    /// Returned envelopes that had been sent before: the peer may have processed them.
+    /// Number of envelopes that were returned as undeliverable after they had already been
+    /// transmitted. The peer may have processed them.
     pub returned_outcome_unknown: u64,
     /// Envelopes of this node that were returned because no frame can hold them.
     pub too_large: u64,
@@ -148,7 +159,7 @@ pub struct CoreCounts {
     /// How often this node's copy of another node's ephemeral rows had the same version as the
     /// original, but another checksum. Any value but 0 is a bug.
     pub mismatches: u64,
-    /// Frames that a peer sent before its [`Hello`](super::frame::Hello), which must be the first
-    /// frame. Each ended a connection.
+    /// Number of frames that a peer sent before its [`Hello`](super::frame::Hello), which must be
+    /// the first frame. Each such frame caused the connection to be closed.
     pub early_frames: u64,
 }

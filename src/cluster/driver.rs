@@ -1,6 +1,7 @@
-//! Network driver of the cluster core: sockets and clock. It has its own thread, the cluster
-//! thread, so that a busy runtime does not delay heartbeats and make this node look dead. Upper
-//! modules are those that use the cluster, for example `router`.
+//! Network driver: provides sockets and a clock for the core, the cluster's state machine. The
+//! driver runs in its own thread, the cluster thread, so that a busy runtime does not delay
+//! heartbeats and make this node look dead. Upper modules are the modules that use the cluster,
+//! such as `router`.
 
 use std::net::{SocketAddr, TcpListener as StdListener, UdpSocket};
 use std::sync::Arc;
@@ -59,14 +60,15 @@ pub struct ClusterThread {
     /// Second handle of the listening socket. If [`Self::leave`] is called with `keeps_port`, this
     /// handle keeps the port open after the cluster thread has ended.
     listener: StdListener,
-    /// Task that writes what upper modules send to other nodes (`driver_tasks::flush_on_request`).
-    /// It runs in the runtime of these modules, not in the cluster thread.
+    /// Task that writes the outgoing messages of upper modules to the connections with other nodes
+    /// (`driver_tasks::flush_on_request`). It runs in the runtime of the upper modules, not in the
+    /// cluster thread.
     _flusher: JoinSet<()>,
 }
 
-/// Starts the cluster on this node. Returns the handle for upper modules, the events that they must
-/// handle, and the running thread. A task in the caller's runtime writes what upper modules send to
-/// other nodes.
+/// Starts the cluster on this node. Returns the handle through which upper modules use the cluster,
+/// the queue of events that they must handle, and the running cluster thread. Also spawns a task in
+/// the caller's runtime, which writes their outgoing messages to other nodes.
 ///
 /// # Errors
 /// [`ClusterStartError`].
@@ -148,9 +150,12 @@ fn bind(address: SocketAddr) -> Result<(UdpSocket, StdListener), ClusterStartErr
 }
 
 impl ClusterThread {
-    /// Says goodbye to the other nodes, and waits at most two seconds until the goodbye frames are
-    /// sent. `keeps_port`: whether the port stays open until the process ends. If it is closed
-    /// earlier, other nodes are refused when they connect, and conclude that the process has ended.
+    /// Tells the other nodes that this node is stopping, and waits at most two seconds for these
+    /// goodbye frames to be sent.
+    ///
+    /// If `keeps_port` is true, the listening port stays open until the process ends. Otherwise the
+    /// port is closed now. Other nodes then get "connection refused" and conclude that the process
+    /// has ended.
     pub async fn leave(mut self, keeps_port: bool) {
         match keeps_port {
             true => std::mem::forget(self.listener),

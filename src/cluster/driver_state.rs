@@ -115,10 +115,11 @@ impl Driver {
         })
     }
 
-    /// Called when another node has refused a connection from this node. If the reason is that this
-    /// node was removed from the cluster, and this node sees no other member, sends
-    /// [`ClusterEvent::Removed`], which ends the process. (The refusal alone does not suffice,
-    /// because the other node may not know yet that the removal was revoked.)
+    /// Called when another node has refused a connection from this node. Sends
+    /// [`ClusterEvent::Removed`], which ends the process, if `verdict` says that this node was
+    /// removed from the cluster and this node sees no other member. The verdict alone is not
+    /// enough, because the refusing node may not know yet that the removal was revoked. If this
+    /// node is already leaving, no event is sent.
     pub(super) fn handle_refusal(&self, verdict: AdmissionVerdict) {
         let members = self.cluster.members();
         let is_leaving = members.get(members.me()).map(|me| me.state) == Some(NodeState::Leaving);
@@ -127,8 +128,8 @@ impl Driver {
         }
     }
 
-    /// Counts in the metrics that this node has refused a connection from `address`, and logs such
-    /// refusals at a limited rate.
+    /// Records that this node has refused a connection from `address`: increments a metric, and
+    /// logs a rate-limited warning.
     pub(super) fn log_refused(&self, error: &HandshakeError, address: SocketAddr) {
         let reason = match error {
             HandshakeError::Io(_) | HandshakeError::ProofRefused | HandshakeError::InquiryOnly => {
@@ -147,8 +148,8 @@ impl Driver {
         }
     }
 
-    /// Starts the reader and the writer of a connection after its handshake. `address`: the address
-    /// to which this node has connected; `None` if the other node has opened the connection.
+    /// Starts the reader and the writer of a connection after its handshake. If this node opened
+    /// the connection, `address` is the address that it dialed. Otherwise `address` is `None`.
     pub(super) async fn start_link(
         &self,
         peer: AuthenticatedPeer,

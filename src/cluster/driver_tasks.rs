@@ -1,7 +1,10 @@
-//! Tasks that run until the node stops, all but [`flush_on_request`] in the cluster thread. They
-//! accept and open connections, and tell the core the time and which nodes gossip reports alive.
-//! How this node connects to another one is in `driver_state`, and what is sent on the connection
-//! in `mesh`.
+//! Long-running tasks that drive the core, the cluster's state machine. They accept and open
+//! connections, run the core's timers, and tell the core which nodes the gossip protocol reports
+//! alive. All tasks except [`flush_on_request`] run in the dedicated cluster thread. A flush writes
+//! the queued frames to the connections with other nodes.
+//!
+//! The code that connects to another node is in `driver_state`, and the code that uses an
+//! established connection is in `mesh`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,13 +34,14 @@ use crate::util::supervision::spawn;
 /// the kernel.
 const HANDSHAKES_MAX: usize = 256;
 
-/// If this thread wakes later than planned by at least this time, this process counts as having
-/// been stalled. Unmeasured default: a busy machine delays a thread by less.
+/// If the cluster thread wakes at least this much later than planned, the process is considered to
+/// have been stalled. This is an unmeasured default, chosen to be longer than the scheduling delays
+/// of a busy machine.
 const STALL_MIN: Duration = Duration::from_millis(100);
 
-/// If tasks of the server request a flush within this time after the last flush,
-/// [`flush_on_request`] lets other tasks run first, so that one write sends the frames of several
-/// tasks. Unmeasured default: a write takes about 10 µs.
+/// If a flush is requested within this time after the previous one, [`flush_on_request`] first
+/// yields to other tasks, so that a single write can carry the frames of several tasks. This is an
+/// unmeasured default; for comparison, a write takes about 10 µs.
 const BUSY_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Runs the tasks of the cluster thread until gossip ends.
@@ -64,10 +68,10 @@ pub(super) async fn run_tasks(
     }
 }
 
-/// Writes what tasks of the server have queued for other nodes, whenever they request it
-/// ([`Cluster::flush_now`]). This task runs in the server's runtime, because waking the cluster
-/// thread would cost more than the write. If that runtime is too busy, the cluster thread writes at
-/// the next heartbeat.
+/// Whenever a task of the server requests a flush, writes the frames that are queued for other
+/// nodes ([`Cluster::flush_now`]). This task runs in the server's runtime, because waking the
+/// cluster thread would cost more than the write. If that runtime is too busy, the cluster thread
+/// writes the frames at the next heartbeat.
 pub(super) async fn flush_on_request(cluster: Arc<Cluster>) {
     let mut last = Instant::now();
     loop {
@@ -80,8 +84,8 @@ pub(super) async fn flush_on_request(cluster: Arc<Cluster>) {
     }
 }
 
-/// Runs the periodic work of the core, and sends acknowledgements in time. If this thread wakes
-/// much later than planned, it was stalled, and the core is told.
+/// Runs the periodic work of the core, and sends acknowledgements in time. If the cluster thread
+/// wakes much later than planned, reports a stall to the core.
 pub(super) async fn run_core(cluster: &Arc<Cluster>) {
     let mut next = Instant::now();
     loop {
@@ -98,10 +102,12 @@ pub(super) async fn run_core(cluster: &Arc<Cluster>) {
     }
 }
 
-/// Tells the core which nodes gossip reports alive. While some node may be lost or new, this node
-/// asks others once per gossip interval, and tells the core the result four times per interval. So
-/// the core knows precisely when each heartbeat counter last grew. Otherwise gossip rests, and the
-/// core gets the result once per `REST_INTERVAL`.
+/// Keeps the core informed of which nodes gossip reports alive.
+///
+/// While some node may have failed or may be new, this task probes other nodes once per gossip
+/// interval. It reports to the core four times per interval, so that the core knows precisely when
+/// each node's gossip heartbeat counter last increased. At other times the task does not probe, and
+/// reports once per `REST_INTERVAL`.
 async fn poll_gossip(cluster: &Arc<Cluster>, gossip: &Gossip, config: &Config) {
     let interval = config.gossip_interval.get();
     let mut rounds = tokio::time::interval(interval / 4);
@@ -109,7 +115,7 @@ async fn poll_gossip(cluster: &Arc<Cluster>, gossip: &Gossip, config: &Config) {
     let (mut published, mut last_asked, mut last_poll) = (None, None, Instant::now());
     let mut is_resting = true;
     loop {
-        // the time of a rest or a stall is no silence of other nodes
+        // time in which this node was resting or stalled does not count as silence of other nodes
         let asked_for = if is_resting { Duration::ZERO } else { last_poll.elapsed().min(interval) };
         last_poll = Instant::now();
         cluster.update_from_gossip(gossip.peers(asked_for).await);

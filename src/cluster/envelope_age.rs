@@ -1,10 +1,11 @@
 //! Maximum age at which a node accepts envelopes (numbered messages from another node). The limit
-//! adapts to the round-trip times of links, because a fixed limit would refuse all envelopes on
-//! slow links. Each node announces its limit to the other nodes.
+//! adapts to the round-trip times of links (connections between nodes), because a fixed limit would
+//! refuse all envelopes on slow links. Each node announces its limit in its heartbeats. A heartbeat
+//! also carries a stamp: the time on its sender's clock, in milliseconds.
 //!
-//! If a node is lost, the envelopes to it are returned to the modules that have sent them, but only
-//! after that node's limit has passed. So no envelope is accepted after it was returned (rule 3 of
-//! `reliable_delivery`).
+//! If a node is lost, the envelopes that were sent to it are returned to the sending modules as
+//! undeliverable, but only after the lost node's age limit has expired. An envelope therefore
+//! cannot be accepted after it was returned (rule 3 of `reliable_delivery`).
 
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ use super::moment::Moment;
 /// answer takes some time, because the peer answers a heartbeat only with its own next heartbeat.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// If any link is slow, the age limit of envelopes is raised by the longest round-trip time,
-/// multiplied by this factor. That leaves time to send lost packets again, and for relayed
-/// envelopes, which may use half of the limit for each of their two hops.
+/// If any link is slow, the age limit of envelopes is raised by this factor times the longest
+/// round-trip time. The margin allows for the retransmission of lost packets. It also allows for
+/// envelopes relayed by a third node, which get only half of the limit for each of their two hops.
 const AGE_LIMIT_FACTOR: u32 = 4;
 
-/// Length of the period in which [`RoundTrip`] finds the fastest answer to a heartbeat. Unmeasured
-/// default.
+/// Length of the time window over which [`RoundTrip`] takes the minimum of the measured round-trip
+/// times. This is an unmeasured default.
 const WINDOW: Duration = Duration::from_secs(1);
 
 /// Round-trip time to a neighbour: the fastest answer to a heartbeat in the current and the
@@ -34,8 +35,8 @@ pub(super) struct RoundTrip {
 }
 
 impl RoundTrip {
-    /// Records that the neighbour has answered a heartbeat. `age`: time since this node sent the
-    /// heartbeat.
+    /// Records that the neighbour has answered a heartbeat. `age` is the time that has passed since
+    /// this node sent the heartbeat.
     pub(super) fn note(&mut self, now: Moment, age: Duration) {
         if self.window_start.is_none_or(|start| now.since(start) >= WINDOW) {
             self.window_start = Some(now);
@@ -62,15 +63,17 @@ impl RoundTrip {
     }
 }
 
-/// Maximum age of envelopes that this node accepts. Each heartbeat announces the limit. Each frame
-/// with an envelope contains an `echo`: the stamp of the latest heartbeat that its sender had
-/// received from this node. The `echo` shows which limit the sender knew.
+/// Maximum age of the envelopes that this node accepts.
+///
+/// The limit changes over time, and an envelope is judged by the limit that its sender knew. To
+/// tell which limit that was, each envelope comes with an `echo`: the stamp of the latest heartbeat
+/// that the sender had received from this node.
 #[derive(Debug)]
 pub(super) struct EnvelopeAgeLimit {
     /// Current age limit in milliseconds.
     announced: u64,
-    /// The former age limit in milliseconds. Applies to envelopes that were sent before the first
-    /// heartbeat with the current limit had arrived at their sender.
+    /// The previous age limit in milliseconds. It still applies to envelopes that were sent before
+    /// their sender learned of the current limit.
     announced_before: u64,
     /// Stamp of the first heartbeat with the current limit.
     since: u64,
@@ -83,8 +86,8 @@ impl EnvelopeAgeLimit {
     }
 
     /// Returns the age limit, in milliseconds, to announce in the heartbeat with this `stamp`. The
-    /// limit depends on `trips`, the round-trip times of all links. After a change it stays the
-    /// same for some time, until all envelopes that were sent under the former limit are too old.
+    /// limit depends on `trips`, the round-trip times of all links. After a change, the limit does
+    /// not change again until all envelopes sent under the previous limit have expired.
     pub(super) fn announce<'a>(
         &mut self,
         stamp: u64,
@@ -108,19 +111,21 @@ impl EnvelopeAgeLimit {
         self.announced
     }
 
-    /// Whether an envelope may still be accepted. Its age is counted from `echo`, the stamp of the
-    /// latest heartbeat of this node that had arrived at the other end of the link. `hops`: 1 for
-    /// an envelope that comes directly from its sender, 2 for one that a third node has relayed. A
-    /// relayed envelope may take half of the age limit on each of its two links.
+    /// Whether a received envelope is recent enough to be accepted.
+    ///
+    /// The envelope's age is measured from `echo`, the stamp of the latest heartbeat that the other
+    /// end of the link had received from this node. `hops` is 1 if the envelope came directly from
+    /// its sender, and 2 if a third node relayed it. A relayed envelope is allowed half of the age
+    /// limit on each hop.
     pub(super) fn accepts(&self, now: Moment, echo: u64, hops: u32) -> bool {
         let limit = if echo >= self.since { self.announced } else { self.announced_before };
         now.millis().saturating_sub(echo) <= limit / u64::from(hops.max(1))
     }
 }
 
-/// The age up to which another node accepts envelopes, as announced by that node. After a node has
-/// announced a lower limit, it still accepts envelopes that were sent under its former limit. So
-/// this node continues to use the former limit for the time `envelope_age_max`.
+/// The age limit for envelopes that another node has announced. If that node lowers its limit, this
+/// node keeps using the higher value for the duration of `envelope_age_max`, because the other node
+/// still accepts envelopes that were sent under the higher limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,
@@ -128,7 +133,8 @@ pub(super) struct PeerAgeLimit {
 }
 
 impl PeerAgeLimit {
-    /// Records `age_millis_max`, which the other node has sent in a heartbeat or hello.
+    /// Records the age limit that the other node has announced in a heartbeat or in its `Hello`
+    /// frame.
     pub(super) fn record(&mut self, now: Moment, age_millis_max: u64, settings: &CoreSettings) {
         // after `until`, an envelope that relies on the former limit is too old by any limit
         let is_over = self.until.is_none_or(|until| now > until);

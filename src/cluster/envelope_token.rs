@@ -1,6 +1,7 @@
-//! Delivery token of an envelope (a message to another node that must be acknowledged): an observer
-//! at the sending node that learns what happens to the envelope. Upper modules, which use the
-//! cluster, define what the observer does.
+//! Delivery tokens. A delivery is a message to another node that must be acknowledged, and it
+//! travels in an envelope. If it cannot be delivered, it is returned to the module that sent it.
+//! Its token stays on the sending node and holds an observer, which is told what happens to the
+//! delivery. Upper modules (the modules that use the cluster) implement the observers.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -13,9 +14,9 @@ use std::sync::Arc;
 /// The methods may be called while the mutex in `Cluster` is locked, so they must not call methods
 /// of `Cluster`.
 pub trait EnvelopeObserver: Any + Debug + Send + Sync {
-    /// The delivery is being returned. Called before anything else can be sent to the receiving
-    /// node, so that the observer can hold back later messages, which would overtake the returned
-    /// one.
+    /// Called when the delivery is being returned as undeliverable. The call comes before anything
+    /// else can be sent to the receiving node, so the observer can hold back later messages that
+    /// would otherwise overtake the returned one.
     fn on_returned(&self) {}
 
     /// The receiver has the delivery in memory, and this node keeps a copy too. So the delivery is
@@ -36,9 +37,9 @@ impl EnvelopeToken {
         Self(Some(Arc::new(observer)))
     }
 
-    /// Takes the observer out of the token, for example to send a returned delivery again. `None`:
-    /// the token has no observer, or one of another type than `S`, or the observer is still
-    /// referred to elsewhere.
+    /// Takes the observer out of the token, for example to send a returned delivery again. Returns
+    /// `None` if the token has no observer, if the observer is not of type `S`, or if another
+    /// reference to the observer exists.
     pub fn into_inner<S: EnvelopeObserver>(self) -> Option<S> {
         let observer: Arc<dyn Any + Send + Sync> = self.0?;
         Arc::into_inner(observer.downcast::<S>().ok()?)
@@ -52,9 +53,9 @@ impl EnvelopeToken {
         self.0.iter().for_each(|observer| observer.on_copied());
     }
 
-    /// Notifies the observer that the delivery was processed. Upper modules also call this if a
-    /// delivery was returned and they do not send it again, for example because its sender has
-    /// received an error.
+    /// Notifies the observer that the delivery was processed. Upper modules also call this for a
+    /// returned delivery that they will not retry, for example because they have sent an error to
+    /// the original sender instead.
     pub fn complete(self) {
         if let Some(observer) = self.0 {
             observer.on_processed();

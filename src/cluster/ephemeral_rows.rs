@@ -17,10 +17,11 @@ pub type FullJidText = Box<str>;
 pub struct SessionRow {
     /// The session's full JID.
     pub jid: FullJidText,
-    /// Priority of the session (RFC 6121 §4.7.2.3). `None`: the session is bound, but not
+    /// Priority of the session (RFC 6121 §4.7.2.3). `None` if the session is bound but not
     /// available.
     pub priority: Option<i8>,
-    /// Bits for properties of the session that other nodes must know, defined in `session_manager`.
+    /// Bit flags for the properties of the session that other nodes need to know. The flags are
+    /// defined in `session_manager`.
     pub flags: u8,
     /// When the resource was bound: milliseconds since 1970 in the upper bits, a counter in the
     /// lower ones.
@@ -29,9 +30,9 @@ pub struct SessionRow {
 
 /// A stream between a component and the node that owns the row.
 ///
-/// On the wire and in the table, all fields but the domain are one text, which begins with the
-/// instance. Nodes of old versions know only the fields `domain` and `instance`, and take the whole
-/// text for the instance.
+/// On the wire and in the table, all fields except `domain` are joined into one string that begins
+/// with `instance`. Nodes of old versions know only the fields `domain` and `instance`, so they
+/// treat that whole string as the instance name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireComponentRow", into = "WireComponentRow")]
 pub struct ComponentRow {
@@ -42,22 +43,24 @@ pub struct ComponentRow {
     /// Weight in load balancing: a stream with weight 2 gets twice as much traffic as one of the
     /// same domain with weight 1. Never 0.
     pub weight: u8,
-    /// Whether an operator drains the component's stream. If so, the stream gets only stanzas that
-    /// no other stream of the same domain can take.
+    /// Whether an operator is draining the component's stream. A draining stream gets only the
+    /// stanzas that no other stream of the same domain can take.
     pub is_draining: bool,
     /// When the component connected, in microseconds since 1970 on the clock of the node that owns
     /// the row.
     pub since: u64,
     /// Display name from the component's service discovery; empty while unknown.
     pub title: Box<str>,
-    /// What the component adds to the service discovery of the server and of accounts (XEP-0355
-    /// §7.2), one feature or identity per line. A line begins with `h` (for the server's domain) or
-    /// `a` (for accounts). Then follows `f` and a feature, or `i` and an identity: its category,
-    /// type and name, separated by tabs.
+    /// The features and identities that the component adds to the service discovery of the server
+    /// and of accounts (XEP-0355 §7.2), one per line.
+    ///
+    /// The first character of a line is `h` for the server's domain, or `a` for accounts. The
+    /// second character is `f` for a feature, or `i` for an identity. The rest is the feature, or
+    /// the identity's category, type and name, separated by tabs.
     pub nested: Box<str>,
-    /// Fields that a newer version has added, each after a separator. This version does not
-    /// interpret these fields, but keeps them, because all copies of the row must have the same
-    /// checksum.
+    /// Unknown fields from a node that runs a newer version, each preceded by a separator. This
+    /// version does not interpret these fields, but keeps them, because all copies of the row must
+    /// have the same checksum.
     pub later_fields: Box<str>,
 }
 
@@ -90,8 +93,8 @@ pub enum S2sLinkState {
     Opening,
     /// The stream is open, and stanzas are sent.
     Open,
-    /// Connecting has failed, and the owner does not try again while this row exists. The number is
-    /// the code of the reason, defined in `s2s::manager`.
+    /// Connecting has failed. The node that owns this row does not try again while the row exists.
+    /// The value is a code for the reason, defined in `s2s::manager`.
     Failed(u8),
 }
 
@@ -125,9 +128,9 @@ pub struct RowChange {
     pub owner: NodeId,
     /// Number of the row, assigned by its owner.
     pub number: u64,
-    /// The row before the change; `None`: the row is new.
+    /// The row before the change, or `None` if the row is new.
     pub old: Option<EphemeralRow>,
-    /// The row after the change; `None`: the row was removed.
+    /// The row after the change, or `None` if the row was removed.
     pub new: Option<EphemeralRow>,
 }
 
@@ -138,8 +141,8 @@ pub struct PackedRow {
     pub text: Box<str>,
     /// When a session was bound ([`SessionRow::bound`]); 0 in the other tables.
     pub wide: u64,
-    /// Fields of one byte. Their meaning depends on the table, see the `pack` function of each row
-    /// type.
+    /// The row's single-byte fields. Their meaning depends on the table: see the `pack` function of
+    /// each row type.
     pub small: [u8; 3],
 }
 

@@ -1,9 +1,10 @@
-//! An ephemeral table, which says who is connected to which node, with many concurrent readers and
-//! one writer. Readers see only rows of visible owners, which are the nodes that are members of the
-//! cluster. Versions and replication are in `replicator`.
+//! An ephemeral table: an in-memory table of who is connected to which node, with many concurrent
+//! readers and one writer. Each row belongs to one node, its owner. Readers see only the rows whose
+//! owners are currently members of the cluster. A snapshot is a copy of all rows of one owner,
+//! which is sent to another node in parts. Versions and replication are in `replicator`.
 //!
-//! Measured against dashmap with the same rows: half of the memory, and the writer waits only for
-//! readers of the same shard, one of 512.
+//! In a measurement with the same rows, this table needed half the memory of dashmap. The writer
+//! waits only for the readers of one of the 512 shards.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -124,8 +125,9 @@ impl<R: PackableRow> EphemeralTable<R> {
         counts
     }
 
-    /// The current version of the table. Callers must read the version before the rows. If a row
-    /// changes while the rows are read, a later call returns another version.
+    /// The current version of the table. Callers must read the version before they read the rows.
+    /// Then a later call returns a different version even if a row changed while the rows were
+    /// being read.
     pub fn version(&self) -> TableVersion {
         (self.changes.load(Ordering::Acquire), self.owners.visibility_changes())
     }
@@ -174,9 +176,9 @@ impl<R: PackableRow> EphemeralTable<R> {
         old.map(removed_row::<R>)
     }
 
-    /// Removes obsolete rows of one owner from a range of shards, and passes them to `out`.
-    /// `is_obsolete` gets the snapshot mark of a row, which distinguishes the rows of the owner's
-    /// latest snapshot from older ones (see `replica`).
+    /// Removes the obsolete rows of the owner `slot` from a range of shards, and passes them to
+    /// `out`. `is_obsolete` is called with each row's snapshot mark: a tag that tells the rows of
+    /// the owner's latest snapshot from older rows (see `replica`).
     pub(super) fn sweep(
         &self,
         shards: Range<usize>,
@@ -192,10 +194,11 @@ impl<R: PackableRow> EphemeralTable<R> {
         self.note_change();
     }
 
-    /// Appends rows of one owner, each with its number, to `out`: about `bytes_left` bytes, in the
-    /// order of their positions, beginning with the position `from`. Returns the position at which
-    /// the next part begins; `None`: there are no more rows. Rows with the same position are always
-    /// in the same part.
+    /// Collects one part of a snapshot of the rows that belong to the owner `slot`. Appends about
+    /// `bytes_left` bytes of rows to `out`, each with its row number, in order of position and
+    /// starting at `from`. Rows with the same position are never split across parts.
+    ///
+    /// Returns the position at which the next part starts, or `None` if no rows are left.
     pub(super) fn snapshot_part(
         &self,
         slot: OwnerSlot,
@@ -260,8 +263,9 @@ impl<R: PackableRow> EphemeralTable<R> {
 }
 
 impl EphemeralTable<SessionRow> {
-    /// Whether the account has a session with this bit in [`SessionRow::flags`], besides the
-    /// session with the full JID `except`. Considers only sessions on members of the cluster.
+    /// Whether `account` has a session that has the bit `flag` set in [`SessionRow::flags`]. The
+    /// session with the full JID `except` is ignored, and so are sessions on nodes that are not
+    /// members of the cluster.
     pub fn has_other_with_flag(&self, account: &str, flag: u8, except: &str) -> bool {
         let position = self.position_of(stable_hash(account.as_bytes()));
         let shard = self.read(position);
@@ -274,14 +278,15 @@ impl EphemeralTable<SessionRow> {
     }
 }
 
-/// Shard of a position: its upper bits, so that shards are in the order of positions.
+/// Returns the index of the shard that holds this position. The index is the upper bits of the
+/// position, so that iterating over the shards visits positions in ascending order.
 fn shard_of(position: RowPosition) -> usize {
     (position >> (64 - SHARD_BITS)) as usize
 }
 
-/// Hash by which the hash table in a shard finds a row. A hash table uses the highest bits of a
-/// hash, but the positions in one shard all have the same highest bits. So the bits of the position
-/// are rotated.
+/// Returns the hash under which a shard's hash table stores the rows at this position. The bits are
+/// rotated because the hash table relies on the highest bits, which are the same for all positions
+/// in one shard.
 fn shard_hash(position: RowPosition) -> u64 {
     position.rotate_left(32)
 }

@@ -1,5 +1,10 @@
 //! This node's copy of the ephemeral tables, which say who is connected to which node. All readers
-//! share it. Only the core writes, through `replicator`.
+//! share this copy. Only the cluster's state machine writes to it, through `replicator`.
+//!
+//! Each row belongs to one node, its owner, which is identified here by an `OwnerSlot`. A snapshot
+//! is a copy of all rows of one owner, which is sent to another node in parts. Each stored row has
+//! a snapshot mark: a tag that tells the rows of the owner's latest snapshot from older rows (see
+//! `replica`).
 
 use std::fmt;
 use std::ops::Range;
@@ -39,15 +44,15 @@ impl RowLocation {
 }
 
 /// Position at which a part of a snapshot begins. The upper two bits are the index of a table in
-/// `KINDS`. The others are the upper 62 bits of a row's position in that table.
+/// `KINDS`. The remaining bits are the upper 62 bits of a row's position in that table.
 type SnapshotCursor = u64;
 
 const KINDS: [EphemeralTableKind; 3] =
     [EphemeralTableKind::Session, EphemeralTableKind::Component, EphemeralTableKind::S2sLink];
 
 impl EphemeralTables {
-    /// Creates empty tables. `secret`: a random number, so that an attacker cannot choose names
-    /// that all belong to one shard.
+    /// Creates empty tables. `secret` is a random number that is mixed into the hash of each key,
+    /// so that an attacker cannot choose names that all fall into one shard.
     pub fn new(secret: u64) -> EphemeralTables {
         let owners = Arc::new(RowOwners::default());
         EphemeralTables {
@@ -58,9 +63,9 @@ impl EphemeralTables {
         }
     }
 
-    /// Inserts a row, and returns the row that it replaces; `None`: it replaces none.
-    /// `snapshot_mark`: the mark of the owner's latest snapshot (see `replica`). Updates `sum`, the
-    /// owner's checksum.
+    /// Inserts a row for the owner `slot`, and returns the row that it replaces, if any.
+    /// `snapshot_mark` is the mark of the owner's latest snapshot, and is stored with the row. Also
+    /// updates `sum`, the checksum of the owner's rows.
     pub(super) fn put(
         &self,
         slot: OwnerSlot,
@@ -100,9 +105,9 @@ impl EphemeralTables {
         old.map(|old| self.unpack_removed(slot, kind, old, sum).1)
     }
 
-    /// Removes obsolete rows of one owner from a range of shards, and passes them with their
-    /// numbers to `out`. `is_obsolete` decides by a row's snapshot mark (see `replica`). Updates
-    /// `sum`, the owner's checksum.
+    /// Removes the obsolete rows of the owner `slot` from a range of shards, and passes each
+    /// removed row and its number to `out`. A row is obsolete if `is_obsolete` returns true for its
+    /// snapshot mark. Also updates `sum`, the checksum of the owner's rows.
     pub(super) fn sweep(
         &self,
         shards: Range<usize>,
@@ -126,9 +131,9 @@ impl EphemeralTables {
         });
     }
 
-    /// Returns the next part of a snapshot of one owner's rows: about `bytes_left` bytes of rows
-    /// from `cursor` on, each with its number. Also returns the cursor of the following part;
-    /// `None`: there are no more rows.
+    /// Returns one part of a snapshot of the rows that belong to the owner `slot`. The part starts
+    /// at `cursor` and holds about `bytes_left` bytes of rows, each with its row number. The second
+    /// result is the cursor of the next part, or `None` if no rows are left.
     pub(super) fn snapshot_part(
         &self,
         slot: OwnerSlot,

@@ -1,6 +1,7 @@
-//! Queue of events from the cluster to upper modules, which are those that use the cluster, for
-//! example `router`. While `WAITING_MAX` events wait, this node does not read from its connections
-//! to other nodes.
+//! Queue of events from the cluster to upper modules, meaning the modules that use the cluster,
+//! such as `router`. While `WAITING_MAX` or more events are queued, this node does not read from
+//! its connections to other nodes. A delivery is a message between nodes that the receiver must
+//! acknowledge.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,10 +17,12 @@ use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
 
-/// Number of waiting events at which this node stops reading from its connections to other nodes.
-/// Events that this node itself causes are still queued. They have other limits: returned
-/// deliveries come from queues of limited length, and the modules that change this node's rows
-/// limit how often they do so. Unmeasured default.
+/// When this many events are queued, this node stops reading from its connections to other nodes.
+/// This is an unmeasured default.
+///
+/// Events that originate on this node are still queued, but they are bounded in other ways. Failed
+/// deliveries come from send queues of limited length. The modules that change this node's rows in
+/// the ephemeral tables limit their own rate.
 const WAITING_MAX: usize = 8_192;
 
 /// Event for upper modules.
@@ -47,12 +50,13 @@ pub enum ClusterEvent {
         /// Why the delivery failed.
         reason: ReturnReason,
     },
-    /// Rows of cluster members in the ephemeral tables have changed.
+    /// Rows have changed in the ephemeral tables, which say who is connected to which node. Only
+    /// rows that belong to current cluster members are reported.
     Rows(Vec<RowChange>),
     /// Offline messages for these accounts (bare JIDs) were copied from other nodes to this one.
     OfflineMessages(Vec<Box<str>>),
-    /// Rows with these keys in the durable table of archived messages were copied from other nodes
-    /// to this one.
+    /// Archived messages were copied from other nodes to this one. Holds the keys of their rows in
+    /// the archive table.
     ArchiveRows(Vec<Vec<u8>>),
     /// The set of cluster members, or the state of a member, has changed.
     Members(Arc<ClusterMembers>),
@@ -66,8 +70,8 @@ pub enum ClusterEvent {
     },
     /// This node was removed from the cluster: the process must end.
     Removed,
-    /// Gossip has ended for this reason, and with it the detection of dead nodes: the process must
-    /// end.
+    /// The gossip protocol has stopped, so dead nodes are no longer detected and the process must
+    /// end. The string gives the reason.
     GossipEnded(String),
 }
 
@@ -89,8 +93,8 @@ pub struct ClusterEvents {
 struct EventBacklog {
     count: AtomicUsize,
     below_limit: Notify,
-    /// How often upper modules have called [`ClusterEvents::next`]. This is the number of the event
-    /// that they handle or wait for.
+    /// Number of calls to [`ClusterEvents::next`] so far. It is also the sequence number of the
+    /// event that upper modules are currently handling or waiting for.
     current: AtomicU64,
 }
 
@@ -111,9 +115,9 @@ impl ClusterEventSender {
         }
     }
 
-    /// Number of the event that upper modules handle or wait for; the first event has the number 1.
-    /// [`AckDuty::acknowledge`] finds out by this number whether they have taken another event
-    /// since the delivery.
+    /// Sequence number of the event that upper modules are currently handling or waiting for,
+    /// starting at 1. [`AckDuty::acknowledge`] uses the number to find out whether upper modules
+    /// have moved on to a later event since they received the delivery.
     pub(super) fn current(&self) -> u64 {
         self.backlog.current.load(Ordering::Relaxed)
     }

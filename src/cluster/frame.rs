@@ -1,6 +1,12 @@
-//! Frames that two nodes exchange on a link (a connection between them), and their encoding.
-//! Ephemeral rows say who is connected to which node. Envelopes are messages that the receiver must
-//! acknowledge. The driver writes the length before each frame.
+//! Frames that two nodes exchange on a link (a connection between them), and their encoding. On the
+//! wire, each frame is preceded by its length, which the network driver writes.
+//!
+//! A delivery is a message that the receiver must acknowledge. It travels in a numbered envelope.
+//! If it cannot be delivered, it is returned to the module that sent it.
+//!
+//! Ephemeral rows are in-memory records of who is connected to which node. Each row belongs to one
+//! node, its owner, and the other nodes keep copies. A snapshot is a copy of all rows of one owner,
+//! and is sent in parts.
 
 use crate::net::connections::config::STANZA_BYTES_MAX;
 
@@ -23,19 +29,20 @@ pub const FRAME_BYTES_MAX: usize = 2 << 20;
 /// relayed envelope whose numbers all have their maximum length.
 const HEADER_BYTES_MAX: usize = 128;
 
-/// Maximum size of the body of an [`Envelope`] or a [`FramePayload::UnackedMessage`]. A frame can
-/// hold a body of this size on every path and in every protocol version. A larger delivery is
-/// returned to its sender at once.
+/// Maximum size of the body of an [`Envelope`] or a [`FramePayload::UnackedMessage`]. A body of
+/// this size fits into a frame in every protocol version, whether the frame is sent directly or
+/// relayed. A larger delivery is returned to its sender at once.
 pub const ENVELOPE_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 
 const _: () = assert!(STANZA_BYTES_MAX * 3 < ENVELOPE_BYTES_MAX);
 
 /// Maximum size of a frame in bytes before compression; a larger one is neither sent nor accepted.
-/// Four times [`FRAME_BYTES_MAX`], because rows compress to about a third.
+/// The limit is four times [`FRAME_BYTES_MAX`], because rows compress to about a third.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 
 /// Frames with rows are compressed if they are larger than this. For smaller frames, compression
-/// costs more than it saves (measured: 58 ns for each row, which shrinks to about a third).
+/// costs more than it saves (in measurements, it took 58 ns per row and reduced the rows to about a
+/// third of their size).
 const PACK_BYTES_MIN: usize = 4 << 10;
 
 /// Compression level: the fastest regular one of zstd. Measured: each row of a session shrinks to
@@ -51,13 +58,15 @@ pub enum MeshFrame {
     Heartbeat(Heartbeat),
     /// All nodes with which the sender has a direct link.
     Links(Vec<NodeId>),
-    /// The sender stops. The receiver no longer treats it as a member, and takes back the envelopes
-    /// that the sender has not acknowledged.
+    /// The node that sends this frame is shutting down. The receiver no longer treats that node as
+    /// a member, and returns all envelopes that the node has not acknowledged to the modules that
+    /// sent them.
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
         /// Latest [`Heartbeat::stamp`] that the sender has received from the other end of the link.
-        /// The receiver compares it with its own clock, and so knows how old the frame is at most.
+        /// The stamp comes from the receiver's own clock, so it gives the receiver an upper bound
+        /// on the age of this frame.
         echo: u64,
         /// The payload.
         payload: FramePayload,
@@ -77,12 +86,12 @@ pub enum MeshFrame {
     },
 }
 
-/// First frame on a link. The dialer sends it first; the listener answers with the same `order`,
-/// and then the link is in use.
+/// First frame on a link. The node that opened the connection sends its `Hello` first. The other
+/// node answers with a `Hello` that has the same `order`, and the link is then ready for use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Number of the link, greater than those of all earlier links between the two nodes. Of two
-    /// simultaneous links, the one with the greater number stays.
+    /// Number of the link, greater than those of all earlier links between the two nodes. If two
+    /// links exist at the same time, the one with the greater number is kept.
     pub order: u64,
     /// Milliseconds on the sender's clock, as in [`Heartbeat::stamp`].
     pub stamp: u64,
@@ -98,11 +107,12 @@ pub struct Heartbeat {
     /// Milliseconds on the sender's clock. The receiver returns the stamp as `echo`, so that the
     /// sender knows which of its heartbeats arrived last.
     pub stamp: u64,
-    /// Latest stamp that the sender has received from the receiver of this heartbeat; 0: none yet.
+    /// Latest stamp that the sender has received from the receiver of this heartbeat, or 0 if it
+    /// has received none yet.
     pub echo: u64,
-    /// Maximum age in milliseconds at which the sender of the heartbeat accepts envelopes. Applies
-    /// to the envelopes that the receiver sends after this heartbeat has arrived. Their `echo` is
-    /// at least the `stamp` of this heartbeat.
+    /// Maximum age in milliseconds at which the sender of this heartbeat accepts envelopes. The
+    /// limit applies to envelopes that the other node sends after it has received this heartbeat,
+    /// that is, to frames whose `echo` is at least this heartbeat's `stamp`.
     pub age_millis_max: u64,
     /// Version of the sender's own ephemeral rows: the number of changes to them since it started.
     pub version: u64,
@@ -118,11 +128,11 @@ pub enum FramePayload {
     /// Acknowledgement of envelopes.
     Ack(EnvelopeAck),
     /// A request or answer between two nodes (`node_request`), sent without acknowledgement. Such
-    /// payloads keep their order while the path stays the same, and may be lost when the path
-    /// changes.
+    /// payloads arrive in order as long as the route between the two nodes stays the same. They may
+    /// be lost when the route changes.
     UnackedMessage {
-        /// Number of the content's kind, for example request or answer, as defined in
-        /// `node_request`.
+        /// Identifies the kind of content, for example a request or an answer. The values are
+        /// defined in `node_request`.
         channel: u8,
         /// Content of the request or answer.
         body: Bytes,
@@ -134,15 +144,16 @@ pub enum FramePayload {
         /// The changes, in order.
         changes: Arc<[EphemeralChange]>,
     },
-    /// Summary of the ephemeral rows that the sender has, from which the receiver learns whether it
-    /// misses rows: the version of each node's rows, and the checksum of the sender's own rows.
+    /// Summary of the sender's copy of the ephemeral rows, which lets the receiver detect that it
+    /// is missing rows. Contains the version of each node's rows, and the checksum of the sender's
+    /// own rows.
     Digest {
         /// For each node, the version of its ephemeral rows that the sender has.
         clock: VClock<NodeId>,
         /// Checksum of the sender's own rows at the version in `clock`.
         sum: EphemeralChecksum,
     },
-    /// Request for missing changes of the receiver's own rows.
+    /// Asks the receiver for changes to its own ephemeral rows that the sender has missed.
     Pull(Pull),
     /// A part of a snapshot of the sender's own rows.
     SnapshotPart(SnapshotPart),
@@ -157,8 +168,9 @@ pub struct Envelope {
     /// Lowest number of an envelope that the sender still keeps. All earlier envelopes were
     /// acknowledged or returned.
     pub base: u64,
-    /// The delivery. Empty if the delivery was too large for a frame and was returned: then the
-    /// envelope only takes up its number, because the receiver accepts no gap.
+    /// The delivered message. If the message was too large for a frame and was returned to its
+    /// sender, the body is empty. The envelope is still sent as a placeholder, because the receiver
+    /// accepts no gap in the envelope numbers.
     pub body: Bytes,
 }
 
@@ -168,13 +180,13 @@ pub struct Envelope {
 pub struct EnvelopeAck {
     /// All envelopes up to this number have been received, or were returned to their sender.
     pub received: u64,
-    /// Number of the last envelope that the list `unprocessed` covers. Later envelopes may be
-    /// unprocessed although the list does not contain them.
+    /// The list `unprocessed` is complete only up to this envelope number. Later envelopes may be
+    /// unprocessed even though they are not listed.
     pub known_until: u64,
     /// Numbers of envelopes that were received and are not processed yet, ascending.
     pub unprocessed: Vec<u64>,
-    /// Whether an envelope was refused since the last acknowledgement. If so, the sender repeats
-    /// the envelopes after `received`.
+    /// Whether the acknowledging node has refused an envelope since its last acknowledgement. If
+    /// so, the other node resends all envelopes with numbers above `received`.
     pub missed: bool,
 }
 
@@ -235,7 +247,8 @@ pub struct SnapshotPart {
     pub epoch: u64,
     /// Cursor at which this part of the snapshot begins; 0 for the first part.
     pub cursor: u64,
-    /// Cursor at which the next part of the snapshot begins; `None`: this part is the last one.
+    /// Cursor at which the next part of the snapshot begins, or `None` if this part is the last
+    /// one.
     pub next: Option<u64>,
     /// Version of the owner's rows when this part was created.
     pub version: u64,
@@ -263,9 +276,10 @@ pub enum FrameError {
     OwnTooLong,
 }
 
-/// Second byte of a frame whose rest is not compressed.
+/// Value of a frame's second byte if the rest of the frame is not compressed.
 const PLAIN: u8 = 0;
-/// Second byte of a frame whose rest is compressed. The length before compression follows.
+/// Value of a frame's second byte if the rest of the frame is compressed. The uncompressed length
+/// follows this byte.
 const PACKED: u8 = 1;
 
 impl MeshFrame {

@@ -1,4 +1,5 @@
-//! Reads the tables of Prosody's SQL storage (`mod_storage_sql`).
+//! Reads the tables of Prosody's SQL storage (`mod_storage_sql`). Prosody calls each kind of data,
+//! such as rosters or archives, a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,8 +19,8 @@ use crate::cli::import::sql::{SqlRow, read_rows};
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::CLIENT;
 
-/// The SQLite database that Prosody creates in its data folder with `storage = "sql"`, if its
-/// configuration names no other.
+/// Default file name of the SQLite database that Prosody creates in its data folder if it is
+/// configured with `storage = "sql"`.
 pub(super) const DATABASE_FILE: &str = "prosody.sqlite";
 
 /// Name of the table in which Prosody stores single values, such as a contact in a roster.
@@ -85,7 +86,7 @@ impl ProsodyValues {
         let first = || (origin, LuaTable::default());
         let (_, table) = stores.entry(store.to_owned()).or_insert_with(first);
         match (row.text("key"), value) {
-            // all values whose keys are no text are in one row
+            // all values whose keys are not strings share one row
             ("", LuaValue::Table(others)) => table.extend(others),
             ("", _) => {}
             (key, value) => table.insert(LuaValue::Text(key.to_owned()), value),
@@ -131,9 +132,9 @@ impl ProsodyValues {
     }
 }
 
-/// Reads messages and published items. Each store (kind of data) that is not supported is reported
-/// once for each host. `rooms_with_addresses`: the chat rooms whose occupants see each other's real
-/// addresses.
+/// Reads the messages and published items in the dump or database at `path`, and passes them to
+/// `sink`. Each unsupported store is reported once per host. `rooms_with_addresses` lists the chat
+/// rooms whose occupants see each other's real addresses.
 fn read_lists(
     path: &Path,
     rooms_with_addresses: &BTreeSet<String>,
@@ -179,8 +180,8 @@ fn read_lists(
     })
 }
 
-/// Decodes a value of the table [`VALUES`], from its columns `type` and `value`; `None` if the
-/// value is not valid.
+/// Decodes a value of the table [`VALUES`] from the columns `type` and `value` of its row. Returns
+/// `None` if the value is invalid.
 fn decode_value(kind: &str, value: &str) -> Option<LuaValue> {
     match kind {
         "string" => Some(LuaValue::Text(value.to_owned())),
@@ -191,9 +192,11 @@ fn decode_value(kind: &str, value: &str) -> Option<LuaValue> {
     }
 }
 
-/// Converts a Lua table that Prosody has written as JSON. A table that is not a plain list is a
-/// JSON object. In it, `__array` has the values without a key, and `__hash` has the keys that are
-/// not texts, each followed by its value.
+/// Converts a value that Prosody has stored as JSON back to a Lua value.
+///
+/// Prosody writes a Lua table as a JSON object unless the table is a plain list. The object has two
+/// special members. `__array` lists the values that have no key. `__hash` lists the entries whose
+/// keys are not strings, as alternating keys and values.
 fn lua_value(json: Value) -> LuaValue {
     match json {
         Value::Null => LuaValue::Nil,

@@ -1,5 +1,6 @@
-//! Common output of the readers for the formats of other servers: accounts, their data as elements
-//! of XEP-0227, and data that cannot be imported.
+//! Types and helpers shared by the readers of `jabiru import`. A reader parses one file format of
+//! another server and produces records: accounts, their data as elements of XEP-0227, and reports
+//! of data that cannot be imported.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +16,7 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use crate::admin::import::PIE_SCRAM;
 use crate::xml::element::Element;
 
-/// Bytes at the start of a file in which an XML declaration is searched.
+/// Number of bytes at the start of a file that are searched for an XML declaration.
 const DECLARATION_BYTES_MAX: usize = 256;
 
 /// A place in an imported file.
@@ -27,9 +28,9 @@ pub(super) struct ImportOrigin {
     pub(super) line: u64,
 }
 
-/// One item that a reader has found. An account begins with [`Self::Account`] or
-/// [`Self::AccountData`]. Then follow its data and [`Self::AccountEnd`]. A chat room counts as an
-/// account without a password.
+/// One item that a reader has found. The records of an account come in this order:
+/// [`Self::Account`] or [`Self::AccountData`], then the account's data, then [`Self::AccountEnd`].
+/// A chat room is represented as an account without a password.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ImportRecord {
     /// An account. It may appear again, with more data.
@@ -39,18 +40,20 @@ pub(super) enum ImportRecord {
         /// The password, if the other server stores it as text.
         password: Option<String>,
     },
-    /// Announces data of an account, without its password. The password normally comes in an
-    /// earlier [`Self::Account`]. If there is none, the other server has no password for the
-    /// account, because another service checks it or because the account was removed.
+    /// The start of an account's data. Unlike [`Self::Account`], this record has no password.
+    ///
+    /// Normally an earlier `Account` record has supplied the password. If there was no such record,
+    /// the other server stores no password for the account: either an external service checks its
+    /// logins, or the account was removed.
     AccountData {
         /// The bare JID of the account, as the other server writes it.
         jid: String,
     },
     /// Data of the current account: a child of `<user/>` in XEP-0227.
     Data(Element),
-    /// The start of messages from the archive of a chat room, which end with [`Self::AccountEnd`].
-    /// They are imported only if [`Self::Account`] has come earlier for the room: other servers
-    /// also have archives of rooms that no longer exist.
+    /// The start of a chat room's archived messages; [`Self::AccountEnd`] marks their end. The
+    /// messages are imported only if the room itself has appeared in an earlier [`Self::Account`]
+    /// record, because other servers also keep the archives of rooms that no longer exist.
     RoomArchive {
         /// The address of the room.
         jid: String,
@@ -111,8 +114,8 @@ impl ImportFileError {
     }
 }
 
-/// Opens a text file. The encoding is taken from the byte-order mark or the XML declaration.
-/// Without both, it is UTF-8.
+/// Opens a text file. The encoding is taken from the byte-order mark or the XML declaration. If the
+/// file has neither, it is read as UTF-8.
 pub(super) fn open_text(path: &Path) -> io::Result<impl BufRead + use<>> {
     let mut file = BufReader::new(File::open(path)?);
     let start = file.fill_buf()?;
@@ -150,9 +153,9 @@ fn declared_encoding(start: &[u8]) -> Option<&'static Encoding> {
     Encoding::for_label(name.as_bytes()).filter(|encoding| *encoding != encoding_rs::UTF_8)
 }
 
-/// The SCRAM keys of an account as an element of XEP-0227 (§4.3). `iterations` is a decimal number,
-/// the other parameters are in Base64. The node recognizes the hash function by the length of the
-/// keys.
+/// Builds the element of XEP-0227 (§4.3) that holds the SCRAM keys of an account. `iterations` is a
+/// decimal number, and the other parameters are in Base64. The element does not name the hash
+/// function: the importing node infers it from the length of the keys.
 pub(super) fn scram_credentials(
     iterations: &str,
     salt: &str,
@@ -172,7 +175,8 @@ pub(super) fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()
 }
 
-/// Decodes bytes written like `%2e` in names of files. `None` if the text is invalid.
+/// Decodes a percent-encoded file name, in which `%2e` stands for `.`, for example. Returns `None`
+/// if the text is invalid.
 pub(super) fn decode_percent(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains('%') {
         return Some(Cow::Borrowed(text));

@@ -26,8 +26,8 @@ const CALL_DEPTH_MAX: usize = 4;
 pub(super) struct SqlRow<'a> {
     columns: &'a [String],
     values: &'a [Option<String>],
-    /// Whether the statement of this row is not UTF-8. U+FFFD then replaces what cannot be read, in
-    /// this row or in others of the statement.
+    /// Whether the SQL statement that contains this row has invalid UTF-8. The invalid bytes were
+    /// replaced with U+FFFD. They may be in this row or in another row of the same statement.
     is_statement_damaged: bool,
 }
 
@@ -70,7 +70,7 @@ impl SqlRow<'_> {
 /// The first bytes of an SQLite database.
 const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
 
-/// Dump of an SQLite database. A process `sqlite3` writes it while it is read.
+/// Streams the dump of an SQLite database from the output of a `sqlite3` child process.
 struct SqliteDump {
     child: Child,
     output: ChildStdout,
@@ -125,7 +125,8 @@ fn open_dump(path: &Path) -> io::Result<Box<dyn BufRead>> {
 pub(super) type SqlRowHandler<'a> =
     dyn FnMut(ImportOrigin, &str, &SqlRow<'_>) -> Result<(), ImportFileError> + 'a;
 
-/// Reads a dump, and passes each row of the tables whose names `wants` accepts to `each`.
+/// Reads the dump at `path`, and calls `each` for every row of the wanted tables. A table is wanted
+/// if `wants` returns true for its name.
 pub(super) fn read_rows(
     path: &Path,
     wants: impl Fn(&str) -> bool,
@@ -148,7 +149,8 @@ pub(super) fn read_rows(
     Ok(())
 }
 
-/// The first table in a dump whose name `is_known` accepts; `None`: there is none.
+/// Returns the name of the first table in the dump for which `is_known` returns true, or `None` if
+/// there is no such table.
 pub(super) fn find_table(
     path: &Path,
     is_known: impl Fn(&str) -> bool,
@@ -162,7 +164,7 @@ pub(super) fn find_table(
             "copy" => {
                 let table = tokens.clone().name();
                 if !is_known(&table) {
-                    // its rows are no statements
+                    // skip the rows, so that they are not parsed as statements
                     dump.read_copy(&mut tokens, &|_: &str| false, &mut |_, _, _| Ok(()))?;
                 }
                 table
@@ -223,17 +225,17 @@ struct SqlDump {
     is_statement_damaged: bool,
 }
 
-/// In which part of the SQL the search for the end of a statement is. A semicolon ends the
-/// statement only in `Code`.
+/// State of the scanner that looks for the end of a statement: whether it is in code, in quotes or
+/// in a comment. A semicolon ends the statement only in the state `Code`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SqlScanState {
     Code,
     Quotes(u8),
     /// In a text of PostgreSQL with escape sequences: `E'…'`.
     EscapedQuotes,
-    /// From `--` to the end of the line; with the position of the `--`.
+    /// In a comment that runs from `--` to the end of the line. Holds the position of the `--`.
     Comment(usize),
-    /// From `/*` to `*/`; with the position of the `/*`.
+    /// In a comment that runs from `/*` to `*/`. Holds the position of the `/*`.
     LongComment(usize),
 }
 
@@ -244,7 +246,8 @@ fn blank_comment(comment: Option<&mut [u8]>) {
     }
 }
 
-/// Whether a quote after these bytes begins a text with escape sequences: `E'…'`.
+/// Whether `before`, the bytes in front of an opening quote, ends with the prefix `E` of a
+/// PostgreSQL string with escape sequences (`E'…'`).
 fn is_escape_prefix(before: &[u8]) -> bool {
     match before {
         [.., letter, b'E' | b'e'] => !letter.is_ascii_alphanumeric() && *letter != b'_',
@@ -278,8 +281,8 @@ impl SqlDump {
         ImportFileError::Content { origin: self.origin(line), why: why.into() }
     }
 
-    /// Reads the next statement, with the line where it begins; `None` at the end of the dump.
-    /// Comments become white space. U+FFFD replaces what is not UTF-8.
+    /// Returns the next statement and the number of the line where it begins, or `None` at the end
+    /// of the dump. Comments are replaced with white space, and invalid UTF-8 with U+FFFD.
     fn next_statement(&mut self) -> Result<Option<(u64, String)>, ImportFileError> {
         let path = Arc::clone(&self.file);
         let mut statement = Vec::new();
@@ -489,7 +492,7 @@ fn unescaped(text: &str) -> String {
     out
 }
 
-/// The character for an escape sequence: a backslash and `character`.
+/// Returns the character that a backslash followed by `character` stands for.
 fn escaped_character(character: char) -> char {
     match character {
         'n' => '\n',
@@ -505,7 +508,7 @@ fn escaped_character(character: char) -> char {
 }
 
 /// Resolves the escapes of SQLite's `unistr`: `\\`, `\XXXX`, `\uXXXX`, `\+XXXXXX`, `\UXXXXXXXX`.
-/// `None`: an escape is not valid.
+/// Returns `None` if an escape is invalid.
 fn unistr(text: &str) -> Option<String> {
     let mut parts = text.split('\\');
     let mut out = parts.next()?.to_owned();
@@ -560,8 +563,8 @@ impl<'a> SqlTokenizer<'a> {
         is_next
     }
 
-    /// Takes the next word. If the next character belongs to no word, takes only this character.
-    /// The result is empty at the end of the statement.
+    /// Consumes and returns the next word. If the next character cannot be part of a word, only
+    /// that character is consumed and returned. At the end of the statement, the result is empty.
     fn word(&mut self) -> &'a str {
         self.peek();
         let rest = self.rest();
@@ -572,7 +575,7 @@ impl<'a> SqlTokenizer<'a> {
         rest.get(..length).unwrap_or_default()
     }
 
-    /// Takes a name, with or without quotes, and drops its schema.
+    /// Consumes a quoted or unquoted name, and returns it without its schema prefix.
     fn name(&mut self) -> String {
         let mut name = match self.peek() {
             Some(quote @ ('`' | '"')) => self.quoted(quote).unwrap_or_default(),
@@ -585,13 +588,14 @@ impl<'a> SqlTokenizer<'a> {
         name.rsplit('.').next().unwrap_or_default().to_owned()
     }
 
-    /// Skips everything up to a word, and takes the name after it.
+    /// Skips the input up to and including `word`, then consumes and returns the name that follows.
     fn name_after(&mut self, word: &str) -> String {
         while !self.is_at_end() && !self.word().eq_ignore_ascii_case(word) {}
         self.name()
     }
 
-    /// Takes the name of the table that `CREATE TABLE` creates; empty for other objects.
+    /// Consumes and returns the table name of a `CREATE TABLE` statement. Returns an empty string
+    /// if the statement creates something other than a table.
     fn created_table(&mut self) -> String {
         let mut name = self.name_after("table");
         while ["if", "not", "exists"].iter().any(|word| name.eq_ignore_ascii_case(word)) {
@@ -600,7 +604,7 @@ impl<'a> SqlTokenizer<'a> {
         name
     }
 
-    /// Takes a list of names: `(a, b)`. `None`: the next character is no `(`.
+    /// Consumes a list of names such as `(a, b)`. Returns `None` if the next character is not `(`.
     fn names(&mut self) -> Option<Vec<String>> {
         if !self.take('(') {
             return None;
@@ -613,7 +617,8 @@ impl<'a> SqlTokenizer<'a> {
         Some(names)
     }
 
-    /// Takes a text in quotes, whose opening quote is next. `None`: the closing quote is missing.
+    /// Consumes a quoted string and returns its content. The next character must be the opening
+    /// quote. Returns `None` if the closing quote is missing.
     fn quoted(&mut self, quote: char) -> Option<String> {
         self.at += quote.len_utf8();
         let mut out = String::new();
@@ -638,8 +643,8 @@ impl<'a> SqlTokenizer<'a> {
         }
     }
 
-    /// Takes the values of a row up to `)`, and the `)`. The inner `None` is NULL, the outer one
-    /// means that the statement is not valid.
+    /// Consumes the values of one row, including the closing `)`. Returns `None` if the statement
+    /// is invalid. In the returned list, `None` stands for NULL.
     fn values(&mut self) -> Option<Vec<Option<String>>> {
         let mut values = Vec::new();
         loop {
@@ -659,8 +664,8 @@ impl<'a> SqlTokenizer<'a> {
         }
     }
 
-    /// Takes one value, which may be the result of at most `calls_max` nested function calls. The
-    /// inner `None` is NULL, the outer one means that the value is not valid.
+    /// Consumes one value. The value may be written with function calls, nested at most `calls_max`
+    /// deep. Returns `Some(None)` for NULL, and `None` if the value is invalid.
     fn value(&mut self, calls_max: usize) -> Option<Option<String>> {
         if self.peek()? == '\'' {
             return Some(Some(self.quoted('\'')?));
@@ -689,9 +694,9 @@ impl<'a> SqlTokenizer<'a> {
         })
     }
 
-    /// Returns the result of a function call in a value, such as `char(10)`: SQLite writes control
-    /// characters in this way. The opening parenthesis was already read. `None`: the call is
-    /// invalid or not supported.
+    /// Evaluates a function call such as `char(10)`, which SQLite uses to write control characters
+    /// in a dump. The caller has already consumed the opening parenthesis. Returns `None` if the
+    /// call is invalid or not supported.
     fn function_result(&mut self, function: &str, calls_max: usize) -> Option<String> {
         let result = match function.to_ascii_lowercase().as_str() {
             "replace" => {
@@ -738,9 +743,9 @@ impl<'a> SqlTokenizer<'a> {
     }
 }
 
-/// Converts hexadecimal digits to the text whose bytes they are. If the bytes are not UTF-8,
-/// returns the digits after `\x`, as PostgreSQL writes binary values. `None`: there are other
-/// characters.
+/// Decodes hexadecimal digits into a UTF-8 string. If the decoded bytes are not UTF-8, returns `\x`
+/// followed by the digits, which is how PostgreSQL writes binary values. Returns `None` if `digits`
+/// is not valid hexadecimal.
 fn hex_value(digits: &str) -> Option<String> {
     let text = String::from_utf8(decode_hex(digits)?);
     Some(text.unwrap_or_else(|_| format!("\\x{digits}")))

@@ -1,11 +1,11 @@
 //! Names that modules had in the released version (commit 4ab93df), for log filters that were
 //! written for that version.
 
-/// Pairs of names: a module in the released version, and a present log target that has messages of
-/// this module.
+/// Maps the name of a module in the released version to each present log target that now emits
+/// messages of that module.
 ///
-/// A module whose present name begins with its former one has no entry, because a filter matches
-/// the beginning of a target. The same holds inside [`MOVED_FOLDERS`].
+/// A module needs no entry if its present name begins with its former name, because filters match
+/// targets by prefix. The same rule applies to the modules inside [`MOVED_FOLDERS`].
 pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::archive", "jabiru::features::archive::store"),
     ("jabiru::archive::aging", "jabiru::features::archive::store::retention"),
@@ -105,10 +105,13 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Present log targets whose debug messages came from a former module, but whose other messages did
-/// not. A directive for the former module applies to them only if it shows debug messages.
-/// Otherwise, `FORMER=error` would also hide warnings that were never in the former module.
-/// `jabiru::component` and `jabiru::s2s` are in this list because a directive for a module also
-/// applies to the modules inside it.
+/// Present log targets that took over only debug messages from a former module. Their other
+/// messages have a different origin.
+///
+/// A directive that names the former module is applied to these targets only if it enables debug
+/// messages. Otherwise, `FORMER=error` would hide warnings that never came from the former module.
+///
+/// `jabiru::component` and `jabiru::s2s` are listed because a directive for a module also applies
+/// to its submodules.
 pub(super) const MIXED_TARGETS: [&str; 4] =
     ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];

@@ -25,22 +25,22 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the node's answer. It is longer than the node itself waits for other nodes.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of events that each node returns: more than a screen has lines.
+/// Maximum number of history events to request from each node. This is more than fit on a screen.
 const NODE_EVENTS_MAX: usize = 200;
 
 /// What another thread sends to the main loop, which draws the screen.
 enum TopEvent {
     Answer(Result<Box<TopSnapshot>, String>),
     Terminal(Event),
-    /// Ends `jabiru top`: a signal has arrived, or a thread has lost the terminal. `is_failure`: a
-    /// thread has panicked.
+    /// Ends `jabiru top`, because a signal has arrived, the terminal was lost, or a thread has
+    /// panicked. `is_failure` is true only for a panic.
     End {
         is_failure: bool,
     },
 }
 
-/// Maximum number of events that wait for the screen. The queue is full only while the terminal
-/// accepts no output. The threads that send events then wait.
+/// Capacity of the event queue to the main loop. The queue fills up only while the terminal accepts
+/// no output. The sending threads then block.
 const TOP_EVENTS_MAX: usize = 8;
 
 /// Sends the events of one thread to the main loop. When the thread ends, this value is dropped and
@@ -53,8 +53,8 @@ impl Drop for TopEventSender {
     }
 }
 
-/// Runs `jabiru top` with the data of the node at this control socket. Returns after a key, a
-/// signal or the loss of the terminal has ended the program.
+/// Runs `jabiru top`, fetching its data from the node at this control socket. Returns when the user
+/// quits, a termination signal arrives, or the terminal is lost.
 pub(super) fn run(socket: &Path) -> Exit {
     let is_dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb");
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() || is_dumb {
@@ -139,8 +139,7 @@ fn start_threads(socket: &Path, signals: EndSignals) -> Receiver<TopEvent> {
     events
 }
 
-/// Receives the signals that tell this process to end. They do not end it at once, so that the
-/// terminal can be restored first.
+/// Catches termination signals, so that the terminal can be restored before the process exits.
 struct EndSignals(Runtime, [Signal; 3]);
 
 impl EndSignals {

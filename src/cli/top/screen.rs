@@ -1,5 +1,6 @@
-//! What `jabiru top` shows: everything that is wrong, the nodes, and the newest events. The text
-//! alone says everything: colours only emphasise it.
+//! The screen of `jabiru top`: all problems, a table of the nodes, and the newest events. The data
+//! comes from one node, which is polled for the status of the whole cluster. Colours only add
+//! emphasis: the text alone carries all information.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use crate::cli::table::format_duration;
 use crate::util::unix_time::{now_millis, system_time};
 use crate::xmpp::date::utc;
 
-/// An alarm that may pass by itself is shown only after it has lasted for this many milliseconds.
+/// An alarm that may be transient is shown only after it has lasted for this many milliseconds.
 const TRANSIENT_ALARM_MILLIS_MIN: u64 = 5_000;
 
 /// The columns of the table of nodes, with their widths in characters. Separated by single spaces,
@@ -37,8 +38,7 @@ const COLUMNS: [(TopColumn, &str, usize); 11] = [
     (TopColumn::Up, "UP", 7),
 ];
 
-/// Maximum number of characters that the column NODE gets in addition to its normal width, if the
-/// terminal is wide enough.
+/// On a wide terminal, the NODE column grows by at most this many characters.
 const NODE_EXTRA_WIDTH_MAX: usize = 24;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,11 +72,11 @@ pub(super) enum KeyAction {
 /// State of the screen: the last answer of the node, and what the user has chosen.
 pub(super) struct Screen {
     snapshot: TopSnapshot,
-    /// Since when the node does not answer, in milliseconds since 1970, and why. `None`: it
-    /// answers.
+    /// Set while the polled node does not answer. Holds the time of the first failed request, in
+    /// milliseconds since 1970, and the reason for the latest failure.
     node_failure: Option<(u64, String)>,
-    /// Texts of the alarms that may pass by themselves, and when each alarm was first seen, in
-    /// milliseconds since 1970.
+    /// Maps the text of each alarm that may be transient to the time when the alarm was first seen,
+    /// in milliseconds since 1970.
     transient_alarms: BTreeMap<String, u64>,
     sort_column: TopColumn,
     is_reversed: bool,
@@ -99,8 +99,8 @@ impl Screen {
         screen
     }
 
-    /// Updates the screen with an answer of the node. `Err`: why the node has not answered. While
-    /// the screen is paused, nothing changes.
+    /// Updates the screen with an answer of the node. If the node has not answered, `answer` is an
+    /// `Err` with the reason. While the screen is paused, nothing changes.
     pub(super) fn handle_answer(&mut self, answer: Result<Box<TopSnapshot>, String>) {
         match answer {
             _ if self.is_paused => {}
@@ -201,8 +201,9 @@ impl Screen {
         format!(" q quit   up/down choose a node   s sort ({order})   r reverse   p pause")
     }
 
-    /// Everything that is wrong, then remarks that are no faults. The result exceeds `lines_max`
-    /// lines only if the first problem alone needs that many.
+    /// Returns the lines that describe all problems, followed by informational notes. The first
+    /// problem is always shown in full, even if it exceeds `lines_max`. Further entries are shown
+    /// only as far as they fit.
     fn problem_lines(&self, now: u64, width: usize, lines_max: usize) -> Vec<Line<'static>> {
         let (bad, warning) = (style(Color::Red), style(Color::Yellow));
         let mut blocks = Vec::new();
@@ -243,7 +244,7 @@ impl Screen {
         lines
     }
 
-    /// The alarms to show. Those that may pass by themselves are left out until they have lasted
+    /// Returns the alarms to show. An alarm that may be transient is left out until it has lasted
     /// for [`TRANSIENT_ALARM_MILLIS_MIN`].
     fn lasting_alarms(&self, now: u64) -> Vec<Alarm> {
         let status = &self.snapshot.status;
@@ -346,8 +347,8 @@ impl Screen {
         rows
     }
 
-    /// Details and newest events of the chosen node; if none is chosen, the newest events of all
-    /// nodes.
+    /// Returns the lines below the table of nodes. If the user has selected a node, they show its
+    /// details and its newest events. Otherwise they show the newest events of all nodes.
     fn detail_lines(&self, now: u64, width: usize) -> Vec<Line<'static>> {
         let rows = self.rows();
         let chosen = rows.iter().find(|row| Some(&row.name) == self.chosen_node.as_ref());
@@ -452,7 +453,7 @@ fn style(color: Color) -> Style {
 }
 
 /// Breaks a text at spaces into lines of at most `width` characters. The first line begins with
-/// `prefix`, the others with as many spaces.
+/// `prefix`, and the following lines are indented by the width of `prefix`.
 fn wrap_text(prefix: &str, text: &str, width: usize, style: Style) -> Vec<Line<'static>> {
     let indent = " ".repeat(prefix.chars().count());
     let text_width = width.saturating_sub(indent.len()).max(1);
@@ -487,8 +488,9 @@ fn time_of_day(at: u64) -> String {
     date_and_time(at).1
 }
 
-/// Formats `at` in 11 characters: as time of day if it is on the same day as `now`, otherwise as
-/// date and time without seconds. Both are in milliseconds since 1970.
+/// Formats the time `at` in 11 characters. If `at` is on the same day as `now`, the result is the
+/// time of day. Otherwise it is the date and the time without seconds. `at` and `now` are in
+/// milliseconds since 1970.
 fn short_time(at: u64, now: u64) -> String {
     let ((date, time), (today, _)) = (date_and_time(at), date_and_time(now));
     match date == today {
