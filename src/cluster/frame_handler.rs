@@ -1,5 +1,7 @@
-//! Processes frames of other nodes. An invalid frame ends its link; an envelope that comes too late
-//! is refused.
+//! Processes the frames that this node receives from other nodes. A frame arrives on a link, which
+//! is a direct connection between two nodes. An invalid frame closes its link. A frame may contain
+//! an envelope (a numbered message that must be acknowledged), which is refused if it arrives too
+//! late.
 
 use std::time::Duration;
 
@@ -14,8 +16,8 @@ use super::peer::{DepartureCause, LinkPath};
 /// A payload that another node has sent, on its link with this node or relayed by a third node.
 struct ReceivedPayload {
     from: NodeId,
-    /// Whether the payload is young enough for this node to accept an envelope (see
-    /// `envelope_age`).
+    /// Whether the payload was sent recently enough. If not, and the payload is an envelope, this
+    /// node refuses it (see `envelope_age`).
     fresh: bool,
     payload: FramePayload,
 }

@@ -1,5 +1,7 @@
-//! Sends payloads to other nodes by the current path: over the direct link with the node, or over a
-//! link with a third node, which relays them.
+//! Sends payloads to other nodes. A payload is an envelope (a numbered message that must be
+//! acknowledged), an acknowledgement, a request, or rows of a replicated table. It travels in a
+//! frame on the current path to its receiver. The path is either a direct link with the receiver,
+//! or a link with a third node that relays the frame.
 
 use super::core::ClusterCore;
 use super::core_events::{CoreAction, ReturnReason};
@@ -33,9 +35,9 @@ impl ClusterCore {
         }
     }
 
-    /// Handles a frame that is too long to be written. If the frame contains an envelope of this
-    /// node, the envelope is returned to the module that has sent it. Any other payload is lost; if
-    /// it contained rows, the receiving node requests them again.
+    /// Handles a frame that is too long to be written. If the frame contains an envelope that this
+    /// node created, the envelope is returned to the module that sent it. Any other payload is
+    /// dropped. If rows are dropped in this way, the receiving node requests them again.
     pub(super) fn handle_oversized_frame(
         &mut self,
         now: Moment,

@@ -1,9 +1,9 @@
-//! Gossip: detects which nodes are alive, with the library chitchat over an encrypted transport.
+//! Gossip: detects which nodes are alive, using the library chitchat over an encrypted transport.
 //! `membership` evaluates the result. Tables are not replicated by gossip.
 //!
-//! chitchat exchanges messages with a few random nodes about once a second. While any node may be
-//! lost or new, `driver_tasks` also calls [`Gossip::ask`] in each gossip interval, which asks that
-//! node itself. Otherwise gossip rests.
+//! chitchat exchanges messages with a few random nodes about once a second. While some node seems
+//! to be lost or new, that is too slow. `driver_tasks` then also calls [`Gossip::ask`] once per
+//! configured gossip interval, to contact that node directly.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
@@ -31,31 +31,31 @@ const CLUSTER: &str = "jabiru";
 /// nodes. A node with a longer address is ignored.
 const VALUE_BYTES_MAX: usize = 1024;
 
-/// Interval at which this node reads the results of gossip while no node seems lost or new.
-/// chitchat sends its own messages at this interval as well. This node does not wait for the end of
-/// the interval when a link is lost, an unknown node sends a message, or its own state changes.
+/// How often this node reads the results of gossip while no node seems to be lost or new. chitchat
+/// sends its own messages at this interval as well. The results are read earlier if a link is lost,
+/// if an unknown node sends a message, or if this node's state changes.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Value that this node announces for [`key::RELEASE`]. Other nodes check only whether the key
 /// exists.
 const RELEASE: u32 = 2;
 
-/// Maximum number of nodes that this node asks in one gossip interval because they may be lost or
-/// new. Further ones are asked in the next interval, or other nodes report them. Unmeasured
-/// default.
+/// Maximum number of possibly lost or new nodes that this node contacts in one gossip interval. The
+/// remaining nodes are contacted in a later interval, or other nodes report on them. This is an
+/// unmeasured default.
 const DOUBTFUL_ASKED_MAX: usize = 32;
 
-/// Number of live nodes that this node also asks in each gossip interval, because they may have
-/// heard from the nodes that seem lost.
+/// Number of live nodes that this node contacts in each gossip interval in addition to the nodes
+/// that seem lost. A live node may have heard from a node that seems lost.
 const OTHERS_ASKED: usize = 3;
 
 mod key {
-    /// Key that all nodes announce except those of the first release, which are recognised by its
-    /// absence.
+    /// Key for the release of this program. Nodes that run the first release do not announce this
+    /// key, which is how they are recognised.
     pub(super) const RELEASE: &str = "release";
     pub(super) const MESH: &str = "mesh";
-    /// State of the node, such as serving, for nodes of older versions, which do not know
-    /// [`STATE_SINCE`].
+    /// Key for the state of the node, such as serving. It is needed only by nodes of older
+    /// versions, which do not know [`STATE_SINCE`].
     pub(super) const STATE: &str = "state";
     /// State of the node, and the time at which the node began to announce it.
     pub(super) const STATE_SINCE: &str = "state-since";
@@ -120,9 +120,11 @@ impl Gossip {
         Ok(Self { chitchat, me: me.id, addresses, liveness })
     }
 
-    /// All nodes that gossip reports alive, except this one. `asked_for`: how much of the time
-    /// since the last call this node has spent asking other nodes whether they are alive. Only this
-    /// time counts as silence of a node that has not answered.
+    /// Returns all other nodes that gossip reports alive.
+    ///
+    /// `asked_for` is the time that this node has spent asking other nodes whether they are alive
+    /// since the last call. Only this time counts towards the limit after which a silent node is
+    /// considered dead.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -141,14 +143,15 @@ impl Gossip {
         peers.into_iter().map(|(_, peer)| peer).collect()
     }
 
-    /// Whether gossip knows any node of which it is still unknown whether it is alive. This node
-    /// must ask such nodes to find out.
+    /// Whether gossip has learned of a node without knowing yet whether it is alive. This node must
+    /// contact such a node to find out.
     pub(super) fn has_undecided(&self) -> bool {
         self.liveness().undecided().next().is_some()
     }
 
-    /// Asks nodes by gossip messages whether they are alive: those in `doubtful`, those that may be
-    /// new, and some others, which may have heard from them.
+    /// Sends gossip messages to find out which nodes are alive. The messages go to the nodes in
+    /// `doubtful`, to nodes that may be new, and to a few live nodes that may have news of either
+    /// group.
     pub(super) async fn ask(&self, doubtful: &BTreeSet<NodeId>) {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -171,7 +174,7 @@ impl Gossip {
         }
     }
 
-    /// Waits until a node that gossip has not reported alive has sent a message.
+    /// Waits until a message arrives from a node that gossip does not report alive.
     pub(super) async fn contacted(&self) {
         self.addresses.contacted().await;
     }
@@ -186,8 +189,8 @@ impl Gossip {
         let _ = self.chitchat.gossip(address);
     }
 
-    /// Announces the state of this node (such as serving) in gossip, and since when it has this
-    /// state, in milliseconds on this node's clock.
+    /// Announces the state of this node (such as serving) in gossip. `since` is the time at which
+    /// the node entered this state, in milliseconds on its own clock.
     pub(super) async fn publish(&self, (state, since): (NodeState, u64)) {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
@@ -196,16 +199,17 @@ impl Gossip {
         own_state.set(key::STATE, state.to_string());
     }
 
-    /// Announces a new address of this node in gossip. This node's gossip id keeps the former
-    /// address. Other nodes send datagrams for the former address to the new one.
+    /// Announces a new address of this node in gossip. The id by which chitchat knows this node
+    /// still contains the old address, so the other nodes redirect datagrams from the old address
+    /// to the new one.
     pub(super) async fn publish_address(&self, address: SocketAddr) {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
         chitchat.self_node_state().set(key::MESH, address.to_string());
     }
 
-    /// Waits until gossip has ended, and returns why. This node then no longer detects dead nodes,
-    /// and the process must end.
+    /// Waits until gossip has ended, and returns the reason. Without gossip this node cannot detect
+    /// dead nodes, so the caller must end the process.
     pub(super) async fn ended(&self) -> String {
         match self.chitchat.termination_watcher().await {
             Ok(()) => "it was shut down".into(),
@@ -240,8 +244,8 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
     })
 }
 
-/// Writes the state of a node, and since when the node has this state, as one value for gossip, so
-/// that both arrive together.
+/// Formats a node's state and the time at which the node entered it as a single gossip value, so
+/// that other nodes receive both together.
 fn write_state_since(state: NodeState, since: u64) -> String {
     format!("{state} {since}")
 }

@@ -1,8 +1,9 @@
 //! Decides which nodes are alive from their heartbeat counters in gossip.
 //!
-//! While all nodes are linked with each other, the links show that they are alive, and a counter
-//! that does not grow means nothing. As soon as a link is silent, the nodes ask each other in every
-//! gossip interval. Only the time in which a node is asked counts as its silence.
+//! While all nodes are connected to each other, the connections show that they are alive, and a
+//! counter that does not grow means nothing. As soon as a connection falls silent, the nodes ask
+//! each other for their counters in every gossip interval. A node therefore counts as silent only
+//! during the time in which this node is asking.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,22 +21,22 @@ pub struct GossipLiveness {
 struct HeartbeatRecord {
     heartbeat: u64,
     /// Whether the counter has grown since this process first heard of the node. If not, the node
-    /// may have ended long ago, and others only repeat its last counter.
+    /// may have stopped long ago, and other nodes may just be repeating its last counter.
     has_grown: bool,
-    /// How long the node has been silent: for how long this node has asked it since its counter
-    /// last grew.
+    /// How long the node has been silent. This is the time spent asking for its counter since the
+    /// counter last grew.
     silence: Duration,
 }
 
 impl GossipLiveness {
-    /// Creates a record without nodes. A node counts as dead if this node has asked it for
-    /// `silence_max` and its counter has not grown.
+    /// Creates a tracker that knows no nodes yet. A node will count as dead once this node has been
+    /// asking for `silence_max` without seeing the node's counter grow.
     pub fn new(silence_max: Duration) -> Self {
         Self { silence_max, nodes: BTreeMap::new() }
     }
 
-    /// Records the counters of all nodes that gossip knows. `asked_for`: how much of the time since
-    /// the last call this node has spent asking other nodes whether they are alive.
+    /// Records the counters of all nodes that gossip knows. `asked_for` is the time that this node
+    /// has spent asking other nodes whether they are alive since the last call.
     pub fn update(
         &mut self,
         asked_for: Duration,
@@ -66,8 +67,8 @@ impl GossipLiveness {
         self.nodes.get(&id).is_some_and(|node| node.has_grown && node.silence < self.silence_max)
     }
 
-    /// Nodes of which it is still unknown whether they are alive, because their counters have not
-    /// grown yet. This node must ask them to find out.
+    /// Returns the nodes that are not yet known to be alive or dead, because their counters have
+    /// not grown so far. This node must contact them to find out.
     pub fn undecided(&self) -> impl Iterator<Item = NodeId> {
         let silence_max = self.silence_max;
         let undecided = move |(_, node): &(&NodeId, &HeartbeatRecord)| {

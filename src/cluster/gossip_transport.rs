@@ -1,11 +1,12 @@
-//! Transport for chitchat that encrypts all datagrams. chitchat receives only what was decrypted,
-//! and sends nothing unencrypted to the network.
+//! Transport for the gossip library chitchat that encrypts all datagrams with the cookie, the
+//! secret that all nodes share. chitchat receives only what was decrypted, and sends nothing
+//! unencrypted to the network.
 //!
-//! chitchat's encoding of messages is private, but its own socket type encodes and decodes them. So
-//! a socket of this type on loopback serves as codec: another loopback socket exchanges plain
-//! messages with it, and only the real socket touches the network. Messages are decrypted with the
-//! cookie before they reach the codec. Other processes of this host could send datagrams to the
-//! codec, so only datagrams from the other loopback socket are accepted.
+//! chitchat's message encoding is private, and is available only through its own socket type. So
+//! this module opens such a socket on loopback, and uses it only to encode and decode messages.
+//! That socket is called the codec. A second loopback socket exchanges unencrypted messages with
+//! the codec, and only a third socket touches the network. Other processes on this host could send
+//! datagrams to the codec, so only datagrams from the second loopback socket are accepted.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io::ErrorKind;
@@ -31,14 +32,15 @@ use crate::util::metrics;
 /// Maximum size of a UDP datagram over IPv4.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Gossip is compressed only if at least this many other nodes are alive. With fewer nodes, an
-/// uncompressed digest fits into one Ethernet frame, at about 60 bytes for each node. Measured:
-/// compression and decompression are two thirds of the CPU time of idle nodes.
+/// Gossip is compressed only if at least this many other nodes are alive. With fewer nodes,
+/// chitchat's uncompressed list of nodes (about 60 bytes per node) fits into one Ethernet frame.
+/// Compression is avoided where possible: together with decompression, it was measured to take two
+/// thirds of the CPU time of an idle node.
 const PLAIN_NODES_MAX: usize = 20;
 
-/// Time limit for chitchat's own socket, which serves as codec, to encode or decode a message. If
-/// the codec cannot decode a message, it returns nothing, and this node stops waiting after this
-/// time. Unmeasured default: far longer than a message takes on loopback.
+/// How long this node waits for the codec to encode or decode a message. A limit is needed because
+/// the codec returns nothing if it cannot decode a message. This is an unmeasured default, chosen
+/// to be far longer than a message takes on loopback.
 const CODEC_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Pause between two attempts to read a message from the codec.
@@ -52,22 +54,22 @@ pub struct SealedTransport {
     addresses: Arc<GossipAddresses>,
 }
 
-/// The nodes that are alive, and the current address of each node whose address has changed. A node
-/// keeps the address in its gossip id until it restarts, so datagrams to that address are
-/// redirected to the current one.
+/// Tracks which nodes are alive, and which of them have changed their address. chitchat identifies
+/// a node by a gossip id, which contains the address that the node had when it started. If the
+/// node's address changes, the transport redirects datagrams to the current address.
 #[derive(Debug, Default)]
 pub struct GossipAddresses {
     count: AtomicUsize,
     alive: Mutex<BTreeSet<NodeId>>,
     /// Notified when a node that is not in `alive` has sent a message.
     contacted: Notify,
-    /// Current address of each node whose address has changed, by the address in its gossip id.
+    /// Maps the address in a node's gossip id to the node's current address, if the two differ.
     moved: Mutex<HashMap<SocketAddr, SocketAddr>>,
 }
 
 impl GossipAddresses {
-    /// Sets the nodes that are alive. `nodes`: for each, the address in its gossip id and its
-    /// current address. `ids`: the ids of the same nodes.
+    /// Sets the nodes that are alive. `nodes` yields two addresses for each node: the one in its
+    /// gossip id, and its current one. `ids` yields the ids of the same nodes.
     pub(super) fn set(
         &self,
         nodes: impl Iterator<Item = (SocketAddr, SocketAddr)> + Clone,
@@ -117,14 +119,14 @@ struct SealedSocket {
     sealer: DatagramSealer,
     opener: DatagramOpener,
     codec: Codec,
-    /// Exchanges unencrypted messages with chitchat's own socket (`codec`). The `loopback` socket
-    /// is polled. If it were registered with the async runtime, the runtime would wake up for each
-    /// datagram. Mostly the first poll succeeds, because the kernel delivers a datagram on loopback
-    /// before the call that sends it returns.
+    /// The socket that exchanges unencrypted messages with `codec`. It is polled instead of being
+    /// registered with the async runtime, which would wake up for each datagram. The first poll
+    /// usually succeeds, because on loopback the kernel delivers a datagram before the sending call
+    /// returns.
     loopback: std::net::UdpSocket,
     loopback_address: SocketAddr,
-    /// Senders of the messages that the codec has not returned yet. They are kept here because a
-    /// call of `recv` may be cancelled while it waits for the codec.
+    /// The senders of the messages that the codec is still decoding, in order. They are stored here
+    /// because a call of `recv` may be cancelled while it waits for the codec.
     pending_senders: VecDeque<(NodeId, SocketAddr)>,
     buffer: Box<[u8]>,
     refusals: LogRateLimiter,
@@ -244,18 +246,20 @@ impl Socket for SealedSocket {
 }
 
 impl SealedSocket {
-    /// Called when the codec, which is chitchat's own socket, has not returned a message in time.
-    /// Opens a new loopback socket to the codec. If the message is returned later, it belongs to
-    /// the former loopback socket, and cannot be taken for the next message. If no socket can be
-    /// opened, the former one stays in use: an error would end gossip, and with it this process.
+    /// Replaces the loopback socket after the codec has failed to return a message in time. If that
+    /// message turns up later, it belongs to the old socket, so it cannot be mistaken for the next
+    /// message.
+    ///
+    /// If no new socket can be opened, the old one stays in use. Returning an error would end
+    /// gossip, and with it this process.
     fn replace_loopback(&mut self) {
         if let Ok(connected) = connect_to(&self.codec) {
             (self.loopback, self.loopback_address) = connected;
         }
     }
 
-    /// Reads the message that `codec` has just encoded into `buffer`, and returns its length.
-    /// `None`: no message has arrived in time.
+    /// Reads the message that `codec` has just encoded, stores it in `buffer`, and returns its
+    /// length. Returns `None` if no message arrives in time.
     async fn read_encoded(&mut self) -> Option<usize> {
         let give_up = Instant::now() + CODEC_TIME_MAX;
         loop {

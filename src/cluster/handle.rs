@@ -1,15 +1,20 @@
-//! Interface of the cluster for upper modules, which are those that use it, for example `router`:
-//! ephemeral tables (who is connected to which node), requests to other nodes, deliveries (messages
-//! that the receiver must acknowledge, sent in envelopes), and events.
+//! The interface through which other modules, such as `router`, use the cluster. These modules are
+//! called upper modules. The interface offers events, requests to other nodes, and:
 //!
-//! One mutex holds the core and the connections' send queues, so that actions are carried out in
-//! the order in which the core emits them. No code waits while the mutex is locked. So a connection
-//! whose send queue is full is closed, and reliable delivery sends the lost envelopes again. The
-//! network side is in `driver`.
+//! - Ephemeral tables: replicated in-memory tables that say who is connected to which node.
+//! - Deliveries: messages that the receiving node must acknowledge. Each travels in a numbered
+//!   envelope.
 //!
-//! Tasks of the server only queue what they send. After them, a task of the same runtime sends it
-//! (`Cluster::flush_now`), mostly in the same thread. What the core does by itself, mainly to send
-//! heartbeats, is done in the cluster thread, so that a busy runtime does not delay it.
+//! The core is the state machine that implements the protocol between nodes without I/O. The
+//! network side is in `driver`. One mutex protects the core and the connections' send queues, so
+//! that actions are carried out in the order in which the core emits them. No code waits while the
+//! mutex is locked. A connection whose send queue is full is therefore closed, and the lost
+//! envelopes are sent again later.
+//!
+//! The server's tasks only queue what they want to send. A flush (`Cluster::flush_now`) then writes
+//! everything that is queued. It runs in a task of the same runtime, usually on the same thread.
+//! The core's periodic work, mainly heartbeats, runs on a separate cluster thread, so that a busy
+//! runtime does not delay it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -47,9 +52,9 @@ use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::supervision::lock;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
-/// closed, and envelopes that were not received are sent again on the next connection. Envelopes
-/// take at most half of the queue: the core sends no more until the other node confirms that it has
-/// received the first ones.
+/// closed, and envelopes that did not arrive are sent again on the next connection. Envelopes fill
+/// at most half of the queue, because the core limits how many it sends before the other node
+/// confirms receipt.
 pub(super) const FRAMES_MAX: usize = 16_384;
 
 /// The cluster as seen from this node.
@@ -84,8 +89,8 @@ pub struct Cluster {
     pub(super) seeds: Seeds,
     /// Names of the stores of this node that accept no changes.
     failing_stores: Mutex<BTreeSet<&'static str>>,
-    /// Table of all nodes of the cluster, including removed ones. Set when the durable tables are
-    /// open.
+    /// Table of all nodes of the cluster, including removed ones. It is set once the tables on disk
+    /// have been opened.
     pub(crate) registry: OnceLock<Weak<dyn KnownNodes>>,
 }
 
@@ -93,8 +98,8 @@ pub struct Cluster {
 #[derive(Debug, Default)]
 struct ProcessedDeliveries {
     list: Vec<ProcessedDelivery>,
-    /// Whether the cluster thread sends the next acknowledgement soon, so that no other flush is
-    /// necessary ([`ClusterCore::is_ack_planned`]).
+    /// Whether the cluster thread is going to send an acknowledgement soon. If so, a newly
+    /// processed delivery does not need a flush of its own ([`ClusterCore::is_ack_planned`]).
     is_ack_planned: bool,
 }
 
@@ -105,8 +110,8 @@ pub(super) struct ProcessedDelivery {
     pub(super) from: NodeId,
     /// Number of the envelope.
     pub(super) number: u64,
-    /// Whether the sending node is possibly waiting for the acknowledgement, which is then sent at
-    /// once.
+    /// Whether the sending node may be waiting for the acknowledgement. If so, the acknowledgement
+    /// is sent at once.
     pub(super) is_awaited: bool,
 }
 
@@ -137,7 +142,7 @@ pub(super) struct State {
     pub(super) unwritten: BTreeSet<LinkId>,
     pub(super) addresses: HashMap<NodeId, SocketAddr>,
     next_link: u64,
-    /// When the cluster thread will flush next, unless it is notified.
+    /// Time of the cluster thread's next flush, unless the thread is woken earlier.
     next_flush: Moment,
     /// Rate limiter of the warning about oversized envelopes.
     pub(super) too_large_warning: LogRateLimiter,
@@ -229,8 +234,8 @@ impl Cluster {
         self.members.subscribe()
     }
 
-    /// The other nodes, whether they are members, lost, or only known from gossip. Nodes that have
-    /// stopped, were replaced or were removed are omitted.
+    /// Returns what this node knows of the other nodes: members, lost nodes, and nodes known only
+    /// from gossip. Nodes that have stopped, or were replaced or removed, are omitted.
     pub fn peers(&self) -> Vec<PeerView> {
         let state = lock(&self.state);
         let address = |id: NodeId| state.addresses.get(&id).copied();
@@ -238,8 +243,8 @@ impl Cluster {
         PeerView::all(&state.core, self.now(), address, protocol)
     }
 
-    /// The members of the cluster that do not support some commands, because they run the first
-    /// release of this program or speak only the oldest protocol between nodes.
+    /// Returns the members that run the first release of this program, or that speak only the
+    /// oldest protocol between nodes. These members do not support all administrative commands.
     pub fn first_release_nodes(&self) -> Vec<ClusterNode> {
         let is_first = |peer: &PeerView| {
             peer.is_visible && (peer.is_of_first_release || peer.protocol == Some(Protocol::OLDEST))
@@ -257,7 +262,8 @@ impl Cluster {
         self.unacknowledged.load(Ordering::Relaxed)
     }
 
-    /// Number of this node's deliveries that their receivers have not received yet.
+    /// Number of deliveries that this node has sent or queued, and that are not yet known to have
+    /// reached their destination nodes.
     pub fn undelivered(&self) -> usize {
         lock(&self.state).core.undelivered()
     }
@@ -267,9 +273,9 @@ impl Cluster {
         lock(&self.state).core.own_rows_version()
     }
 
-    /// Inserts an ephemeral row of this node, or replaces the one with the same `number`. No two
-    /// rows of this node have the same number, even in different tables. All reachable nodes get
-    /// the row within milliseconds.
+    /// Inserts an ephemeral row that this node owns. `number` identifies the row among this node's
+    /// rows in all tables. An existing row with the same number is replaced. All reachable nodes
+    /// get the row within milliseconds.
     pub fn put_row(self: &Arc<Self>, number: u64, row: EphemeralRow) {
         self.handle_events([CoreEvent::PutRow { number, row }]);
         self.request_flush();
@@ -281,9 +287,9 @@ impl Cluster {
         self.request_flush();
     }
 
-    /// Sends a delivery to another node reliably: it arrives, or is returned as
-    /// [`ClusterEvent::Returned`]. `body` must not be empty. If it exceeds [`ENVELOPE_BYTES_MAX`],
-    /// it is returned at once.
+    /// Sends `body` to another node reliably: it either arrives, or comes back as a
+    /// [`ClusterEvent::Returned`] event. `body` must not be empty. If it exceeds
+    /// [`ENVELOPE_BYTES_MAX`], it comes back at once.
     pub fn deliver(self: &Arc<Self>, to: NodeId, body: Bytes) {
         self.deliver_with_token(to, body, EnvelopeToken::default());
     }
@@ -296,14 +302,14 @@ impl Cluster {
         self.request_flush();
     }
 
-    /// Sets which seeds (addresses where other nodes may run) are in the configuration.
-    /// [`Self::silent_seeds`] reports only these.
+    /// Records which seeds (addresses where other nodes may run) come from the configuration.
+    /// [`Self::silent_seeds`] reports only these seeds.
     pub fn set_configured_seeds(&self, seeds: Vec<String>) {
         self.seeds.set_configured(seeds);
     }
 
-    /// Seeds of the configuration (addresses where other nodes may run) at which no node answers,
-    /// each with the reason.
+    /// Returns the configured seeds (addresses where other nodes may run) at which no node answers.
+    /// Each entry is the seed and the reason for the failure.
     pub fn silent_seeds(&self) -> Vec<(String, String)> {
         self.seeds.silent(&self.visible_addresses())
     }
@@ -327,9 +333,9 @@ impl Cluster {
         self.gossip_due.notify_one();
     }
 
-    /// Announces whether a store of this node accepts changes. While any store refuses changes,
-    /// this node is chosen as home node (which makes all changes of an account or a room) only if
-    /// no other node can be.
+    /// Records whether the named store of this node accepts writes, and tells the other nodes.
+    /// While any of its stores refuses writes, this node becomes a home node only if there is no
+    /// better candidate. (The home node of an account or a room makes all changes to it.)
     pub fn set_store_writable(self: &Arc<Self>, store: &'static str, is_writable: bool) {
         {
             // locked until the core knows the state, so that an older one cannot come later
@@ -344,15 +350,15 @@ impl Cluster {
         self.gossip_due.notify_one();
     }
 
-    /// The state that this node announces, and since when it announces this state, in milliseconds
-    /// on this node's monotonic clock.
+    /// Returns the state that this node announces, and the time at which it began to announce that
+    /// state, in milliseconds on this node's monotonic clock.
     pub(super) fn announced_state(&self) -> (NodeState, u64) {
         lock(&self.state).core.announced_state()
     }
 
-    /// Sends goodbye frames. The other nodes then no longer treat this node as a member, and take
-    /// back the envelopes that it has not acknowledged. Each connection closes when its send queue
-    /// has been written.
+    /// Tells the other nodes that this node is leaving. They then stop treating it as a member, and
+    /// return the envelopes that it has not acknowledged to the modules that sent them. Each
+    /// connection closes once its send queue has been written.
     pub(super) fn say_goodbye(self: &Arc<Self>) {
         // first acknowledge what upper modules have just processed
         self.flush_now();
@@ -375,8 +381,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Self::handle_events`], but the calling thread writes the frames. For the cluster
-    /// thread, which must not wait for the server's runtime.
+    /// Like [`Self::handle_events`], but writes the frames in the calling thread. The cluster
+    /// thread uses this method, because it must not wait for the server's runtime.
     pub(super) fn handle_and_write(self: &Arc<Self>, events: impl IntoIterator<Item = CoreEvent>) {
         let state = self.process_events(events);
         self.write_frames(state);
@@ -486,8 +492,8 @@ impl Cluster {
         self.process_event(state, now, event);
     }
 
-    /// Sends messages that had to wait for a path to their receiver: answers to requests, and
-    /// requests that are repeated because the path has changed.
+    /// Sends the messages that were waiting for a route to their destination node. These are
+    /// answers to requests, and requests that must be repeated because the route has changed.
     pub(super) fn send_late_messages(self: &Arc<Self>) {
         let messages = {
             let state = lock(&self.state);
@@ -501,9 +507,11 @@ impl Cluster {
         }
     }
 
-    /// The nodes that gossip must ask whether they are alive, because they may be lost, new or
-    /// back. `None`: gossip may rest, and ask no nodes. An empty set: gossip must ask some nodes,
-    /// no matter which.
+    /// Returns the nodes that gossip must check for liveness, because they may have been lost, may
+    /// be new, or may have returned.
+    ///
+    /// An empty set means that gossip must contact some nodes, but it does not matter which. `None`
+    /// means that no check is needed.
     pub(super) fn needs_gossip(&self) -> Option<BTreeSet<NodeId>> {
         let state = lock(&self.state);
         state.core.needs_gossip(self.now())
@@ -521,7 +529,8 @@ impl Cluster {
         lock(&self.state).core.is_pending_member(id)
     }
 
-    /// Whether any node has just joined and is not accepted as a member by this node yet.
+    /// Whether there is a node that has just joined, and that this node has not yet accepted as a
+    /// member.
     pub fn has_pending_members(&self) -> bool {
         lock(&self.state).core.has_pending_members()
     }
@@ -557,10 +566,11 @@ impl Cluster {
         LinkId(state.next_link)
     }
 
-    /// Registers a new connection. `handle` is stored before the core learns of the connection,
-    /// because the core may send frames on it at once. `address`: the address to which this node
-    /// has connected; gossip may not have reported it yet. `None`: the other node opened the
-    /// connection.
+    /// Registers a new connection to another node. `handle` is stored before the core learns of the
+    /// connection, because the core may send frames on it at once.
+    ///
+    /// If this node opened the connection, `address` is the address that it connected to, which
+    /// gossip may not have reported yet. Otherwise `address` is `None`.
     pub(super) fn link_up(
         self: &Arc<Self>,
         (link, node): (LinkId, ClusterNode),
@@ -584,8 +594,8 @@ impl Cluster {
     }
 
     /// Sends a request to another node, or to this one, and waits at most `time_max` for the
-    /// answer. `topic`: subject of the request, a number that the modules which send and answer
-    /// requests define.
+    /// answer. `topic` identifies the type of the request. Its values are defined by the modules
+    /// that send and answer requests.
     ///
     /// # Errors
     /// [`node_request::NodeRequestError`].
@@ -599,9 +609,8 @@ impl Cluster {
         node_request::send_request(self, to, (topic, body), time_max, RequestKind::Once).await
     }
 
-    /// Sends a request that the other node may handle twice, and waits for the answer like
-    /// [`Self::request`]. If the path to that node changes, the request is sent again, because it
-    /// or its answer may be lost.
+    /// Like [`Self::request`], but for a request that is safe to handle twice. If the route to the
+    /// other node changes, the request or its answer may be lost, so the request is sent again.
     ///
     /// # Errors
     /// [`node_request::NodeRequestError`].
@@ -616,9 +625,9 @@ impl Cluster {
         node_request::send_request(self, to, (topic, body), time_max, kind).await
     }
 
-    /// Sends a request that has a long answer, and that the other node may handle twice. After
-    /// `time_max`, this function goes on waiting while a frame is arriving from the other node,
-    /// because the answer may take long on a slow link.
+    /// Sends a request whose answer may be large, and waits for the answer. The request must be
+    /// safe to handle twice. A large answer can take long on a slow link, so this function keeps
+    /// waiting after `time_max` while a frame is still arriving from the other node.
     ///
     /// # Errors
     /// [`node_request::NodeRequestError`].
@@ -633,15 +642,15 @@ impl Cluster {
         node_request::send_request(self, to, (topic, body), time_max, kind).await
     }
 
-    /// Sends a notice to another node: a short request without an answer. The notice is sent before
-    /// this function returns. So notices arrive in the order of the calls, unless the path between
-    /// the nodes changes. A notice may be lost.
+    /// Sends a notice to another node: a short request that gets no answer and may be lost. The
+    /// notice is queued on the connection before this function returns. Notices therefore arrive in
+    /// the order of the calls, unless the route between the nodes changes.
     pub fn notify(self: &Arc<Self>, to: NodeId, topic: u8, body: Bytes) {
         node_request::send_notice(self, to, topic, body);
     }
 
-    /// Whether a frame is arriving on the link by which this node reaches the node `id`. If so, a
-    /// long answer of that node may be on its way.
+    /// Whether part of a frame has arrived on the connection by which this node reaches the node
+    /// `id`. If so, that node may be in the middle of sending a large answer.
     pub(super) fn is_receiving_from(&self, id: NodeId) -> bool {
         lock(&self.state).core.is_receiving_from(id)
     }

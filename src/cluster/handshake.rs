@@ -1,6 +1,10 @@
-//! Handshake on a new connection between nodes: TLS, then each side proves that it knows the
-//! cookie. The dialer proves it first, so an unauthenticated peer that connects learns nothing, not
-//! even this node's name. A node that is refused is told why.
+//! Handshake on a new connection between nodes. After the TLS handshake, each side proves that it
+//! knows the cookie, the secret that all nodes share. The dialing node proves it first, so an
+//! unauthenticated peer that connects learns nothing, not even this node's name. A node that is
+//! refused is told why.
+//!
+//! The dialing node requests either a link, which is a lasting connection between the two nodes, or
+//! only an answer as to whether it would be admitted to the cluster.
 
 use std::time::Duration;
 
@@ -18,7 +22,7 @@ use crate::cluster::proof::{
 use crate::cluster::protocol::Protocol;
 use crate::xmpp::jid::NORMALISER;
 
-/// Time limit of the handshake. Unmeasured default; usually it takes 2 ms.
+/// Time limit of the handshake. This is an unmeasured default; a handshake usually takes 2 ms.
 const TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Performs handshakes for this node.
@@ -52,8 +56,8 @@ impl Handshaker {
         Ok(Self { me, normaliser: NORMALISER, ring, tls: MeshTls::new(newest)? })
     }
 
-    /// Performs the handshake on a connection that this node has opened. `request`: whether this
-    /// node wants a link, or only asks whether it would be admitted.
+    /// Performs the handshake on a connection that this node has opened. `request` says whether
+    /// this node wants a link, or only asks whether it would be admitted.
     pub(super) async fn dial(
         &self,
         tcp: TcpStream,
@@ -93,8 +97,8 @@ impl Handshaker {
     }
 
     /// Performs the handshake on a connection that the peer has opened. `decide` returns whether to
-    /// admit the peer. If an admitted peer does not want a link, it gets its answer, and the result
-    /// is [`HandshakeError::InquiryOnly`].
+    /// admit the peer. If the peer is admitted but did not ask for a link, this function sends it
+    /// the answer and returns [`HandshakeError::InquiryOnly`].
     pub(super) async fn accept(
         &self,
         tcp: TcpStream,

@@ -17,8 +17,9 @@ use crate::util::unix_time::now_millis;
 /// Maximum number of entries in the history. A further one replaces the oldest.
 pub const ENTRIES_MAX: usize = 1_000;
 
-/// A node that falls silent at most this many milliseconds after another one counts as lost by the
-/// same network split. Unmeasured default: gossip detects silent nodes after 0.4 to 0.75 s.
+/// If two nodes fall silent within this many milliseconds of each other, the history records one
+/// network split instead of two losses. This is an unmeasured default, chosen because gossip
+/// detects a silent node after 0.4 to 0.75 s.
 const SPLIT_MILLIS_MAX: u64 = 1_500;
 
 /// An event in the history of the cluster.
@@ -98,8 +99,8 @@ pub struct ClusterHistory {
 }
 
 impl ClusterHistory {
-    /// Inserts `entries`, which earlier processes of this node have stored, in front of the entries
-    /// of this process.
+    /// Inserts `entries` before all existing entries. This restores the history that was stored
+    /// before this node restarted.
     pub fn prepend(&self, entries: Vec<ClusterHistoryEntry>) {
         let mut all = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = std::mem::take(&mut *all);
@@ -146,8 +147,8 @@ impl ClusterHistory {
         self.note(ClusterHistoryEvent::Gone { node: node.name.to_string(), cause, nodes });
     }
 
-    /// When the node of this name was last lost, in milliseconds since 1970, and a description of
-    /// the cause. `None`: the history has no loss of this node.
+    /// Returns the time at which the named node was last lost, in milliseconds since 1970, and a
+    /// description of the cause. Returns `None` if the history records no loss of that node.
     pub fn last_loss(&self, name: &str) -> Option<(u64, String)> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.iter().rev().find_map(|entry| match &entry.event {
@@ -166,16 +167,18 @@ impl ClusterHistory {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
-    /// Waits until an entry is added; returns at once if this has happened since the last call.
-    /// Only one task may call this.
+    /// Waits until an entry is added. Returns at once if an entry has been added since the last
+    /// call. Only one task may call this method.
     pub async fn wait_for_entry(&self) {
         self.entry_added.notified().await;
     }
 }
 
-/// Combines the loss of a node (`event`, at the time `at`) and the latest entry (`last`) into one
-/// network split, which replaces both. Returns `None` unless all nodes of both fell silent or
-/// became unreachable, at most [`SPLIT_MILLIS_MAX`] apart.
+/// Checks whether a new loss of a node (`event`, at the time `at`) and the latest entry (`last`)
+/// belong to the same network split. If so, returns a `Split` event that replaces both.
+///
+/// They belong together if all their nodes fell silent or became unreachable, and if they are at
+/// most [`SPLIT_MILLIS_MAX`] apart.
 fn merge_split(
     last: &ClusterHistoryEntry,
     at: u64,

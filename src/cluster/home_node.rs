@@ -6,12 +6,12 @@ use std::hash::Hasher;
 use super::hash::SipHasher;
 use super::node::NodeName;
 
-/// Home node of `key` (a bare JID) among the live nodes: the name with the highest rendezvous hash
-/// (Thaler and Ravishankar, 1998). When a node is lost, only the keys that had it as home node get
-/// another one, and they are divided evenly among all other nodes. `None`: there are no live nodes.
+/// Returns the name of the home node of `key` (a bare JID), or `None` if `live` is empty. The home
+/// node is the live node with the highest rendezvous hash (Thaler and Ravishankar, 1998). When a
+/// node is lost, only its own keys move, and they are spread evenly over the remaining nodes.
 ///
-/// The order of `live` does not matter. Names are hashed, not ids, so that a restarted node is home
-/// node of the same keys.
+/// The order of `live` does not matter. The hash uses node names instead of ids, so that a node
+/// gets the same keys again after a restart.
 pub fn home_node<'a>(
     key: &[u8],
     live: impl IntoIterator<Item = &'a NodeName>,

@@ -1,8 +1,11 @@
-//! Envelopes (numbered messages) from one peer: decides which are accepted, and when they are
-//! acknowledged. Upper modules, which use the cluster, process them. The path to the peer is a link
-//! with it, or leads through a third node.
+//! Receive state for the envelopes (numbered messages) from one peer node. Decides which envelopes
+//! are accepted, and when they are acknowledged.
 //!
-//! The rules are in `reliable_delivery`, the sending side in `outbound`.
+//! An accepted envelope is "received". It is passed to the upper modules (the modules that use the
+//! cluster), and is "processed" once they have finished with it. An acknowledgement reports both
+//! stages. The path to the peer is a direct link, or leads through a third node.
+//!
+//! The rules are in `reliable_delivery`, and the sending side is in `outbound`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,33 +16,39 @@ use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
 /// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, the
-/// sender keeps all envelopes after the last listed one until a later acknowledgement. Unmeasured
-/// default. There may be many, because an envelope with a stanza for a client stays unprocessed
-/// until the client acknowledges the stanza (XEP-0198), and some clients never do.
+/// acknowledgement ends at the last listed envelope, and the sender keeps all later ones for now.
+///
+/// This is an unmeasured default. Many envelopes can be unprocessed, because an envelope with a
+/// stanza for a client stays unprocessed until the client acknowledges the stanza (XEP-0198), and
+/// some clients never do.
 const UNPROCESSED_MAX: usize = 1_024;
 
-/// Minimum time between two acknowledgements to one peer. Each acknowledgement wakes both nodes, so
-/// several envelopes share one, unless the peer waits for it. The time must be short (not
-/// measured): if this node dies, the peer routes the unacknowledged envelopes again, and clients
-/// may get their stanzas twice.
+/// Minimum time between two acknowledgements to one peer, unless the peer is waiting for one. Each
+/// acknowledgement wakes both nodes, so it saves work to cover several envelopes at once.
+///
+/// The value was not measured, but it must be short. If this node dies, the peer routes the
+/// unacknowledged envelopes again, and clients may get their stanzas twice.
 pub(super) const ACK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum time between two acknowledgements if the later one is sent together with other frames,
-/// which costs less. Unmeasured default.
+/// Minimum time between two acknowledgements if the second one can be sent together with other
+/// frames, which is cheaper than sending it alone. This is an unmeasured default.
 const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
-/// If an envelope is not processed within this time, the peer is told that it has been received.
-/// Then the peer acknowledges the stanza in the envelope to the client that has sent it. Clients
-/// wait for seconds, and most envelopes are processed earlier (not measured). Longer than
-/// [`ACK_INTERVAL`], so that one acknowledgement can report both received and processed envelopes.
+/// Maximum time before the peer is told that an envelope has been received, even if the envelope is
+/// still unprocessed. The peer needs this receipt to acknowledge the stanza to the client that sent
+/// it.
+///
+/// The value was not measured. Clients wait for seconds, and most envelopes are processed within
+/// this time. It is longer than [`ACK_INTERVAL`], so that one acknowledgement can report both
+/// received and processed envelopes.
 const RECEIPT_DELAY: Duration = Duration::from_millis(25);
 
-/// State of the envelopes from one incarnation of a peer: which have arrived, and which must be
-/// acknowledged.
+/// Records which envelopes have arrived from a peer, and which must be acknowledged. The state
+/// covers one run of the peer's process.
 #[derive(Debug, Default)]
 pub(super) struct InboundEnvelopes {
-    /// Number of the last envelope received in order. All envelopes up to this number were passed
-    /// to upper modules, or will never arrive because the peer has withdrawn them.
+    /// Number of the last envelope received in order. Each envelope up to this number was either
+    /// passed to upper modules, or was withdrawn by the peer and will never arrive.
     received: u64,
     /// Numbers of the envelopes that upper modules have received and not processed yet.
     unprocessed: BTreeSet<u64>,
@@ -47,18 +56,18 @@ pub(super) struct InboundEnvelopes {
     processed_max: u64,
     /// Whether an envelope was refused since the last acknowledgement.
     missed: bool,
-    /// When the next acknowledgement must be sent; `None`: there is nothing to acknowledge.
+    /// When the next acknowledgement must be sent, or `None` if there is nothing to acknowledge.
     ack_due: Option<Moment>,
     /// When the last acknowledgement was sent.
     acked_at: Moment,
-    /// Whether the last two acknowledgements followed each other so closely that there will
-    /// probably be another one after [`ACK_INTERVAL`].
+    /// Whether the last two acknowledgements were sent in quick succession. If so, another one will
+    /// probably be needed after [`ACK_INTERVAL`].
     is_busy: bool,
 }
 
 impl InboundEnvelopes {
-    /// State for a peer that had been forgotten and has returned. Envelopes up to the number
-    /// `received` have arrived before.
+    /// Creates the state for a peer whose envelopes up to the number `received` have already
+    /// arrived. This is needed when a peer returns after this node has discarded the peer's state.
     pub(super) fn after(received: u64) -> InboundEnvelopes {
         InboundEnvelopes { received, ..InboundEnvelopes::default() }
     }
@@ -68,9 +77,10 @@ impl InboundEnvelopes {
         self.received
     }
 
-    /// Processes an envelope. Returns the payload if the envelope is the next one in order. `None`:
-    /// the envelope is refused, because it is too old (`fresh` is false), has arrived before, or
-    /// follows a gap in the numbers.
+    /// Accepts an envelope if it is the next one in order, and returns its payload.
+    ///
+    /// Returns `None` if the envelope is refused. That happens if it is too old (`fresh` is false),
+    /// if it is a duplicate, or if an earlier envelope is missing.
     pub(super) fn receive(
         &mut self,
         now: Moment,
@@ -129,15 +139,15 @@ impl InboundEnvelopes {
         now.since(self.acked_at) < ACK_INTERVAL
     }
 
-    /// When an acknowledgement will be due; `None`: none is expected.
+    /// When the next acknowledgement will be due, or `None` if none is expected.
     pub(super) fn next_ack(&self, now: Moment) -> Option<Moment> {
         let expected = self.acked_at.after(ACK_INTERVAL);
         self.ack_due.or((self.is_busy && expected > now).then_some(expected))
     }
 
-    /// Returns the acknowledgement to send now; `None`: none is due. `is_shared`: other frames are
-    /// being sent to the peer anyway. Then an acknowledgement is sent with them even if it is due
-    /// only later.
+    /// Returns the acknowledgement to send now, or `None` if none is due. `is_shared` says that
+    /// other frames are being sent to the peer anyway. In that case an acknowledgement may be
+    /// returned before it is due, so that it can go out with those frames.
     pub(super) fn take_ack(&mut self, now: Moment, is_shared: bool) -> Option<EnvelopeAck> {
         let since_last = now.since(self.acked_at);
         let is_early = is_shared && since_last >= SHARED_ACK_INTERVAL;

@@ -1,7 +1,7 @@
-//! The valid cookies, which are secrets that all nodes of the cluster share. This node
-//! authenticates itself and encrypts with the first cookie, and accepts all valid cookies from
-//! other nodes. To change the cookie of a running cluster, add the new one on all nodes, then put
-//! it first on all nodes, then remove the old one.
+//! The valid cookies, which are secrets that all nodes of the cluster share. This node uses the
+//! first cookie to authenticate itself and to encrypt, and accepts any valid cookie from other
+//! nodes. To change the cookie of a running cluster, add the new one on all nodes, then put it
+//! first on all nodes, then remove the old one.
 
 use std::fmt;
 use std::path::Path;
@@ -26,16 +26,16 @@ const FINGERPRINT_DIGITS: usize = 8;
 /// Length of the random nonce before a sealed secret.
 const NONCE_BYTES: usize = 24;
 
-/// Keys that are derived from the valid cookies. Each list has one key for each cookie, in the same
-/// order: this node uses the first key, and accepts all.
+/// Keys derived from the valid cookies. Each list has one key per cookie, in the order of the
+/// cookies. This node uses the first key of a list itself, and accepts any of the keys from other
+/// nodes.
 pub struct CookieKeys {
     pub(super) mesh: Vec<Zeroizing<[u8; 32]>>,
     pub(super) gossip: Vec<XChaCha20Poly1305>,
     fingerprints: Vec<String>,
     dialback: Vec<Zeroizing<[u8; 32]>>,
-    /// Key from which login parameters are generated for accounts that do not exist (decoy
-    /// accounts), so that clients cannot find out which accounts exist. Derived from the first
-    /// cookie.
+    /// Key for generating fake login parameters for accounts that do not exist, so that clients
+    /// cannot find out which accounts exist. It is derived from the first cookie.
     decoy_accounts: Zeroizing<[u8; 32]>,
     secrets: Vec<XChaCha20Poly1305>,
 }
@@ -44,8 +44,8 @@ pub struct CookieKeys {
 pub struct OpenedSecret {
     /// The decrypted secret.
     pub secret: Zeroizing<Vec<u8>>,
-    /// Whether the secret was encrypted with a cookie that is still valid, but no longer the first.
-    /// Then it should be encrypted again.
+    /// Whether the secret was encrypted with a cookie that is still valid but is no longer the
+    /// first one. If so, the caller should encrypt the secret again.
     pub is_old: bool,
 }
 
@@ -115,9 +115,8 @@ impl Keyring {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Key from which login parameters are generated for accounts that do not exist (decoy
-    /// accounts), so that clients cannot find out which accounts exist. Derived from the first
-    /// cookie.
+    /// Returns the key for generating fake login parameters for accounts that do not exist, so that
+    /// clients cannot find out which accounts exist. The key is derived from the first cookie.
     pub fn decoy_account_key(&self) -> Zeroizing<[u8; 32]> {
         self.keys().decoy_accounts.clone()
     }
@@ -128,9 +127,9 @@ impl Keyring {
         self.keys().dialback.clone()
     }
 
-    /// Encrypts a secret with the first cookie, to be stored in a durable table. `context` says
-    /// what the secret belongs to, such as a domain. Only a caller that passes the same `context`
-    /// can decrypt the secret. `None`: there is no cookie.
+    /// Encrypts a secret with the first cookie, so that it can be stored on disk. `context` says
+    /// what the secret belongs to, such as a domain. The same `context` is required to decrypt the
+    /// secret. Returns `None` if there is no cookie.
     pub fn seal(&self, context: &str, secret: &[u8]) -> Option<Vec<u8>> {
         let nonce: [u8; NONCE_BYTES] = rand::random();
         let secret = Payload { msg: secret, aad: context.as_bytes() };
@@ -138,9 +137,9 @@ impl Keyring {
         Some([&nonce[..], &sealed.ok()?].concat())
     }
 
-    /// Decrypts a secret that this or another node has encrypted by [`Self::seal`]. `None`: the
-    /// secret is damaged, or was encrypted with another `context` or with a cookie that is not
-    /// valid here.
+    /// Decrypts a secret that any node has encrypted with [`Self::seal`]. Returns `None` if the
+    /// secret is damaged, if `context` does not match, or if this node does not have the cookie
+    /// that was used.
     pub fn open(&self, context: &str, sealed: &[u8]) -> Option<OpenedSecret> {
         let (nonce, sealed) = sealed.split_at_checked(NONCE_BYTES)?;
         self.keys().secrets.iter().enumerate().find_map(|(index, cipher)| {

@@ -1,4 +1,5 @@
-//! What the cluster needs to know about nodes from the disk. `store::node_registry` provides it.
+//! Interface through which the cluster accesses the list of nodes that is stored on disk.
+//! `store::node_registry` implements it.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,7 +7,7 @@ use std::pin::Pin;
 
 use crate::cluster::node::NodeName;
 
-/// The future that stores a change of a node. Its error is the reason, as text for the log.
+/// A future that writes a change to the stored list of nodes. Its error is a message for the log.
 pub type NodeChange<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
 /// All nodes that have ever belonged to the cluster, including removed ones.

@@ -16,20 +16,21 @@ pub(super) struct NodeLink {
     /// The node that opened the connection.
     pub(super) dialer: NodeId,
     pub(super) stage: NodeLinkStage,
-    /// When data was last received on the connection; at first, when the connection was
-    /// established.
+    /// Time at which data was last received on the connection. Until data arrives, it is the time
+    /// at which the connection was established.
     pub(super) last_received: Moment,
     /// Whether the beginning of a frame has arrived, but not its end.
     pub(super) is_mid_frame: bool,
-    /// Stamp of the peer's latest heartbeat. This node returns the stamp in its own frames, from
-    /// which the peer measures the round-trip time.
+    /// Timestamp of the peer's latest heartbeat. This node echoes it in its own frames, so that the
+    /// peer can measure the round-trip time.
     pub(super) peer_stamp: u64,
     /// Measured round-trip time.
     pub(super) round_trip: RoundTrip,
 }
 
-/// Stage of a connection. Each connection between two nodes has a number, its `order`, which is
-/// greater than the numbers of all earlier connections between them.
+/// How far the setup of a connection has progressed. During setup the two nodes exchange hello
+/// frames, in which they agree on the connection's `order`. This is a sequence number that
+/// increases with each new connection between the two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeLinkStage {
     /// This node has opened the connection and sent its hello, and waits for the peer's answer.
@@ -48,10 +49,12 @@ pub(super) enum NodeLinkStage {
     },
 }
 
-/// Rank of a link: its order, a number that increases with each new link between the two nodes, and
-/// the id of the node that has dialed. If two nodes have two links with each other, both nodes keep
-/// the link with the greater rank. If both links have the same order, that is the link that the
-/// node with the lesser id has dialed.
+/// Decides which link survives if two nodes have two links with each other: both nodes keep the
+/// link with the greater rank.
+///
+/// The first field is the link's order, a number that increases with each new link between the two
+/// nodes. The second field is the id of the node that opened the link. It breaks a tie in favour of
+/// the lower id.
 pub(super) type LinkRank = (u64, Reverse<NodeId>);
 
 /// All connections of this node to other nodes, by id.
@@ -89,9 +92,9 @@ impl NodeLinks {
         self.links.iter().filter(move |(_, link)| open(link)).map(|(id, link)| (*id, link))
     }
 
-    /// Links that must be closed, because nothing was received on them for too long. The limit of a
-    /// link in use depends on its round-trip time. Before a link is in use, no heartbeats are sent
-    /// on it, and the limit is the longest time that the setup of any link may take.
+    /// Returns the links that must be closed because nothing has been received on them for too
+    /// long. For a link in use, the limit depends on its round-trip time. A link that is still
+    /// being set up carries no heartbeats, so its limit is the maximum time allowed for the setup.
     pub(super) fn silent(&self, now: Moment, settings: &CoreSettings) -> Vec<LinkId> {
         let limit = |link: &NodeLink| match link.stage {
             NodeLinkStage::Open { .. } => link.round_trip.silence_max(settings),

@@ -1,6 +1,7 @@
-//! Establishes and closes links between nodes. The node that opens a connection proposes its order:
-//! a number greater than that of any earlier link between the two nodes. If two nodes have two
-//! links with each other, both keep the link with the greater rank (see `link`).
+//! Establishes and closes links, the direct connections between nodes. Each link has an order, a
+//! number that increases with each new link between the same two nodes. The node that opens a
+//! connection proposes the order in its hello frame. If two nodes have two links with each other,
+//! both keep the link with the greater rank (see `link`).
 
 use super::core_events::{CoreAction, LinkOrigin};
 use super::core_settings::CoreCounts;
@@ -13,9 +14,10 @@ use super::moment::Moment;
 use super::node::{ClusterNode, LinkId, NodeId, NodeState};
 
 impl Membership {
-    /// Registers a new connection to `node`, after the handshake in which both nodes have proved
-    /// that they know the cookie. The connection is closed instead if `node` is not admitted, or if
-    /// this node has opened the connection and has another link with `node` by now.
+    /// Registers a new connection to `node` after both nodes have authenticated each other.
+    ///
+    /// If `node` is not admitted to the cluster, the connection is closed instead. It is also
+    /// closed if this node opened it and has meanwhile established another link with `node`.
     pub(super) fn link_up(
         &mut self,
         now: Moment,
@@ -57,8 +59,8 @@ impl Membership {
         );
     }
 
-    /// Creates the action that sends this node's hello, the first frame on a link. `order`: number
-    /// of the link among all links between the two nodes.
+    /// Creates the action that sends this node's hello, which is the first frame on a link. The
+    /// hello carries the link's `order`.
     pub(super) fn hello(&self, now: Moment, link: LinkId, order: u64) -> CoreAction {
         let state = announced_state(self.state, self.is_store_writable);
         let hello =
@@ -66,8 +68,8 @@ impl Membership {
         CoreAction::SendFrame { link, frame: MeshFrame::Hello(hello) }
     }
 
-    /// Processes the hello of the node at the other end of a link. Returns that node if the link is
-    /// in use afterwards; `None`: the link was closed.
+    /// Processes the hello frame of the node at the other end of a link. If the link is now in use,
+    /// returns the id of that node. Returns `None` if the link was closed.
     pub(super) fn handle_hello(
         &mut self,
         now: Moment,

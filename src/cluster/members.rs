@@ -12,10 +12,9 @@ pub struct ClusterMember {
     pub node: ClusterNode,
     /// The state that the node announces.
     pub state: NodeState,
-    /// Number of the node's latest arrival. A node gets a new, greater number each time it becomes
-    /// a member, and each time there is a path to it again. So a changed number shows that this
-    /// node may have missed changes, even if the loss of the other node was not observed. 0 for
-    /// this node.
+    /// A number that changes whenever the member joins or becomes reachable again. A changed number
+    /// tells the caller that updates from this member may have been missed, even if the caller
+    /// never saw the member disappear. The number only increases. It is 0 for the local node.
     pub arrival: u64,
 }
 
@@ -28,8 +27,9 @@ pub struct ClusterMembers {
     is_store_writable: bool,
 }
 
-/// State that a node announces to the others. A node whose store fails announces `Joining`, because
-/// nodes of every version keep a joining node as a member, but do not choose it as home node.
+/// Returns the state that a node announces to the other nodes. A serving or draining node that
+/// cannot write to its disk announces `Joining`. That state is used because nodes of all versions
+/// keep a joining node as a member, but avoid choosing it as a home node.
 pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> NodeState {
     match state {
         NodeState::Serving | NodeState::Draining if !is_store_writable => NodeState::Joining,
@@ -37,8 +37,8 @@ pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> Node
     }
 }
 
-/// Whether a node that announces this state is preferred as home node. Nodes in other states are
-/// chosen only if no member is preferred.
+/// Whether a node that announces this state is preferred as a home node. Nodes in other states are
+/// chosen only if no member is in a preferred state.
 fn is_settled(announced: NodeState) -> bool {
     matches!(announced, NodeState::Serving | NodeState::Draining)
 }
@@ -62,8 +62,8 @@ impl ClusterMembers {
         ClusterMembers { is_store_writable, ..self }
     }
 
-    /// A copy of this set with this node, and with those other nodes for which `is_kept` returns
-    /// `true`.
+    /// Returns a copy of this set that contains the local node and the other members for which
+    /// `is_kept` returns `true`.
     #[must_use]
     pub fn with_others(&self, is_kept: impl Fn(&ClusterMember) -> bool) -> ClusterMembers {
         let kept = self.list.iter().filter(|member| member.node.id == self.me || is_kept(member));
@@ -76,8 +76,9 @@ impl ClusterMembers {
         announced_state(state, self.is_store_writable)
     }
 
-    /// Whether this node is preferred as home node: it is ready for clients, does not stop, and can
-    /// write to its disk. Other nodes become home nodes only if no member is preferred.
+    /// Whether this node is eligible as a home node. It is eligible if it has finished joining, is
+    /// not leaving, and can write to its disk. An ineligible node is chosen only if no member is
+    /// eligible.
     pub fn is_home_candidate(&self) -> bool {
         is_settled(self.announced_state())
     }
@@ -118,15 +119,17 @@ impl ClusterMembers {
         self.list.iter().find(|member| member.node.name == *name)
     }
 
-    /// Home node of `key` (a bare JID): the node that decides the order of all changes for this
-    /// key. A node that is joining (and lacks data), is leaving (and misses the last changes) or
-    /// cannot write to its disk is chosen only if there are no other nodes.
+    /// Returns the home node of `key` (a bare JID), which decides the order of all changes for this
+    /// key.
+    ///
+    /// Three kinds of node are chosen only as a last resort: a joining node (it lacks data), a
+    /// leaving node (it misses the latest changes), and a node that cannot write to its disk.
     pub fn home_node(&self, key: &[u8]) -> NodeId {
         self.home_node_among(key, |_| true).unwrap_or(self.me)
     }
 
-    /// Backup node of `key`: the node that becomes home node if `home`, the present home node, is
-    /// lost. `None`: there is no node except `home`.
+    /// Returns the node that would become the home node of `key` if the current home node, `home`,
+    /// were lost. Returns `None` if `home` is the only member.
     pub fn backup_node(&self, key: &[u8], home: NodeId) -> Option<NodeId> {
         self.home_node_among(key, |member| member.node.id != home)
     }

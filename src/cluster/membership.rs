@@ -1,7 +1,12 @@
 //! Membership: collects all evidence that other nodes are alive or dead, and decides which of them
-//! are members. A neighbour is a node that has a link (a direct connection) with this one.
-//! Ephemeral rows say who is connected to which node. Envelopes are the numbered messages between
-//! nodes.
+//! are members of the cluster. This module uses these terms:
+//!
+//! - A link is a direct connection between two nodes. It is fresh if data has arrived on it
+//!   recently.
+//! - A neighbour is a node that has a link with this node.
+//! - The path to a node is a link with it, or leads through a neighbour that relays frames.
+//! - Ephemeral rows are replicated in-memory records that say who is connected to which node.
+//! - Envelopes are the numbered messages between nodes.
 //!
 //! `peer` judges the evidence about one node, `link_setup` turns connections into links, and `core`
 //! decides what a node's arrival or departure means for rows and envelopes.
@@ -22,18 +27,19 @@ use super::peer::{
     VisibilityDecision,
 };
 
-/// Another node has become a member of the cluster, has ceased to be one, or is reached by another
-/// path. `core` adapts the ephemeral rows and the queues of envelopes to the change.
+/// A change in another node's membership, or in the path to it. `core` updates the ephemeral rows
+/// and the queues of envelopes accordingly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MembershipChange {
-    /// The node has become a member: make its ephemeral rows visible. The duration says for how
-    /// long this node has kept the rows hidden; `None`: this node has no rows of the new member.
+    /// The node has become a member, so its ephemeral rows must be made visible. If the node was a
+    /// member before, the duration says how long its rows were hidden. It is `None` if no rows were
+    /// kept for the node.
     Show(NodeId, Option<Duration>),
     /// The node is no longer a member: hide its ephemeral rows, and return the envelopes that it
     /// has not acknowledged to their senders.
     Hide(NodeId, DepartureCause),
-    /// The node ceased to be a member longer ago than the setting `purge_after`: delete its
-    /// ephemeral rows.
+    /// The node has not been a member for the time `purge_after`, so its ephemeral rows must be
+    /// deleted.
     Forget(NodeId),
     /// The path to the node has changed, or there is none any more.
     PathChanged(NodeId),
@@ -53,16 +59,16 @@ pub(super) struct Membership {
     pub(super) links: NodeLinks,
     /// Maximum age at which this node accepts envelopes.
     pub(super) age_limit: EnvelopeAgeLimit,
-    /// Nodes with which this node has a fresh link (see [`Self::fresh_neighbours`]), as last
-    /// reported to the neighbours.
+    /// The nodes with which this node had a fresh link when it last reported its links to its
+    /// neighbours (see [`Self::fresh_neighbours`]).
     reported_links: BTreeSet<NodeId>,
-    /// Number of arrivals of other nodes since this process started. Each arrival gets a number
-    /// from this count ([`ClusterMember::arrival`]).
+    /// Counts how often another node has joined or become reachable again since this process
+    /// started. It supplies the values of [`ClusterMember::arrival`].
     arrivals: u64,
     /// Time of the latest event that the core has processed. A long time without an event shows
     /// that this process was stalled.
     last_event: Option<Moment>,
-    /// Until this time, this node declares no other node dead, because this process was stalled.
+    /// After a stall of this process, this node declares no other node dead until this time.
     stall_guard_until: Moment,
     random_state: u64,
 }
@@ -86,15 +92,15 @@ impl Membership {
         }
     }
 
-    /// Returns the maximum age, in milliseconds, at which this node accepts envelopes. `stamp`:
-    /// stamp of the heartbeat that announces this limit to the other nodes.
+    /// Returns the age limit to announce in a heartbeat, in milliseconds. This node refuses
+    /// envelopes that are older than the limit. `stamp` is the timestamp of that heartbeat.
     pub(super) fn announce_age_limit(&mut self, stamp: u64) -> u64 {
         let trips = self.links.iter_open().map(|(_, link)| &link.round_trip);
         self.age_limit.announce(stamp, trips, &self.settings)
     }
 
-    /// Detects a stall of this process by a long time between two events. Called before each event
-    /// is processed.
+    /// Checks whether this process was stalled, which shows as a long gap since the previous event.
+    /// Called before each event is processed.
     pub(super) fn detect_stall(&mut self, now: Moment, counts: &mut CoreCounts) {
         let gap = self.last_event.map_or_else(Default::default, |last| now.since(last));
         self.last_event = Some(now);
@@ -159,9 +165,9 @@ impl Membership {
         }
     }
 
-    /// Adds `node` to the peers if it is not known yet. Returns whether the node is accepted. Of
-    /// several nodes with the same name, only the one with the greatest id is accepted; the others
-    /// are marked as replaced.
+    /// Adds `node` to the peers if it is not known yet, and returns whether it is accepted. If
+    /// several nodes have the same name, only the one with the greatest id (the latest start) is
+    /// accepted. Nodes with that name and a lower id are marked as replaced.
     pub(super) fn admit(
         &mut self,
         node: &ClusterNode,
@@ -296,8 +302,8 @@ impl Membership {
         changes
     }
 
-    /// Removes nodes that gossip does not report and that have no connection with this node.
-    /// Members and former members stay until their rows are deleted.
+    /// Forgets the nodes that gossip does not report and that have no connection with this node.
+    /// Members are always kept, and former members are kept until their rows are deleted.
     fn drop_unknown_peers(&mut self) {
         let links = &self.links;
         self.peers.retain(|id, peer| {
@@ -329,14 +335,15 @@ impl Membership {
         })
     }
 
-    /// The nodes that gossip must ask whether they are alive: members from which nothing was
-    /// received on a direct link for `doubt_after`, and known nodes that may become members.
+    /// Returns the nodes that gossip must check for liveness. These are the members from which
+    /// nothing has arrived on a direct link for the time `doubt_after`, and the known nodes that
+    /// may become members.
     pub(super) fn doubtful(&self, now: Moment) -> BTreeSet<NodeId> {
         self.iter_doubtful(now).collect()
     }
 
-    /// Whether gossip must ask other nodes whether they are alive, because some are doubtful
-    /// ([`Self::doubtful`]), or because some members have no link with each other.
+    /// Whether gossip must actively check which nodes are alive. That is the case if
+    /// [`Self::doubtful`] returns any node, or if two members have no link with each other.
     pub(super) fn needs_gossip(&self, now: Moment) -> bool {
         self.iter_doubtful(now).next().is_some() || !self.is_fully_linked()
     }
@@ -352,8 +359,9 @@ impl Membership {
         self.peers.iter().filter(move |(_, peer)| is_doubtful(peer)).map(|(id, _)| *id)
     }
 
-    /// When the first node becomes doubtful ([`Self::doubtful`]) if nothing more is received on any
-    /// link. `None`: there are no links.
+    /// Returns the earliest time at which a link will have been silent for `doubt_after`, assuming
+    /// that nothing more arrives. Its peer then needs a liveness check ([`Self::doubtful`]).
+    /// Returns `None` if there are no links.
     pub(super) fn next_doubt(&self) -> Option<Moment> {
         let peers = self.peers.values().filter(|peer| peer.departure.is_none());
         let links = peers.filter_map(|peer| self.links.get(peer.link?));
@@ -370,7 +378,8 @@ impl Membership {
             && members.into_iter().all(|peer| peer.reported_links.len() == count)
     }
 
-    /// Marks all incarnations of the node with this name as removed from the cluster.
+    /// Marks every known peer with this name as removed from the cluster. There can be several,
+    /// because a node gets a new id at each start.
     pub(super) fn expel(&mut self, name: &NodeName) {
         for peer in self.peers.values_mut().filter(|peer| peer.node.name == *name) {
             peer.departure = Some(DepartureCause::Removed);
@@ -382,8 +391,8 @@ impl Membership {
         self.peers.get(&by).is_some_and(|by| by.reported_links.contains(&id))
     }
 
-    /// Whether a neighbour reports a link with the node `id`, which this node has not accepted as a
-    /// member yet.
+    /// Whether the node `id` is about to become a member: a neighbour reports a link with it, but
+    /// this node has not accepted it yet.
     pub(super) fn is_pending_member(&self, id: NodeId) -> bool {
         let is_settled = |peer: &PeerNode| peer.is_visible() || peer.departure.is_some();
         id != self.me.id
@@ -398,8 +407,8 @@ impl Membership {
         reported.into_iter().any(|id| self.is_pending_member(*id))
     }
 
-    /// Sends `fresh`, the result of [`Self::fresh_neighbours`], to all neighbours if it differs
-    /// from what was last sent.
+    /// Tells all neighbours with which nodes this node has a fresh link, unless that set is
+    /// unchanged since the last report. `fresh` is the result of [`Self::fresh_neighbours`].
     fn report_links(&mut self, fresh: &BTreeSet<NodeId>, out: &mut Vec<CoreAction>) {
         if self.reported_links == *fresh {
             return;
@@ -415,8 +424,9 @@ impl Membership {
         MeshFrame::Links(self.reported_links.iter().copied().collect())
     }
 
-    /// Chooses the path to a node: the direct link; otherwise the current relay, if it still
-    /// reports a link with the node; otherwise the first neighbour that reports one.
+    /// Chooses the path to the node `id`. A direct link is preferred. Without one, the current
+    /// relay is kept as long as it reports a link with the node. Otherwise the first neighbour that
+    /// reports such a link becomes the relay.
     fn choose_path(&self, id: NodeId, fresh: &BTreeSet<NodeId>) -> LinkPath {
         let Some(peer) = self.peers.get(&id) else { return LinkPath::None };
         if let Some(link) = peer.link {
@@ -461,9 +471,9 @@ impl Membership {
         self.peers.get(&id).is_some_and(PeerNode::is_visible)
     }
 
-    /// The member with the least id, except this node; `None`: this node is the only member. All
-    /// nodes send their heartbeats at the same time as the node with the least id, which the caller
-    /// finds by this method.
+    /// Returns the member with the lowest id, not counting this node, or `None` if this node is the
+    /// only member. The caller needs it because all nodes synchronise their heartbeats with those
+    /// of the node with the lowest id.
     pub(super) fn first_member(&self) -> Option<NodeId> {
         self.peers.iter().find(|(_, peer)| peer.is_visible()).map(|(id, _)| *id)
     }
@@ -478,7 +488,7 @@ impl Membership {
         reached.map(|(id, _)| *id).collect()
     }
 
-    /// A pseudo-random number between 0 and 1, by which connection attempts are spread in time.
+    /// Returns a pseudo-random number between 0 and 1, used as jitter for connection attempts.
     fn random_fraction(&mut self) -> f32 {
         self.random_state = super::hash::stable_hash(&self.random_state.to_le_bytes());
         (self.random_state >> 40) as f32 / (1u64 << 24) as f32

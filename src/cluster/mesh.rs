@@ -28,19 +28,20 @@ use crate::util::supervision::{lock, spawn_critical};
 /// Size of the field before each frame that contains the frame's length.
 const LENGTH_BYTES: usize = 4;
 
-/// Size limit of a buffer in bytes. Outgoing frames are written when their buffer has reached it. A
-/// read or write buffer that has grown larger is freed as soon as it is empty.
+/// Buffer size threshold in bytes, with two uses. Outgoing frames are written once their buffer has
+/// reached this size. A read or write buffer that has grown beyond this size is freed as soon as it
+/// is empty.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
-/// Sending half of a connection to another node. Each thread that queues frames also writes them,
-/// because that costs less than to wake another thread. The connection's writing task only writes
-/// what is left when the socket was full, and ends the connection.
+/// Sending half of a connection to another node. A thread that queues frames also writes them,
+/// because that is cheaper than waking another thread. The connection's writing task has only two
+/// jobs: it writes the remaining data after the socket was full, and it ends the connection.
 struct LinkOutput {
     link: LinkId,
     protocol: Protocol,
     half: WriteHalf<TlsStream<TcpStream>>,
     frames: mpsc::Receiver<MeshFrame>,
-    /// Encoded frames, of which the first `written` bytes are written.
+    /// Encoded frames. The first `written` bytes have already been written to the socket.
     buffer: Vec<u8>,
     written: usize,
     /// Wakes the writing task.
@@ -52,9 +53,11 @@ struct LinkOutput {
 }
 
 /// Starts the two tasks that read from and write to a connection after its handshake. Both tasks
-/// end with the connection. `writer_guard`: dropped when the writing task ends; a stopping node
-/// waits until this has happened on all connections. `address`: the address to which this node has
-/// connected; `None`: the peer opened the connection.
+/// end with the connection.
+///
+/// `writer_guard` is dropped when the writing task ends, which lets a stopping node wait for all
+/// its writing tasks. `address` is the address that this node connected to, or `None` if the peer
+/// opened the connection.
 pub(super) async fn start_link(
     cluster: &Arc<Cluster>,
     writer_guard: mpsc::Sender<()>,
@@ -161,7 +164,8 @@ async fn read(
     }
 }
 
-/// Removes the first frame from the buffer and decodes it; `None`: the frame is not complete yet.
+/// Removes the first frame from the buffer and decodes it. Returns `Ok(None)` if the frame is not
+/// complete yet.
 pub(super) fn next_frame(
     protocol: Protocol,
     buffer: &mut BytesMut,
@@ -178,7 +182,8 @@ pub(super) fn next_frame(
     MeshFrame::decode(protocol, &buffer.split_to(length)).map(Some)
 }
 
-/// Writes the queued frames of a connection in the calling thread, as far as the socket takes them.
+/// Writes the queued frames of a connection in the calling thread, until the queue is empty or the
+/// socket is full.
 fn write(cluster: &Arc<Cluster>, output: &Mutex<LinkOutput>) {
     let mut output = lock(output);
     if output.poll_write(cluster).is_ready() {
@@ -188,9 +193,11 @@ fn write(cluster: &Arc<Cluster>, output: &Mutex<LinkOutput>) {
 }
 
 impl LinkOutput {
-    /// Writes the queued frames. `Pending`: all are written, or the socket is full and will wake
-    /// the writing task. `Ready`: the queue was closed and all its frames are written, or the
-    /// connection has failed.
+    /// Writes the queued frames.
+    ///
+    /// Returns `Pending` while the connection stays open. Either all frames were written, or the
+    /// socket is full and will wake the writing task later. Returns `Ready(Ok)` once the queue is
+    /// closed and all its frames are written, and `Ready(Err)` if the connection has failed.
     fn poll_write(&mut self, cluster: &Arc<Cluster>) -> Poll<io::Result<()>> {
         if let Some(failure) = self.failure {
             return Poll::Ready(Err(failure.into()));
@@ -232,8 +239,8 @@ impl LinkOutput {
         }
     }
 
-    /// Encodes queued frames into the buffer. `None`: the buffer is full. Otherwise returns why
-    /// there is no further frame: the queue is empty, or it is closed.
+    /// Encodes queued frames into the buffer. Returns `None` if it stopped because the buffer is
+    /// full. Otherwise the result says whether the queue is empty or closed.
     fn fill_buffer(&mut self, cluster: &Arc<Cluster>) -> Option<TryRecvError> {
         let length = self.buffer.len();
         let end = loop {

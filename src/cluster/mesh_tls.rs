@@ -33,7 +33,7 @@ pub(super) struct UnauthenticatedLink {
     /// Exported keying material (RFC 5705): the same at both ends of this connection, and different
     /// on every other connection.
     pub(super) exporter: [u8; 32],
-    /// The negotiated protocol version; `None`: the two nodes have no version in common.
+    /// The negotiated protocol version, or `None` if the two nodes have no version in common.
     pub(super) protocol: Option<Protocol>,
 }
 
@@ -81,8 +81,8 @@ impl MeshTls {
         Ok(UnauthenticatedLink { tls: tls.into(), exporter, protocol })
     }
 
-    /// Exported keying material and protocol version of a connection; both are the same at the
-    /// other end. `None` as version: the two nodes have no version in common.
+    /// Returns the exported keying material and the protocol version of a connection. Both are the
+    /// same at the other end. The version is `None` if the two nodes have no version in common.
     fn negotiated<D>(&self, tls: &ConnectionCommon<D>) -> io::Result<([u8; 32], Option<Protocol>)> {
         let exporter = tls.export_keying_material([0; 32], EXPORTER, None);
         let protocol = Protocol::from_alpn(tls.alpn_protocol(), self.newest);

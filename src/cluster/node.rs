@@ -85,8 +85,8 @@ impl fmt::Debug for NodeName {
     }
 }
 
-/// Id of one incarnation of a node, new at every start. Of two incarnations of a node, the one with
-/// the greater id is the later one, and the other is dead.
+/// Identifies one run (incarnation) of a node's process. A node gets a new, greater id at every
+/// start. So if two ids belong to the same node, the run with the lower id has ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct NodeId {
     /// Time of the start in milliseconds since 1970, always greater than at earlier starts of the
@@ -158,9 +158,9 @@ pub struct GossipPeer {
     pub address: SocketAddr,
     /// State that the node announces.
     pub state: NodeState,
-    /// When the node began to announce its present state, in milliseconds on its own clock, as in
-    /// [`Heartbeat::stamp`](super::frame::Heartbeat::stamp). `None`: the node runs an older
-    /// version, which does not announce this time.
+    /// Time at which the node began to announce its present state, in milliseconds on its own clock
+    /// (as in [`Heartbeat::stamp`](super::frame::Heartbeat::stamp)). It is `None` if the node runs
+    /// an older version, which does not announce this time.
     pub state_since: Option<u64>,
     /// Heartbeat counter of gossip. It grows while the node is alive; its value has no other
     /// meaning.

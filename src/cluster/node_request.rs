@@ -18,17 +18,19 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 
-/// Channel number of requests. Each message that [`CoreEvent::SendUnacked`] sends has a channel
-/// number, by which the receiver distinguishes requests from answers.
+/// Channel number that marks a message as a request. Every message sent with
+/// [`CoreEvent::SendUnacked`] carries a channel number, so that the receiver can tell requests from
+/// answers.
 const REQUEST_CHANNEL: u8 = 0;
-/// Channel number by which the receiver of a message recognises an answer.
+/// Channel number that marks a message as an answer.
 const ANSWER_CHANNEL: u8 = 1;
 /// Channel number of the message that tells the asking node that the answer is too long. An asking
 /// node of an older version ignores this message, and its request times out.
 const TOO_LONG_CHANNEL: u8 = 2;
 
-/// Number of all notices: requests that expect no answer ([`Cluster::notify`]). Other requests have
-/// other numbers, so an answer to a notice is dropped.
+/// The request number that every notice carries. A notice is a request that expects no answer
+/// ([`Cluster::notify`]). No other request gets this number, so an answer to a notice matches no
+/// waiting request and is dropped.
 const NOTICE_NUMBER: u64 = 0;
 
 /// Maximum size of a request or an answer in bytes, less than the maximum size of a frame.
@@ -38,13 +40,14 @@ pub const NODE_REQUEST_BYTES_MAX: usize = 1 << 20;
 /// [`NodeRequestError::Unreachable`].
 const WAITING_MAX: usize = 65_536;
 
-/// How long an answer waits for a path to the asking node. There may be none at first, because a
-/// request can arrive before this node has a path back. Many times a usual round trip (not
-/// measured).
+/// How long an answer is kept while there is no path to the asking node. A request can arrive
+/// before this node has a path back. The value was not measured; it is many times the usual
+/// round-trip time.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Time limit for a request with [`RequestKind::LongAnswer`], even if its answer is still arriving.
-/// Unmeasured default: an answer of the maximum size over a link with 250 kbit/s takes 34 seconds.
+/// Overall time limit for a request of the kind [`RequestKind::LongAnswer`]. It applies even if the
+/// answer is still arriving. This is an unmeasured default, chosen because an answer of the maximum
+/// size takes 34 seconds at 250 kbit/s.
 const LONG_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How often this node checks whether a long answer is still arriving, once the time limit of its
@@ -132,8 +135,8 @@ struct PendingRequests {
 struct PendingRequest {
     to: NodeId,
     answer: oneshot::Sender<NodeRequestResult>,
-    /// The topic and the body, to send the request again if it may be lost. `None`: the request
-    /// must not be sent twice.
+    /// The topic and the body, kept so that the request can be sent again if it may have been lost.
+    /// `None` if the request must not be sent twice.
     repeatable: Option<(u8, Bytes)>,
     /// Whether the path to the other node has changed since the request was sent, so that the
     /// request or its answer may be lost. The request is sent again as soon as there is a path.
@@ -172,8 +175,9 @@ impl NodeRequests {
         self.lock_waiting().requests.retain(|_, request| members.contains(request.to));
     }
 
-    /// Called when the path to the node `to` has changed. Requests to that node, and its answers,
-    /// may have been lost. Marks the requests that may be repeated, so that they are sent again.
+    /// Marks the repeatable requests to the node `to`, so that they are sent again. Called when the
+    /// path to that node has changed, because requests or answers may have been lost on the old
+    /// path.
     pub(super) fn path_changed(&self, to: NodeId) {
         let mut waiting = self.lock_waiting();
         let PendingRequests { requests, has_doubtful, .. } = &mut *waiting;
@@ -183,8 +187,8 @@ impl NodeRequests {
         }
     }
 
-    /// Returns the requests that must be sent again: they may have been lost when the path to their
-    /// receiver changed, and there is a path again.
+    /// Returns the requests to send again now. A request is included if it may have been lost in a
+    /// change of path, and `has_path` says that its receiver is reachable again.
     pub(super) fn take_repeated(&self, has_path: impl Fn(NodeId) -> bool) -> Vec<CoreEvent> {
         let mut waiting = self.lock_waiting();
         if !std::mem::take(&mut waiting.has_doubtful) {
@@ -207,8 +211,8 @@ impl NodeRequests {
     }
 
     /// Handles a request or an answer that could not be sent because there is no path to the node
-    /// `to`. A request fails, unless it will be sent again when there is a path; an answer is kept
-    /// for [`ANSWER_TIME_MAX`].
+    /// `to`. An answer is kept for [`ANSWER_TIME_MAX`], in case a path appears. A request fails,
+    /// unless it is already marked to be sent again.
     pub(super) fn handle_unsent(&self, to: NodeId, channel: u8, body: Bytes) {
         if channel != REQUEST_CHANNEL {
             let mut unsent_answers =
@@ -225,8 +229,8 @@ impl NodeRequests {
         }
     }
 
-    /// Removes and returns the answers that can be sent because there is a path by now, and drops
-    /// those that have waited too long.
+    /// Removes and returns the waiting answers whose receivers have become reachable. Answers that
+    /// have waited too long are dropped.
     pub(super) fn take_sendable_answers(
         &self,
         has_path: impl Fn(NodeId) -> bool,

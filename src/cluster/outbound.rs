@@ -1,8 +1,12 @@
-//! Queue of envelopes (numbered messages) to one peer. Each is kept until the peer has acknowledged
-//! it, or until the peer is gone and the envelope is returned to its sender. The path to the peer
-//! is a link with it, or leads through a third node.
+//! Queue of envelopes (numbered messages) to one peer node. The peer acknowledges an envelope in
+//! two stages: as received, and later as processed. An envelope stays in the queue until it is
+//! processed. If the peer is lost first, the envelope is returned to the module that sent it.
 //!
-//! The rules are in `reliable_delivery`, the receiving side in `inbound`.
+//! The path to the peer is a direct link, or leads through a third node. When envelopes may have
+//! been lost on the path, the first unreceived envelope is sent again on its own, as a probe. The
+//! peer's answer shows which envelopes have arrived.
+//!
+//! The rules are in `reliable_delivery`, and the receiving side is in `inbound`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +17,13 @@ use super::envelope_token::EnvelopeToken;
 use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
-/// Maximum number of envelopes that are sent before the peer confirms that it has received the
-/// first of them. Further ones wait in the queue. Unmeasured default: the peer confirms within 25
-/// ms, which allows 320,000 envelopes a second.
+/// Maximum number of envelopes in flight, that is, sent but not yet confirmed as received. Further
+/// envelopes wait in the queue. This is an unmeasured default. The peer confirms receipt within
+/// 25 ms, so it allows 320,000 envelopes a second.
 const WINDOW: u64 = 8_192;
 
-/// Queue of the envelopes that one incarnation of a peer has not acknowledged as processed. Also
-/// records which of them were sent and received.
+/// Queue of the envelopes that a peer has not yet acknowledged as processed. It also records which
+/// of them were sent and received. A restarted peer gets a new queue.
 #[derive(Debug)]
 pub(super) struct OutboundEnvelopes {
     /// Number that the next queued envelope gets.
@@ -35,18 +39,19 @@ pub(super) struct OutboundEnvelopes {
     written: u64,
     /// All envelopes up to this number were written at least once, on any path.
     ever_written: u64,
-    /// When the first unreceived envelope was last sent as a probe. While this is set, this node
-    /// does not know what the peer has received, and writes no other envelopes.
+    /// Time at which the latest probe was sent, or `None` if no probe is awaiting an answer. While
+    /// a probe is unanswered, this node does not know what the peer has received, and writes no
+    /// other envelopes.
     probed_at: Option<Moment>,
     /// When an envelope was last written, or the peer last confirmed that it has received further
     /// envelopes.
     progress_at: Moment,
-    /// How long this queue has made no progress: the peer has not received the first envelope. Each
-    /// check adds the time since the previous check, up to a limit, so that a stall of this process
-    /// hardly counts.
+    /// How long envelopes have been waiting without the peer confirming receipt of any of them. The
+    /// time is added up in limited steps by a periodic check, so that a stall of this process adds
+    /// very little.
     head_age: Duration,
-    /// Whether the queue was blocked at the last check: the peer had not received the first
-    /// envelope for `CoreSettings::blocked_after`.
+    /// Whether the queue was blocked at the last periodic check. A queue is blocked if it has made
+    /// no progress for the time `CoreSettings::blocked_after`.
     pub(super) is_blocked: bool,
 }
 
@@ -59,8 +64,8 @@ pub(super) struct QueuedEnvelope {
 }
 
 impl QueuedEnvelope {
-    /// Whether this envelope is empty: it only takes up the number of an envelope that was too
-    /// large for a frame and was returned to its sender.
+    /// Whether this envelope is an empty placeholder. A placeholder keeps the numbering free of
+    /// gaps after an oversized envelope was returned to its sender.
     fn is_void(&self) -> bool {
         self.body.is_empty()
     }
@@ -107,9 +112,9 @@ impl OutboundEnvelopes {
         Ok(())
     }
 
-    /// Removes the envelope with this number, which is too large for a frame, and returns it. An
-    /// empty envelope takes its place, because the peer does not accept a gap in the numbers.
-    /// `None`: the envelope is no longer in the queue.
+    /// Removes and returns the envelope with this number, because it is too large for a frame. An
+    /// empty envelope takes its place, since the peer does not accept a gap in the numbers. Returns
+    /// `None` if the envelope is no longer in the queue.
     pub(super) fn take_oversized(&mut self, number: u64) -> Option<QueuedEnvelope> {
         let envelope = self.envelopes.get_mut(&number).filter(|envelope| !envelope.is_void())?;
         self.bytes -= envelope.body.len();
@@ -119,8 +124,8 @@ impl OutboundEnvelopes {
         ))
     }
 
-    /// Adds `step` to the time for which this queue has made no progress, and returns the sum.
-    /// `None`: the peer has received all envelopes.
+    /// Adds `step` to the time for which this queue has made no progress, and returns the total. If
+    /// the peer has received all envelopes, resets the time and returns `None`.
     pub(super) fn age_head(&mut self, step: Duration) -> Option<Duration> {
         self.head_age = match self.is_all_received() {
             true => Duration::ZERO,
@@ -129,13 +134,13 @@ impl OutboundEnvelopes {
         self.blocked_for()
     }
 
-    /// How long this queue has made no progress; `None`: the peer has received all envelopes.
+    /// How long this queue has made no progress, or `None` if the peer has received all envelopes.
     pub(super) fn blocked_for(&self) -> Option<Duration> {
         (!self.is_all_received()).then_some(self.head_age)
     }
 
-    /// Whether the peer has received all envelopes, and the last check has found that this queue is
-    /// not blocked.
+    /// Whether this queue needs no further periodic checks: the peer has received all envelopes,
+    /// and the queue is not marked as blocked.
     pub(super) fn is_settled(&self) -> bool {
         self.is_all_received() && self.head_age.is_zero() && !self.is_blocked
     }
@@ -145,8 +150,9 @@ impl OutboundEnvelopes {
         self.envelopes.last_key_value().is_none_or(|(last, _)| *last <= self.received)
     }
 
-    /// Number of envelopes that the peer is not known to have received. Envelopes that it has
-    /// received but not processed yet are not counted: they are lost only if both nodes die.
+    /// Number of envelopes that the peer is not known to have received. Envelopes that the peer has
+    /// received but not yet processed are not counted, because they are lost only if both nodes
+    /// die.
     pub(super) fn unreceived(&self) -> usize {
         self.envelopes.range(self.received.saturating_add(1)..).count()
     }
@@ -156,7 +162,8 @@ impl OutboundEnvelopes {
         self.probed_at.is_none() && self.written < self.last_in_window()
     }
 
-    /// Number of the last envelope that may be written before the peer confirms further ones.
+    /// The highest envelope number that may be written now. Later envelopes must wait until the
+    /// peer confirms receipt of earlier ones.
     fn last_in_window(&self) -> u64 {
         self.next.saturating_sub(1).min(self.received.saturating_add(WINDOW))
     }
@@ -182,19 +189,20 @@ impl OutboundEnvelopes {
         due
     }
 
-    /// Restarts sending on a new path. Envelopes that were written on the former path may be lost,
-    /// so the first unreceived envelope is returned, to be sent alone as a probe. `None`: the peer
-    /// has received all envelopes.
+    /// Restarts sending on a new path. Envelopes that were written on the old path may have been
+    /// lost, so this method returns the first unreceived envelope for the caller to send as a
+    /// probe. Returns `None` if the peer has received all envelopes.
     pub(super) fn path_changed(&mut self, now: Moment) -> Option<Envelope> {
         self.written = self.received;
         self.probed_at = None;
         self.probe(now)
     }
 
-    /// Called regularly to find out whether envelopes were lost. This can happen when the path
-    /// changes and, if the path is `lossy`, at any time. If the peer has not answered for
-    /// `probe_after`, returns the first unreceived envelope. It is sent as a probe: the answer
-    /// shows what the peer has received.
+    /// Returns an envelope to send as a probe if envelopes may have been lost and the queue has
+    /// made no progress for `probe_after`. The caller must call this method regularly.
+    ///
+    /// Envelopes may have been lost if an earlier probe is still unanswered, or if the path is
+    /// `lossy` and some written envelopes are unconfirmed.
     pub(super) fn tick(
         &mut self,
         now: Moment,
@@ -207,8 +215,9 @@ impl OutboundEnvelopes {
         if due { self.probe(now) } else { None }
     }
 
-    /// Processes an acknowledgement; returns the envelope to repeat, if any. After each call, the
-    /// caller must call [`Self::due`], because more envelopes may be sent.
+    /// Processes an acknowledgement, and returns the envelope to send again, if any. The caller
+    /// must then call [`Self::due`], because the acknowledgement may allow more envelopes to be
+    /// sent.
     pub(super) fn handle_ack(&mut self, now: Moment, ack: &EnvelopeAck) -> Option<Envelope> {
         if ack.received >= self.next || ack.known_until > ack.received {
             return None;
@@ -230,8 +239,9 @@ impl OutboundEnvelopes {
         if must_probe { self.probe(now) } else { None }
     }
 
-    /// Removes and returns all envelopes in order, each with a flag: `true` if it was sent, so that
-    /// the peer may have processed it. The numbers of these envelopes are not used again.
+    /// Removes and returns all envelopes in order. The flag is `true` for an envelope that was sent
+    /// at least once, which means that the peer may have processed it. The numbers of these
+    /// envelopes are not used again.
     pub(super) fn take_back(&mut self) -> Vec<(QueuedEnvelope, bool)> {
         let (last, sent) = (self.next.saturating_sub(1), self.ever_written);
         self.received = last;

@@ -1,6 +1,9 @@
-//! This node's own rows in the ephemeral tables, which say who is connected to which node, and the
-//! latest changes of these rows. Only this node changes them, so the number of changes is a version
-//! that tells which replica is newer. `core` decides which nodes receive the changes.
+//! The rows that this node owns in the ephemeral tables, and the latest changes to these rows. The
+//! ephemeral tables are replicated in-memory tables that say who is connected to which node.
+//!
+//! Only this node changes its rows, so the number of changes so far serves as their version.
+//! Another node catches up by requesting the changes after some version, or a snapshot of all rows,
+//! which is sent in parts. `core` decides which nodes receive the changes.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,17 +27,18 @@ pub(super) struct OwnRows {
     sum: EphemeralChecksum,
     /// Table and key hash of each row, by the number that identifies the row.
     locations: HashMap<u64, RowLocation>,
-    /// The latest changes, in order. The last one has led to `version`.
+    /// The latest changes, oldest first. The last one produced the current `version`.
     recent_changes: VecDeque<EphemeralChange>,
     recent_changes_max: usize,
-    /// Number of the latest changes that were not sent to the other nodes yet.
+    /// Number of changes that have not been sent to the other nodes yet. They are the most recent
+    /// ones.
     unsent: usize,
     snapshot_part_bytes: usize,
 }
 
 impl OwnRows {
-    /// Registers this node as an owner of rows in `tables`, without rows yet. The tables must be
-    /// new, so that they have a free slot for an owner.
+    /// Registers this node in `tables` as an owner that has no rows yet. The tables must be newly
+    /// created, which guarantees that they have room for an owner.
     pub(super) fn new(
         me: NodeId,
         tables: Arc<EphemeralTables>,
@@ -70,8 +74,8 @@ impl OwnRows {
         self.sum
     }
 
-    /// Inserts the row with this number, or replaces it, and returns the change; `None`: the same
-    /// row was there before.
+    /// Inserts or replaces the row with this number, and returns the change. Returns `None` if an
+    /// identical row was already there.
     pub(super) fn put(&mut self, number: u64, row: EphemeralRow) -> Option<RowChange> {
         let (kind, packed) = row.pack();
         let location = RowLocation::of(kind, &packed);
@@ -87,7 +91,8 @@ impl OwnRows {
         Some(RowChange { owner: self.me, number, old, new: Some(row) })
     }
 
-    /// Removes a row, and returns the change; `None`: there was no row with this number.
+    /// Removes the row with this number, and returns the change. Returns `None` if there is no such
+    /// row.
     pub(super) fn remove(&mut self, number: u64) -> Option<RowChange> {
         let location = self.locations.remove(&number)?;
         let old = self.tables.remove(self.slot, number, location, &mut self.sum)?;
@@ -111,8 +116,8 @@ impl OwnRows {
         self.changes_since(self.version.saturating_sub(unsent as u64)).unwrap_or_default()
     }
 
-    /// Answers another node's request for missing changes: with the changes, or with a part of a
-    /// snapshot of all rows.
+    /// Answers another node's request for missing changes. The answer contains either those changes
+    /// or one part of a snapshot.
     pub(super) fn answer_pull(&self, pull: &Pull) -> Vec<FramePayload> {
         let cursor = match pull.range {
             PullRange::Since(since) => {
@@ -142,8 +147,8 @@ impl OwnRows {
         behind <= self.sum.count.saturating_mul(2).max(1_024)
     }
 
-    /// The changes after version `since` of this node's rows, in payloads of limited size. `None`:
-    /// some of these changes are no longer kept.
+    /// Returns the changes made after version `since`, split into payloads of limited size. Returns
+    /// `None` if some of these changes are no longer kept.
     fn changes_since(&self, since: u64) -> Option<Vec<FramePayload>> {
         let behind = usize::try_from(self.version.checked_sub(since)?).ok()?;
         let first = self.recent_changes.len().checked_sub(behind)?;

@@ -1,7 +1,12 @@
-//! Decides from all evidence about one other node whether it is alive. A neighbour is a node that
-//! has a link (a direct connection) with this one; `membership` collects what neighbours report.
-//! Ephemeral rows say who is connected to which node. Envelopes are the numbered messages between
-//! nodes.
+//! Decides from all evidence about one other node (the peer) whether it is alive. This module uses
+//! these terms:
+//!
+//! - A link is a direct connection between two nodes. It is fresh if data has arrived on it within
+//!   the time `fresh_max`.
+//! - A neighbour is a node that has a link with this node. `membership` collects what neighbours
+//!   report.
+//! - Ephemeral rows are replicated in-memory records that say who is connected to which node.
+//! - Envelopes are the numbered messages between nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,43 +23,45 @@ use super::node::{ClusterNode, LinkId, NodeId, NodeState};
 pub(super) struct PeerNode {
     pub(super) node: ClusterNode,
     pub(super) state: NodeState,
-    /// Latest time at which the node is known to have had the recorded `state`, in milliseconds on
-    /// the node's own clock.
+    /// The latest time at which the peer is known to have been in `state`, in milliseconds on the
+    /// peer's own clock.
     state_stamp: u64,
-    /// Whether the node runs the first release, according to gossip.
+    /// Whether the peer runs the first release of this program, according to gossip.
     pub(super) is_of_first_release: bool,
-    /// Version of the node's own ephemeral rows according to its latest heartbeat; `None`: no
+    /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
     /// heartbeat has arrived.
     pub(super) announced_version: Option<u64>,
     /// The node refuses envelopes that are older than this.
     pub(super) age_limit: PeerAgeLimit,
     pub(super) visibility: PeerVisibility,
-    /// Number of the node's latest arrival in the cluster
+    /// A number that changes whenever the peer joins or becomes reachable again
     /// ([`ClusterMember::arrival`](super::members::ClusterMember::arrival)).
     pub(super) arrival: u64,
     /// The node's heartbeat in gossip; `None`: gossip does not report the node alive.
     pub(super) gossip_heartbeat: Option<GossipHeartbeat>,
     /// The link in use between this node and the peer; `None`: they have no link.
     pub(super) link: Option<LinkId>,
-    /// Greatest order (number) of any link with the node so far. The next link gets a greater one.
+    /// The highest sequence number (order) of any link with the peer so far. The next link gets a
+    /// higher one.
     pub(super) order_max: u64,
-    /// End of the last link with the node; `None`: there was no link yet, or there is a new one.
+    /// When and how the last link with the peer ended. `None` if no link has ended yet, or if a new
+    /// link has been established since.
     pub(super) reset: Option<LinkReset>,
     pub(super) dial: DialState,
     /// Nodes with which this peer reports links. Empty while this node has no link with the peer.
     pub(super) reported_links: BTreeSet<NodeId>,
     /// Current path to the node.
     pub(super) path: LinkPath,
-    /// Since when neither this node nor a neighbour has had a fresh link with the peer: one on
-    /// which data was received within `fresh_max`. `None`: at least one of them has such a link.
+    /// Time since which neither this node nor any neighbour has had a fresh link with the peer.
+    /// `None` while there is such a link.
     pub(super) unlinked_since: Option<Moment>,
-    /// Why this incarnation of the node has ended; `None`: it has not ended. Once this is set,
-    /// evidence that the incarnation is alive is ignored.
+    /// Why the peer has left the cluster for good, or `None` if it has not. Once this is set,
+    /// evidence that the peer is alive is ignored. A restarted node has a new id, and so counts as
+    /// a different peer.
     pub(super) departure: Option<DepartureCause>,
 }
 
-/// Whether a node is a member of the cluster. The ephemeral rows of members are visible, those of
-/// other nodes hidden.
+/// Whether a node is a member of the cluster. Only the ephemeral rows of members are visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerVisibility {
     /// The node has not been a member yet.
@@ -66,8 +73,7 @@ pub(super) enum PeerVisibility {
         /// When the node ceased to be a member.
         since: Moment,
     },
-    /// The node ceased to be a member longer ago than the setting `purge_after`, and its rows have
-    /// been deleted.
+    /// The node has not been a member for the time `purge_after`, and its rows have been deleted.
     Forgotten,
 }
 
@@ -79,7 +85,7 @@ pub(super) struct GossipHeartbeat {
     pub(super) grew_at: Moment,
 }
 
-/// End of the last link with a peer.
+/// When the last link with a peer ended, and whether reconnecting was refused.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkReset {
     pub(super) at: Moment,
@@ -90,7 +96,7 @@ pub(super) struct LinkReset {
 /// State of this node's attempts to connect to a peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DialState {
-    /// Start of the present connection attempt; `None`: no attempt is running.
+    /// When the current connection attempt started, or `None` if no attempt is running.
     pub(super) since: Option<Moment>,
     /// Earliest time of the next attempt.
     pub(super) next: Moment,
@@ -181,9 +187,12 @@ impl PeerNode {
         }
     }
 
-    /// Records the state that the node had at the time `stamp` of its own clock, unless a later one
-    /// is known. Gossip may deliver an old state long after a link has delivered a newer one. If
-    /// the node seemed to be `Joining` again, chat rooms would move their copies away from it.
+    /// Records that the peer was in `state` at the time `stamp` on its own clock. The call is
+    /// ignored if a more recent state is known.
+    ///
+    /// This check is needed because gossip may deliver an old state long after a link has delivered
+    /// a newer one. If the peer seemed to be `Joining` again, chat rooms would move their backup
+    /// copies to other nodes.
     pub(super) fn record_state(&mut self, state: NodeState, stamp: u64) {
         if stamp >= self.state_stamp {
             (self.state, self.state_stamp) = (state, stamp);
@@ -194,20 +203,22 @@ impl PeerNode {
         self.visibility == PeerVisibility::Visible
     }
 
-    /// Decides from all evidence whether this peer is a member of the cluster. `direct`: this node
-    /// has a fresh link with the peer, on which data was received within `fresh_max`.
-    /// `may_declare_dead`: this process was not stalled recently. `envelope_age_max`: the greatest
-    /// envelope age that any node accepts.
+    /// Decides from all evidence whether this peer is a member of the cluster.
+    ///
+    /// `direct` says whether this node has a fresh link with the peer. `may_declare_dead` is false
+    /// shortly after a stall of this process. `envelope_age_max` is the greatest envelope age that
+    /// any node accepts. The peer is judged as follows:
     ///
     /// - Alive: this node or a neighbour has a fresh link with the peer. If only a neighbour has
     ///   one, gossip must also report the peer alive before the peer becomes a member.
     /// - Killed: the link with the peer was reset, the peer's host refuses a new one, and no
     ///   neighbour has a link with the peer. If this node has no other neighbour, gossip must also
-    ///   have heard nothing of the peer for `death_confirmation`.
-    /// - Silent: gossip reports the peer dead, and for `envelope_age_max`, neither this node nor a
-    ///   neighbour has had a fresh link with it (rule 3 of `reliable_delivery` relies on that).
-    /// - Unreachable: gossip reports the peer alive, but for `unreachable_max`, neither this node
-    ///   nor a neighbour has had a fresh link with it.
+    ///   have heard nothing from the peer for `death_confirmation`.
+    /// - Silent: gossip reports the peer dead, and neither this node nor a neighbour has had a
+    ///   fresh link with it for `envelope_age_max`. Rule 3 of `reliable_delivery` relies on this
+    ///   delay.
+    /// - Unreachable: gossip reports the peer alive, but neither this node nor a neighbour has had
+    ///   a fresh link with it for `unreachable_max`.
     pub(super) fn decide_visibility(
         &self,
         now: Moment,

@@ -33,29 +33,32 @@ pub struct PeerView {
     pub is_visible: bool,
     /// Whether gossip reports the node alive.
     pub in_gossip: bool,
-    /// Whether the node runs the first release, which does not know all requests between nodes.
-    /// Clients of some accounts cannot log in at such a node.
+    /// Whether the node runs the first release of this program. That release does not support all
+    /// requests between nodes, so some accounts cannot log in at such a node.
     pub is_of_first_release: bool,
-    /// How long ago the node ceased to be a member, so that its ephemeral rows were hidden. `None`:
-    /// the node is a member, was never one, or its rows have been deleted.
+    /// How long ago the node ceased to be a member, at which point its ephemeral rows were hidden.
+    /// `None` if the node is a member, was never a member, or has been gone so long that its rows
+    /// have been deleted.
     pub hidden_for: Option<Duration>,
     /// Address at which the node accepts connections of other nodes, if known.
     pub address: Option<SocketAddr>,
     /// Path to the node.
     pub path: PeerPath,
-    /// Protocol version of the connection between the two nodes; `None`: there is no connection.
+    /// Protocol version of the connection between the two nodes, or `None` if there is no
+    /// connection.
     pub protocol: Option<Protocol>,
-    /// Time since data of the other node last arrived on the connection between the two nodes;
-    /// `None`: there is no connection.
+    /// Time since data last arrived on the direct connection with the other node, or `None` if
+    /// there is no such connection.
     pub silent_for: Option<Duration>,
-    /// Version of the other node's ephemeral rows that this node has received. The version is the
-    /// number of changes since that node started; 0: this node has received no rows.
+    /// Version of this node's copy of the other node's ephemeral rows. The version counts the
+    /// changes that the other node has made since it started. It is 0 if no rows have been
+    /// received.
     pub version: u64,
-    /// Version of the other node's ephemeral rows according to its latest heartbeat; `None`: no
-    /// heartbeat has arrived.
+    /// Version of the other node's ephemeral rows according to its latest heartbeat, or `None` if
+    /// no heartbeat has arrived.
     pub announced_version: Option<u64>,
-    /// How long the queue of envelopes to the other node has made no progress; `None`: the queue is
-    /// not blocked.
+    /// How long the queue of envelopes to the other node has made no progress, or `None` if the
+    /// queue is not blocked.
     pub blocked_for: Option<Duration>,
 }
 

@@ -1,10 +1,12 @@
-//! Handshake messages in which two nodes prove that they know the cookie, the secret that all nodes
-//! of the cluster share. Each message names its sender, and contains a request or an answer and an
-//! HMAC. The HMAC includes the exported keying material of the TLS connection (RFC 5705), which
-//! excludes a man in the middle.
+//! Handshake messages (proofs) in which two nodes show that they know the cookie, the secret that
+//! all nodes of the cluster share. Each proof contains the sender's identity, a request or an
+//! answer, and an HMAC. The HMAC covers the exported keying material of the TLS connection
+//! (RFC 5705), which rules out a man in the middle. A successful handshake normally turns the
+//! connection into a link, on which the nodes exchange frames.
 //!
-//! Layout: magic and protocol version, code (since protocol 2), version of the address
-//! normalisation, id, length of the name, name, HMAC-SHA-256.
+//! The fields of a proof are, in order: magic and protocol version, code of the request or answer
+//! (since protocol 2), version of the JID normalisation, node id, length of the node name, node
+//! name, HMAC-SHA-256.
 
 use std::io;
 
@@ -61,8 +63,8 @@ pub(super) enum HandshakeRequest {
     Link,
     /// Only ask whether the dialing node would be admitted.
     Inquire,
-    /// Like [`Self::Inquire`], but if the dialing node was removed from the cluster, the listening
-    /// node revokes the removal, so that the dialing node is admitted again.
+    /// Ask for admission as with [`Self::Inquire`], and also ask to rejoin. If the dialing node was
+    /// removed from the cluster, the listening node revokes the removal.
     Return,
 }
 
@@ -78,14 +80,15 @@ pub enum AdmissionVerdict {
     /// The dialing node was removed from the cluster.
     #[error("this node was removed from the cluster")]
     Removed,
-    /// The nodes normalise addresses differently, so they would not agree which node is the home
-    /// node of a user (the one that makes all changes of the account).
+    /// The two nodes normalise JIDs differently. They would therefore disagree about an account's
+    /// home node, which is the node that makes all changes to the account.
     #[error("its version normalises addresses differently: the two nodes cannot be in one cluster")]
     NormaliserDiffers,
     /// The node has connected to itself.
     #[error("the address is this node's own")]
     SameNode,
-    /// The dialing node was removed from the cluster, and its return could not be stored.
+    /// The dialing node asked to rejoin after its removal from the cluster, but the listening node
+    /// could not store that change.
     #[error("the return of the node could not be stored; try again")]
     ReturnNotStored,
 }
@@ -130,9 +133,9 @@ impl AdmissionVerdict {
 }
 
 impl HandshakeProof {
-    /// Encodes this message. `role`: role of this node in the handshake. `exporter`: exported
-    /// keying material of the TLS connection. The key of the HMAC is derived from the first cookie
-    /// of the keyring.
+    /// Encodes this message. `role` is this node's role in the handshake, and `exporter` is the
+    /// exported keying material of the TLS connection. The key of the HMAC is derived from the
+    /// first cookie of the keyring.
     pub(super) fn encode(
         &self,
         keys: &CookieKeys,
@@ -156,9 +159,9 @@ impl HandshakeProof {
         proof
     }
 
-    /// Reads the peer's message in the negotiated protocol version, and verifies it with all valid
-    /// cookies. `role`: role of the peer. `exporter`: exported keying material of the TLS
-    /// connection.
+    /// Reads the peer's message in the negotiated protocol version, and verifies that it was made
+    /// with one of the valid cookies. `role` is the peer's role in the handshake, and `exporter` is
+    /// the exported keying material of the TLS connection.
     pub(super) async fn read(
         stream: &mut (impl AsyncRead + Unpin),
         protocol: Protocol,

@@ -36,7 +36,7 @@ impl Protocol {
         self.0
     }
 
-    /// Name of the version in ALPN; `None`: protocol 1, which has no name.
+    /// The ALPN name of this version, or `None` for protocol 1, which has no name.
     pub(super) fn alpn(self) -> Option<Vec<u8>> {
         (self.0 > 1).then(|| format!("jabiru/{}", self.0).into_bytes())
     }
@@ -46,8 +46,9 @@ impl Protocol {
         (Self::OLDEST.0..=newest.0).rev().filter_map(|number| Self(number).alpn()).collect()
     }
 
-    /// The protocol version with the negotiated ALPN name `alpn`. Protocol 1 has no name. Returns
-    /// `None` if this node does not support the version, or if the version is later than `newest`.
+    /// Returns the protocol version for the negotiated ALPN name. If no name was negotiated, that
+    /// is protocol 1. Returns `None` if the name is unknown, or belongs to a version later than
+    /// `newest`.
     pub(super) fn from_alpn(alpn: Option<&[u8]>, newest: Self) -> Option<Self> {
         let Some(alpn) = alpn else { return Self::new(1) };
         let supported = (Self::OLDEST.0..=newest.0).map(Self);

@@ -21,8 +21,8 @@ impl Default for Readiness {
 }
 
 impl Readiness {
-    /// Why this node cannot serve clients until an operator helps. `None`: the node serves, or will
-    /// serve soon.
+    /// Returns the problem that an operator must resolve before this node can serve clients.
+    /// Returns `None` if the node is serving, or will serve soon without help.
     pub fn obstacle(&self) -> Option<Arc<str>> {
         self.obstacle.borrow().clone()
     }

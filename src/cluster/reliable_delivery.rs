@@ -1,6 +1,9 @@
-//! Reliable delivery between nodes: each envelope arrives once and in order, or is returned to its
-//! sender. `outbound` has the envelopes to one peer, `inbound` those from one peer; paths and peers
-//! are in `membership`.
+//! Reliable delivery between nodes. Each envelope (a numbered message) either arrives once and in
+//! order, or is returned to the module that sent it. `outbound` holds the envelopes to one peer,
+//! and `inbound` tracks those from one peer. `membership` chooses the path to a peer, which is a
+//! direct link or leads through a third node. If envelopes may have been lost, the first
+//! unconfirmed one is sent again as a probe, to find out what the peer has received. A peer that
+//! has been gone for long is forgotten: its state is deleted.
 //!
 //! These rules ensure that no envelope is accepted after it was returned to its sender:
 //!
@@ -43,9 +46,10 @@ use super::moment::Moment;
 use super::node::NodeId;
 use super::outbound::{EnvelopeQueueLimits, OutboundEnvelopes, QueuedEnvelope};
 
-/// Maximum number of forgotten peers for which this node remembers the last received envelope, to
-/// refuse older ones if the peer returns. If there are more, the oldest entry is dropped. Then old
-/// envelopes are still refused because of their age (rule 3).
+/// Maximum number of forgotten peers for which this node remembers the number of the last received
+/// envelope. That number lets this node refuse duplicates if the peer returns. At the limit, the
+/// oldest entry is dropped. This is safe, because old envelopes are also refused for their age
+/// (rule 3).
 const FORGOTTEN_PEERS_MAX: usize = 4_096;
 
 /// Envelopes to and from all peers.
@@ -54,7 +58,7 @@ pub(super) struct ReliableDelivery {
     outbound: BTreeMap<NodeId, OutboundEnvelopes>,
     inbound: BTreeMap<NodeId, InboundEnvelopes>,
     forgotten_peers: VecDeque<(NodeId, u64)>,
-    /// When the next acknowledgement will be due; `None`: none is expected.
+    /// When the next acknowledgement will be due, or `None` if none is expected.
     next_ack: Option<Moment>,
 }
 
@@ -87,8 +91,8 @@ impl ReliableDelivery {
         self.outbound.get_mut(&to).map(|outbound| outbound.due(now)).unwrap_or_default()
     }
 
-    /// Called regularly for each reachable node. Returns the envelope that must be sent to `to`
-    /// again, if any. `lossy`: the path to `to` may lose envelopes.
+    /// Returns the envelope that must be sent to `to` again, if any. `lossy` says whether the
+    /// current path to `to` can lose envelopes. Called regularly for each reachable node.
     pub(super) fn tick(
         &mut self,
         now: Moment,
@@ -99,9 +103,11 @@ impl ReliableDelivery {
         self.outbound.get_mut(&to)?.tick(now, settings.probe_after, lossy)
     }
 
-    /// Removes the envelope with this number, which is too large for a frame, from the queue to
-    /// `to`. Returns it, and the first envelope that `to` has not received, to be sent as a probe.
-    /// `None`: the envelope is no longer in the queue.
+    /// Removes the envelope with this number from the queue to `to`, because it is too large for a
+    /// frame.
+    ///
+    /// Returns the removed envelope, together with the envelope that the caller must now send as a
+    /// probe, if any. Returns `None` if the envelope is no longer in the queue.
     pub(super) fn take_oversized(
         &mut self,
         now: Moment,
@@ -116,8 +122,10 @@ impl ReliableDelivery {
     }
 
     /// Adds `step` to the time for which each queue has made no progress. A queue is blocked while
-    /// this time is at least `blocked_after`. Returns the queues that have become blocked or
-    /// unblocked: the peer, whether its queue is blocked, and how many envelopes the peer has not
+    /// this time is at least `blocked_after`.
+    ///
+    /// Returns an entry for each queue that has become blocked or unblocked. The entry contains the
+    /// peer, whether the queue is now blocked, and the number of envelopes that the peer has not
     /// received.
     pub(super) fn update_blocked_queues(
         &mut self,
@@ -146,13 +154,13 @@ impl ReliableDelivery {
         self.outbound.values().filter(|outbound| outbound.is_blocked).count()
     }
 
-    /// How long the queue to `to` has made no progress; `None`: the queue is not blocked.
+    /// How long the queue to `to` has made no progress, or `None` if the queue is not blocked.
     pub(super) fn blocked_for(&self, to: NodeId) -> Option<Duration> {
         self.outbound.get(&to).filter(|outbound| outbound.is_blocked)?.blocked_for()
     }
 
-    /// To be called when the path to `peer` has changed. Returns the first envelope that the peer
-    /// has not received, to be sent as a probe, if any.
+    /// Handles a change of the path to `peer`. If the peer has not received all envelopes, returns
+    /// the first missing one, which the caller must send as a probe.
     pub(super) fn path_changed(&mut self, now: Moment, peer: NodeId) -> Option<Envelope> {
         self.update_inbound(now, peer, |inbound| inbound.path_changed(now));
         self.outbound.get_mut(&peer)?.path_changed(now)
@@ -168,8 +176,8 @@ impl ReliableDelivery {
         self.outbound.get_mut(&from)?.handle_ack(now, ack)
     }
 
-    /// Processes an envelope that has arrived from `from`, and returns its payload; `None`: the
-    /// envelope is refused. `fresh`: the envelope is not too old (rule 3).
+    /// Processes an envelope that the node `from` has sent. Returns its payload, or `None` if the
+    /// envelope is refused. `fresh` says whether the envelope is within the age limit (rule 3).
     pub(super) fn receive(
         &mut self,
         now: Moment,
@@ -189,7 +197,8 @@ impl ReliableDelivery {
         body
     }
 
-    /// Records that this node has processed an envelope of `from`, which is then acknowledged.
+    /// Records that this node has processed an envelope sent by the node `from`, and schedules the
+    /// acknowledgement.
     pub(super) fn mark_processed(&mut self, now: Moment, from: NodeId, number: u64) {
         self.update_inbound(now, from, |inbound| inbound.mark_processed(now, number));
     }
@@ -225,7 +234,7 @@ impl ReliableDelivery {
         self.next_ack = self.inbound.values().filter_map(|inbound| inbound.next_ack(now)).min();
     }
 
-    /// When the next acknowledgement will be due; `None`: none is expected.
+    /// When the next acknowledgement will be due, or `None` if none is expected.
     pub(super) fn next_ack(&self) -> Option<Moment> {
         self.next_ack
     }
@@ -249,21 +258,23 @@ impl ReliableDelivery {
         acks
     }
 
-    /// Removes and returns the acknowledgement to `to` that is sent together with other frames;
-    /// `None`: there is nothing to acknowledge, or the last acknowledgement was sent just before.
+    /// Removes and returns the pending acknowledgement for the node `to`, so that the caller can
+    /// send it along with other frames. Returns `None` if there is nothing to acknowledge, or if
+    /// the previous acknowledgement was sent only a moment ago.
     pub(super) fn take_shared_ack(&mut self, now: Moment, to: NodeId) -> Option<EnvelopeAck> {
         let ack = self.inbound.get_mut(&to)?.take_ack(now, true)?;
         self.update_next_ack(now);
         Some(ack)
     }
 
-    /// Number of envelopes that their receivers have not received yet.
+    /// Number of queued envelopes that are not yet known to have reached their destination nodes.
     pub(super) fn undelivered(&self) -> usize {
         self.outbound.values().map(OutboundEnvelopes::unreceived).sum()
     }
 
-    /// Removes and returns the envelopes that `peer` has not acknowledged, in order, each with the
-    /// reason of its return. To be called when the peer is no longer a member.
+    /// Removes and returns, in order, the envelopes that `peer` has not acknowledged. Each comes
+    /// with the reason to report to the module that sent it. Called when the peer is no longer a
+    /// member.
     pub(super) fn take_back(&mut self, peer: NodeId) -> Vec<(QueuedEnvelope, ReturnReason)> {
         let envelopes =
             self.outbound.get_mut(&peer).map(OutboundEnvelopes::take_back).unwrap_or_default();
@@ -271,8 +282,8 @@ impl ReliableDelivery {
         envelopes.into_iter().map(|(envelope, sent)| (envelope, reason(sent))).collect()
     }
 
-    /// Deletes what this node knows of `peer`, except the number of the last envelope received from
-    /// it. The caller must take back the queued envelopes first, by [`Self::take_back`].
+    /// Deletes the state for `peer`, except for the number of the last envelope received from it.
+    /// The caller must first remove the queued envelopes with [`Self::take_back`].
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.outbound.remove(&peer);
         if let Some(inbound) = self.inbound.remove(&peer) {

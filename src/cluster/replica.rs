@@ -1,6 +1,8 @@
-//! Replica of the ephemeral rows that another node owns. It applies the owner's changes in order.
-//! Instead of many changes, the owner may send a snapshot of all its rows, in parts. `core` ensures
-//! that rows are accepted only from their owner.
+//! This node's replica of the ephemeral rows that another node owns. Ephemeral rows are in-memory
+//! records that say who is connected to which node. The replica applies the owner's changes in
+//! order, and its version is the number of changes applied. Instead of many changes, the owner may
+//! send a snapshot of all its rows, in parts. `core` ensures that rows are accepted only from their
+//! owner. Rows are visible to readers only while their owner is a member of the cluster.
 //!
 //! While a snapshot arrives, the old rows stay in the tables. The rows of each snapshot are stored
 //! with a mark of their own. After the last part, the owner's rows with any other mark are removed,
@@ -45,8 +47,8 @@ pub(super) struct Replica {
     /// Mark that is stored with the rows of the latest snapshot. After the last part of a snapshot,
     /// the owner's rows with any other mark are removed.
     snapshot_mark: u8,
-    /// Whether the replica has another checksum than the owner's rows at the same version. Only a
-    /// snapshot can repair such a replica.
+    /// Whether the replica's checksum differs from the owner's although both have the same version.
+    /// Only a snapshot can repair such a replica.
     pub(super) is_diverged: bool,
     pull: Option<PendingPull>,
 }
@@ -58,9 +60,9 @@ struct PendingPull {
     requested_at: Moment,
     /// Cursor at which the next part of the snapshot must begin.
     cursor: u64,
-    /// Version that the replica gets when the snapshot is complete: the version of the snapshot,
-    /// increased by one for each change that was received since the first part. `None`: no part has
-    /// arrived.
+    /// The version that the replica will have when the snapshot is complete. It starts as the
+    /// version of the first part, and increases by one for each change received afterwards. It is
+    /// `None` until the first part arrives.
     version: Option<u64>,
 }
 
@@ -78,21 +80,24 @@ impl Replica {
         }
     }
 
-    /// Records a new request to the owner, which `epoch` identifies, and returns what to ask for.
+    /// Records that a new request is being sent to the owner, and returns what to ask for. `epoch`
+    /// is the id of the request.
     pub(super) fn begin_pull(&mut self, now: Moment, epoch: u64) -> PullRange {
         self.pull = Some(PendingPull { epoch, requested_at: now, cursor: 0, version: None });
         if self.is_diverged { PullRange::From(0) } else { PullRange::Since(self.version) }
     }
 
-    /// When the open request was sent, or the latest part of its answer arrived; `None`: no request
-    /// is open.
+    /// Returns the time of the latest activity on the pending request: when it was sent, or when a
+    /// part of its answer last arrived. Returns `None` if no request is pending.
     pub(super) fn pull_requested_at(&self) -> Option<Moment> {
         self.pull.as_ref().map(|pull| pull.requested_at)
     }
 
-    /// Applies the owner's changes that follow version `after` of its rows, except those applied
-    /// before. If the owner's rows are visible, adds the changes to `rows`, which the caller
-    /// reports to the modules that use the cluster.
+    /// Applies `changes`, which the owner made after version `after`. Changes that were already
+    /// applied are skipped. Returns what to request from the owner next.
+    ///
+    /// If the owner's rows are visible, the applied changes are appended to `rows`, so that the
+    /// caller can report them to other modules.
     pub(super) fn apply_delta(
         &mut self,
         after: u64,
@@ -125,10 +130,12 @@ impl Replica {
         PullAction::Nothing
     }
 
-    /// Applies a part of a snapshot. If the owner's rows are visible, adds the changes to `rows`,
-    /// which the caller reports to the modules that use the cluster. After the last part, the
-    /// replica has the version of the snapshot, and `is_diverged` says whether its checksum differs
-    /// from that of the snapshot.
+    /// Applies one part of a snapshot, and returns what to request from the owner next. After the
+    /// last part, the replica has the version of the snapshot, and `is_diverged` is set if their
+    /// checksums differ.
+    ///
+    /// If the owner's rows are visible, the resulting changes are appended to `rows`, so that the
+    /// caller can report them to other modules.
     pub(super) fn apply_part(
         &mut self,
         now: Moment,

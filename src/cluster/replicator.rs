@@ -1,6 +1,10 @@
-//! Keeps the ephemeral tables, which say who is connected to which node, equal on all nodes: sends
-//! this node's changes, applies those of others, and detects and requests what was lost.
-//! `membership` decides which nodes are reachable and visible; frames pass through `core`.
+//! Keeps the ephemeral tables, which say who is connected to which node, equal on all nodes. It
+//! sends this node's changes, applies the changes of other nodes, and requests whatever was lost.
+//!
+//! Each row has an owner, the only node that changes it. The version of an owner's rows is the
+//! number of changes that the owner has made. This node keeps a replica for each other owner. The
+//! rows of a lost owner are hidden at first. Later the owner is forgotten, and its rows are
+//! removed. `membership` decides when that happens. Frames pass through `core`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,13 +25,12 @@ use super::own_rows::OwnRows;
 use super::replica::{PullAction, Replica};
 use super::row_owners::OwnerSlot;
 
-/// A request for missing rows is repeated if no part of the answer arrives for this long. Usually a
-/// part takes much less (not measured).
+/// A request for missing rows is repeated if no part of the answer arrives for this long. The value
+/// was not measured; a part usually arrives much sooner.
 const PULL_REPEAT: Duration = Duration::from_secs(1);
 
-/// Number of shards per tick from which the rows of a forgotten node (one that was lost long ago)
-/// are removed. With a million rows in a table, about 60,000 are checked per tick, which takes
-/// about a millisecond.
+/// Number of table shards that one tick scans to remove the rows of a forgotten owner. With a
+/// million rows in a table, a tick checks about 60,000 rows, which takes about a millisecond.
 const PURGE_SHARDS: usize = SHARDS / 16;
 
 /// The ephemeral rows of this node, and replicas of those of all other nodes.
@@ -37,8 +40,8 @@ pub(super) struct Replicator {
     tables: Arc<EphemeralTables>,
     pub(super) own_rows: OwnRows,
     replicas: BTreeMap<NodeId, Replica>,
-    /// Forgotten owners whose rows are being removed, each with the index of the shard from which
-    /// they are removed next.
+    /// The forgotten owners whose rows are still being removed. Each entry also has the index of
+    /// the next shard to scan.
     purges: Vec<(OwnerSlot, usize)>,
     epoch: u64,
 }
@@ -64,7 +67,7 @@ impl Replicator {
         }
     }
 
-    /// Version of `owner`'s rows that this node has received; 0: it has received none.
+    /// Version of this node's replica of `owner`'s rows, or 0 if nothing has been received.
     pub(super) fn version_of(&self, owner: NodeId) -> u64 {
         self.replicas.get(&owner).map_or(0, |replica| replica.version)
     }
@@ -105,23 +108,25 @@ impl Replicator {
         clock
     }
 
-    /// Message from which another node learns whether it misses rows: the versions of this node's
-    /// own rows and of all replicas, and the checksum of its own rows.
+    /// Returns the digest, a message that lets another node check whether it is missing rows. The
+    /// digest contains the version of every owner's rows as this node has them, and the checksum of
+    /// this node's own rows.
     pub(super) fn digest(&self) -> FramePayload {
         FramePayload::Digest { clock: self.versions(), sum: self.own_rows.sum() }
     }
 
-    /// Compares the version that `owner` announces for its rows with the version of this node's
-    /// replica. Returns the request for missing changes; `None`: no changes are missing, or they
-    /// were requested already.
+    /// Checks whether the replica of `owner`'s rows is behind `version`, and if so, returns a
+    /// request for the missing changes. Returns `None` if nothing is missing, or if a request is
+    /// already pending.
     pub(super) fn on_version(&mut self, now: Moment, owner: NodeId, version: u64) -> Option<Pull> {
         let replica = self.replicas.get_mut(&owner)?;
         let behind = replica.version < version && replica.pull_requested_at().is_none();
         behind.then(|| begin_pull(replica, now, &mut self.epoch))
     }
 
-    /// Compares the digest that `from` has sent with this node's replicas; returns the requests to
-    /// send, with their receivers.
+    /// Compares a digest (row versions and a checksum) from the node `from` with this node's
+    /// replicas. Returns requests for the rows that are missing or differ, each with the node to
+    /// send it to.
     pub(super) fn on_digest(
         &mut self,
         now: Moment,
@@ -146,9 +151,11 @@ impl Replicator {
         owners.into_iter().filter_map(pull).collect()
     }
 
-    /// Applies changes that follow version `after` of `owner`'s rows. If the owner's rows are
-    /// visible, adds the changes to `rows`, which the caller reports to the modules that use the
-    /// cluster. Returns a request if earlier changes are missing.
+    /// Applies `changes`, which `owner` made after version `after`. Returns a request to send to
+    /// `owner` if earlier changes are missing.
+    ///
+    /// If the owner's rows are visible, the applied changes are appended to `rows`, so that the
+    /// caller can report them to other modules.
     pub(super) fn on_delta(
         &mut self,
         now: Moment,
@@ -162,9 +169,11 @@ impl Replicator {
         next_pull(replica, next, now, &mut self.epoch)
     }
 
-    /// Applies a part of a snapshot that `owner` has sent. If the owner's rows are visible, adds
-    /// the changes to `rows`, which the caller reports to the modules that use the cluster. Returns
-    /// the next request to `owner`, if any.
+    /// Applies one part of a snapshot of `owner`'s rows. Returns the next request to send to
+    /// `owner`, if any.
+    ///
+    /// If the owner's rows are visible, the resulting changes are appended to `rows`, so that the
+    /// caller can report them to other modules.
     pub(super) fn on_part(
         &mut self,
         now: Moment,
@@ -179,8 +188,8 @@ impl Replicator {
         next_pull(replica, next, now, &mut self.epoch)
     }
 
-    /// Inserts the row of this node with this number, or replaces it, and returns the change;
-    /// `None`: the same row was there before.
+    /// Inserts or replaces this node's own row with this number, and returns the change. Returns
+    /// `None` if an identical row was already there.
     pub(super) fn put(&mut self, number: u64, row: EphemeralRow) -> Option<RowChange> {
         self.own_rows.put(number, row)
     }

@@ -1,15 +1,19 @@
-//! The nodes whose ephemeral rows (who is connected to which node) this node has, with one
-//! visibility flag for all rows of a node. The rows themselves are in `ephemeral_table`.
+//! Registry of the nodes that own ephemeral rows, which are replicated records of who is connected
+//! to which node. Each owner occupies a slot, and has one flag that shows or hides all its rows.
+//! The rows themselves are in `ephemeral_table`, where they are divided into shards with one lock
+//! each.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use super::node::NodeId;
 
-/// Maximum number of nodes whose ephemeral rows this node has, including nodes whose rows are
-/// hidden. The rows of further nodes are not replicated, and `CoreCounts::nodes_refused` grows.
-/// Four times the default `nodes_max`, so that each node may restart three times before the rows of
-/// its first incarnation are deleted.
+/// Maximum number of nodes whose ephemeral rows this node stores, including nodes whose rows are
+/// hidden. The rows of further nodes are not replicated, and `CoreCounts::nodes_refused` is
+/// incremented.
+///
+/// A restarted node counts as a new owner. The value is four times the default `nodes_max`, so that
+/// every node can restart three times before its oldest rows are deleted.
 pub const OWNERS_MAX: usize = 1_024;
 
 /// Index of a node in [`RowOwners`]; each ephemeral row stores it instead of its owner's
@@ -17,9 +21,10 @@ pub const OWNERS_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OwnerSlot(pub(super) u16);
 
-/// The nodes that own ephemeral rows, by slot. Reading takes no lock: a slot is freed only when no
-/// row refers to it any more. So a reader that holds the lock of a row's shard can rely on the slot
-/// in the row.
+/// The nodes that own ephemeral rows, indexed by slot.
+///
+/// Reading an owner takes no lock. This is safe because a slot is freed only when no row refers to
+/// it. So while a reader holds the lock of a row's shard, the row's slot cannot be reassigned.
 #[derive(Debug)]
 pub struct RowOwners {
     slots: Box<[Owner]>,
@@ -47,7 +52,8 @@ impl Default for RowOwners {
 }
 
 impl RowOwners {
-    /// Assigns a slot to the owner, whose rows are hidden at first; `None`: all slots are in use.
+    /// Assigns a slot to the owner `id`, whose rows are hidden at first. Returns `None` if all
+    /// slots are in use.
     pub(super) fn claim(&self, id: NodeId) -> Option<OwnerSlot> {
         let slot = OwnerSlot(self.free.lock().unwrap_or_else(PoisonError::into_inner).pop()?);
         let owner = self.owner(slot);
@@ -69,8 +75,8 @@ impl RowOwners {
         self.visibility_changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// How often the rows of any owner were shown or hidden since this process started. While this
-    /// number stays the same, so does the set of owners whose rows are visible.
+    /// Counts how often the rows of any owner were shown or hidden since this process started. If
+    /// two calls return the same number, the set of visible owners has not changed in between.
     pub(super) fn visibility_changes(&self) -> u64 {
         self.visibility_changes.load(Ordering::Acquire)
     }

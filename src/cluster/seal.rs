@@ -29,9 +29,9 @@ pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
 const WINDOW: u64 = 1024;
 const WINDOW_WORDS: usize = (WINDOW / 64) as usize;
 
-/// Maximum number of senders whose counters are remembered. Only nodes with the cookie are
-/// remembered, and no cluster has this many incarnations at once. If full, the sender that was
-/// silent for longest is forgotten.
+/// Maximum number of senders whose counters are remembered. At the limit, the sender that has been
+/// silent the longest is forgotten. Only senders that know the cookie count, and no cluster runs
+/// this many node processes at once.
 const SENDERS_MAX: usize = 4096;
 
 /// Why a datagram is dropped.
@@ -41,7 +41,7 @@ pub enum DatagramError {
     Foreign,
     /// The datagram was encrypted with another cookie, or was modified.
     Forged,
-    /// The datagram was received before, or is so old that this is unknown.
+    /// The datagram was received before, or is too old to be checked for a replay.
     Replayed,
 }
 
@@ -56,13 +56,12 @@ pub struct DatagramSealer {
 pub struct DatagramOpener {
     ring: Arc<Keyring>,
     senders: HashMap<NodeId, ReplayWindow>,
-    /// Number of decrypted datagrams. It serves as a clock to find the sender that was silent for
-    /// longest.
+    /// Number of datagrams decrypted so far. It serves as a logical clock, to find the sender that
+    /// has been silent the longest.
     opened: u64,
 }
 
-/// Counters of the datagrams that were received from one sender, by which repeated datagrams are
-/// recognised.
+/// Records which counters were received from one sender, to detect replayed datagrams.
 struct ReplayWindow {
     highest: u64,
     window: [u64; WINDOW_WORDS],
@@ -148,8 +147,8 @@ impl ReplayWindow {
             || self.word(counter).is_none_or(|(word, bit)| word & bit != 0)
     }
 
-    /// Records the counter of a received datagram. If it is the highest one, the skipped counters
-    /// are marked as not received.
+    /// Records the counter of a received datagram. If it is the highest counter so far, the
+    /// counters between it and the previous highest are marked as not received.
     fn note(&mut self, counter: u64) {
         if counter > self.highest {
             let steps = (counter - self.highest).min(WINDOW);

@@ -12,13 +12,13 @@ use crate::cluster::node::NodeName;
 use crate::util::metrics;
 use crate::util::supervision::lock;
 
-/// Addresses where other nodes may run. They come from the configuration and from operators, or are
-/// those of nodes that were known earlier.
+/// Addresses where other nodes may run. The list contains addresses from the configuration,
+/// addresses that operators have added, and addresses of previously known nodes.
 #[derive(Debug, Default)]
 pub(super) struct Seeds {
     list: Mutex<Vec<String>>,
-    /// The seeds of the configuration. This node checks at which of them no node answers, and tells
-    /// operators.
+    /// The seeds that come from the configuration. This node checks them, and warns operators about
+    /// any seed that does not answer.
     pub(super) configured: Mutex<Vec<String>>,
     /// Seeds at which no node answered in the last check.
     silent: Mutex<BTreeMap<String, SilentSeed>>,
@@ -36,18 +36,18 @@ pub(super) struct SilentSeed {
 }
 
 impl Seeds {
-    /// Creates the list of seeds. `list`: the seeds of the configuration, and addresses of nodes
-    /// that this node knew when it last ran.
+    /// Creates the list of seeds. `list` contains the configured seeds, and the addresses of the
+    /// nodes that this node knew when it last ran.
     pub(super) fn new(list: Vec<String>) -> Self {
         Self { list: Mutex::new(list), ..Self::default() }
     }
 
-    /// Lets this node contact the seeds and other nodes at once, instead of after a pause.
+    /// Wakes the task that contacts the seeds and other known nodes, so that it does so at once.
     pub(super) fn start_round(&self) {
         self.round_due.notify_one();
     }
 
-    /// Adds an address where another node may run, and lets this node contact it at once.
+    /// Adds an address where another node may run, and has it contacted at once.
     pub(super) fn add(&self, seed: &str) {
         let mut list = lock(&self.list);
         if !list.iter().any(|known| known == seed) {
@@ -61,9 +61,10 @@ impl Seeds {
         *lock(&self.configured) = seeds;
     }
 
-    /// Seeds at which no node answered in the last check, each with the reason. `known`: addresses
-    /// of the cluster's members. Seeds with such an address are omitted, because their nodes may
-    /// have started after the check.
+    /// Returns the seeds that did not answer in the last check, each with the reason.
+    ///
+    /// `known` contains the addresses of the cluster's members. A seed with such an address is
+    /// omitted, because its node may have started after the check.
     pub(super) fn silent(&self, known: &BTreeSet<SocketAddr>) -> Vec<(String, String)> {
         let silent = lock(&self.silent);
         let silent = silent
@@ -72,8 +73,8 @@ impl Seeds {
         silent.map(|(seed, status)| (seed.clone(), status.reason.clone())).collect()
     }
 
-    /// Records the seeds at which no node answered in the latest check, and logs those at which no
-    /// node answered in the previous check either.
+    /// Records the seeds that did not answer in the latest check. Logs a warning when a seed fails
+    /// its second check in a row.
     pub(super) fn set_silent(&self, found: Vec<(String, SilentSeed)>) {
         let mut silent = lock(&self.silent);
         silent.retain(|seed, _| found.iter().any(|(other, _)| other == seed));

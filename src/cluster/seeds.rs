@@ -24,30 +24,31 @@ use crate::cluster::seed_list::{Seeds, SilentSeed};
 use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::supervision::lock;
 
-/// Time after which this node contacts the seeds and known nodes again while it is alone.
-/// Unmeasured default.
+/// Pause between attempts to contact the seeds and known nodes while this node is the only member
+/// of the cluster. This is an unmeasured default.
 const ALONE_PAUSE: Duration = Duration::from_millis(300);
-/// Time after which this node contacts the seeds and lost nodes again while the cluster has other
-/// members. Unmeasured default.
+/// Pause between attempts to contact the seeds and lost nodes while the cluster has other members.
+/// This is an unmeasured default.
 const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 
-/// After this many attempts without an answer of any other node, this node determines and logs why
-/// none answers.
+/// If no other node has answered after this many attempts, this node diagnoses the cause and logs
+/// it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// If an unknown process accepts a connection at a seed, that seed is checked again after this
-/// time. Unmeasured default.
+/// How long a seed is not checked again after an unknown process has accepted a connection there.
+/// This is an unmeasured default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
 const TRY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of node addresses that this process remembers, in addition to those in the table
-/// of nodes. If full, further nodes are not remembered. No cluster has this many nodes.
+/// Maximum number of node addresses that this process keeps in memory, in addition to those stored
+/// on disk. At the limit, further nodes are not remembered. No cluster has this many nodes.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// Maximum number of lost nodes that are contacted at a time. The next time, this node continues
-/// with the following ones. Unmeasured default: each gets one datagram of about a hundred bytes.
+/// Maximum number of lost nodes that are contacted in one round. The next round continues with the
+/// remaining nodes. This is an unmeasured default; each node gets one datagram of about a hundred
+/// bytes.
 const CONTACTED_MAX: usize = 64;
 
 /// Why a text is not a seed.
@@ -56,7 +57,8 @@ pub enum SeedError {
     /// The text is not a host with a port.
     #[error("expected a host or an address with a port, as \"node1.example:4369\"")]
     NotHostPort,
-    /// An IPv6 address without brackets: its last part may be a port or belong to the address.
+    /// The text is an IPv6 address without brackets, so it is unclear whether its last group is a
+    /// port.
     #[error("an IPv6 address stands in brackets before its port, as \"[2001:db8::1]:4369\"")]
     Brackets,
 }
@@ -104,8 +106,9 @@ pub fn parse_seed(text: &str) -> Result<String, SeedError> {
 }
 
 impl Seeds {
-    /// Last addresses of nodes that are not members at the moment, from the table of nodes and from
-    /// the memory of this process. Removed nodes are omitted.
+    /// Returns the last known addresses of the nodes that are not currently members. The addresses
+    /// come from the stored list of nodes and from what this process has seen. Nodes that were
+    /// removed from the cluster are omitted.
     fn absent_addresses(&self, cluster: &Cluster) -> Vec<SocketAddr> {
         let mut last_addresses = lock(&self.last_addresses);
         for peer in cluster.peers().into_iter().filter(|peer| peer.is_visible) {
@@ -179,11 +182,13 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
     }
 }
 
-/// Checks at which seeds of the configuration no node answers, and records these seeds. `absent`:
-/// addresses of known nodes that are not members. Seeds with such an address are not recorded,
-/// because these nodes are reported elsewhere. `open`: seeds at which an unknown process has
-/// accepted a connection, with the time of the check. They are checked again after
-/// [`OPEN_SEED_PAUSE`].
+/// Checks the configured seeds, and records those at which no node answers.
+///
+/// `absent` contains the addresses of known nodes that are not members. A seed with such an address
+/// is not recorded, because these nodes are reported elsewhere.
+///
+/// `open` contains the seeds at which an unknown process has accepted a connection, each with the
+/// time of that check. Such a seed is skipped until [`OPEN_SEED_PAUSE`] has passed.
 async fn check_configured(
     cluster: &Cluster,
     absent: &[SocketAddr],
@@ -267,8 +272,8 @@ pub(super) async fn resolve_seed(seed: String) -> std::io::Result<Vec<SocketAddr
     found.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())).map(Iterator::collect)
 }
 
-/// Tries to establish a link with the nodes at `addresses`, and returns the reasons why this
-/// failed. `None`: there is a link with at least one node.
+/// Tries to connect to the nodes at `addresses`. Returns `None` if at least one attempt succeeds.
+/// Otherwise returns the reasons for the failures.
 async fn diagnose(
     driver: &Arc<Driver>,
     seeds: &[String],

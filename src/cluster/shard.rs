@@ -1,6 +1,7 @@
-//! One shard of an ephemeral table: a compact array of rows, one string with the texts of all rows,
-//! and an index by hash with four bytes per row. Locks, keys and visibility are in
-//! `ephemeral_table`.
+//! One shard of an ephemeral table, which is a replicated in-memory table. A shard consists of a
+//! compact array of rows, one string with the texts of all rows, and a hash index with four bytes
+//! per row. A row is identified by its owner (the node that created it, stored as a slot) and by a
+//! number. Locks, keys and visibility are in `ephemeral_table`.
 //!
 //! This layout saves memory. A hash table keeps a third to a half of its space empty, so its
 //! entries should be small. With one allocation per text, the allocator's overhead would be a
@@ -13,10 +14,10 @@ use hashbrown::HashTable;
 use super::ephemeral_rows::{EphemeralTableKind, PackedRow, ROW_OVERHEAD_BYTES_MAX};
 use super::row_owners::OwnerSlot;
 
-/// The texts of removed rows stay in memory until they take at least this many bytes.
+/// The texts of removed rows are not freed until they add up to at least this many bytes.
 const GARBAGE_BYTES_MIN: usize = 4 << 10;
 
-/// A stored row: 32 bytes, and its text in `Shard::texts`.
+/// A stored row. It takes 32 bytes, plus its text in `Shard::texts`.
 #[derive(Debug)]
 struct ShardRow {
     number: u64,
@@ -74,8 +75,8 @@ impl RemovedShardRow {
     }
 }
 
-/// Part of a table's rows. In all functions, `hash` is the table's hash of a row's key, and
-/// `rehash` computes this hash from a row.
+/// A subset of a table's rows. In all methods, the argument `hash` is the table's hash of a row's
+/// key, and `rehash` is a function that computes this hash for a stored row.
 #[derive(Debug, Default)]
 pub(super) struct Shard {
     index: HashTable<u32>,
@@ -102,9 +103,12 @@ impl Shard {
         self.rows.len()
     }
 
-    /// Inserts a row; if the owner `slot` has a row with this number, replaces and returns it.
-    /// `snapshot_mark`: mark of the owner's latest snapshot, by which [`Self::sweep`] finds rows
-    /// that are obsolete. A shard must have fewer than 2^32 rows and bytes of text.
+    /// Inserts a row. If the owner `slot` already has a row with this number, replaces that row and
+    /// returns it.
+    ///
+    /// `snapshot_mark` tags the row with the latest snapshot (full copy) of its owner's rows, so
+    /// that [`Self::sweep`] can find rows left over from older snapshots. The shard must stay below
+    /// 2^32 rows and 2^32 bytes of text.
     pub(super) fn put(
         &mut self,
         hash: u64,
@@ -155,7 +159,7 @@ impl Shard {
         begin..texts.len() as u32
     }
 
-    /// Removes and returns the row with this owner and number; `None`: there is none.
+    /// Removes and returns the row with this owner and number, if there is one.
     pub(super) fn remove(
         &mut self,
         hash: u64,
@@ -181,8 +185,9 @@ impl Shard {
         Some(removed)
     }
 
-    /// Removes those rows of the owner `slot` whose snapshot mark satisfies `is_obsolete`, and
-    /// passes them to `out`. Releases memory if much is unused.
+    /// Removes obsolete rows of the owner `slot`, and passes each to `out`. `is_obsolete` decides
+    /// by the `snapshot_mark` with which the row was inserted. If much of the shard's memory is
+    /// unused afterwards, it is released.
     pub(super) fn sweep(
         &mut self,
         slot: OwnerSlot,
@@ -212,8 +217,8 @@ impl Shard {
         }
     }
 
-    /// Rewrites `texts` without the texts of removed rows, if these take at least a third of its
-    /// size and `GARBAGE_BYTES_MIN`.
+    /// Compacts `texts` by dropping the texts of removed rows. Does nothing unless those texts make
+    /// up at least a third of the string and at least `GARBAGE_BYTES_MIN` bytes.
     fn tidy(&mut self) {
         if self.garbage < GARBAGE_BYTES_MIN || self.garbage < self.texts.len() / 3 {
             return;

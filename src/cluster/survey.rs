@@ -23,8 +23,9 @@ use crate::cluster::seeds::resolve_seed;
 /// Time limit for the answer at one address. A running node answers in milliseconds.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Error texts of the C library for a name that does not exist: two of glibc, two of musl, one of
-/// macOS. The standard library does not pass on the error codes.
+/// Error messages with which the C library reports that a host name does not exist. Two come from
+/// glibc, two from musl and one from macOS. Messages are compared because Rust's standard library
+/// does not expose the resolver's error codes.
 const NO_SUCH_NAME: [&str; 5] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -56,7 +57,7 @@ pub struct Survey {
     pub empty: Vec<String>,
     /// Nodes that refuse the new node, and why.
     pub refusals: Vec<String>,
-    /// Addresses where a node may run, and what was observed there.
+    /// Addresses at which a running node could not be ruled out, each with what was observed there.
     pub doubts: Vec<String>,
 }
 
@@ -147,8 +148,8 @@ impl Surveyor {
         Ok(survey)
     }
 
-    /// Whether the host name in `seed` is the name of this node, or begins with it and a dot:
-    /// `jabiru-0.jabiru:4369` for the node `jabiru-0`.
+    /// Whether `seed` names this node: its host is the node's name, or the node's name followed by
+    /// a dot and a domain. For example, `jabiru-0.jabiru:4369` matches the node `jabiru-0`.
     fn is_own_name(&self, seed: &str) -> bool {
         let host = seed.rsplit_once(':').map_or(seed, |(host, _)| host).to_lowercase();
         let rest = host.strip_prefix(self.me.name.as_str());

@@ -1,7 +1,7 @@
-//! Sends an answer to the component instance that has made the request, whatever the balancing
-//! policy is. If a domain has several instances, the id of each request from one of them gets a
-//! suffix: a hash of the instance's name. Every answer repeats the id (RFC 6120 §8.1.3), and the
-//! suffix is removed before the answer is delivered.
+//! Routes an IQ response to the component instance that sent the request, regardless of the
+//! balancing policy. If a domain has several instances, the server appends a suffix to the id of
+//! each request that they send. The suffix is a hash of the instance's name. The response repeats
+//! the id (RFC 6120 §8.1.3), and the suffix is removed before the response is delivered.
 //!
 //! Several processes of a component can serve the same domain: each is an instance.
 
@@ -10,7 +10,7 @@ use crate::component::balance::InstanceCandidate;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Stands between the original id of a request and the hash of the instance's name.
+/// Separator between the original id of a request and the hash of the instance's name.
 const DIVIDER: &str = "~i";
 
 /// Length of the hash in a suffix, in hexadecimal digits.
@@ -21,20 +21,21 @@ const DIGITS: usize = 16;
 pub(super) struct RequestingInstance(u64);
 
 impl RequestingInstance {
-    /// The instance whose name has this hash. `None`: it has disconnected.
+    /// Finds the instance whose name has this hash. Returns `None` if that instance has
+    /// disconnected.
     pub(super) fn find_in(self, candidates: &[InstanceCandidate]) -> Option<&InstanceCandidate> {
         candidates.iter().find(|candidate| stable_hash(candidate.name.as_bytes()) == self.0)
     }
 }
 
-/// Appends the suffix for `instance`, which has made the request, to the id of the request.
+/// Returns the request id `id` with the suffix that identifies the requesting `instance`.
 pub(super) fn with_instance_suffix(id: &str, instance: &str) -> Box<str> {
     let hash = stable_hash(instance.as_bytes());
     format!("{id}{DIVIDER}{hash:0DIGITS$x}").into()
 }
 
-/// The original id of the request that a stanza answers, and the instance that has sent the
-/// request. `None`: the stanza is not an answer, or its id has no suffix.
+/// Splits the id of an IQ response into the original request id and the instance that sent the
+/// request. Returns `None` if the stanza is not an IQ response, or if its id has no suffix.
 pub(super) fn split_instance_suffix(stanza: &Stanza) -> Option<(Box<str>, RequestingInstance)> {
     if !matches!(stanza.kind, Kind::Iq(IqType::Result | IqType::Error)) {
         return None;

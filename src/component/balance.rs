@@ -35,14 +35,14 @@ pub struct BalancePolicy {
     /// The part of a stanza that decides which instance gets it.
     #[serde(rename = "type")]
     pub by: BalanceKey,
-    /// Number of buckets into which the keys are grouped, 2 to 1000. `None`: there are no buckets,
-    /// and an instance is chosen for each single key.
+    /// Number of buckets into which the keys are grouped, from 2 to 1000. If it is `None`, there
+    /// are no buckets, and an instance is chosen for each key separately.
     pub component_number: Option<u16>,
-    /// Whether a stanza goes to an instance on the node that routes it, if there is one. `None`:
-    /// yes, unless `component_number` is set.
+    /// Whether to prefer an instance that is connected to the node that routes the stanza. If this
+    /// is not set, local instances are preferred unless `component_number` is set.
     pub prefer_local: Option<bool>,
-    /// How long a stanza waits for an instance to connect if the domain has none. 0: the stanza is
-    /// returned to its sender at once.
+    /// How long a stanza waits for an instance to connect if the domain has none. With 0, the
+    /// stanza is returned to its sender at once.
     pub hold: Span,
 }
 
@@ -92,13 +92,15 @@ pub struct Balance {
     policy: BalancePolicy,
     candidates: Vec<InstanceCandidate>,
     hashes: Vec<InstanceHashes>,
-    /// The instance that owns each bucket, as an index into `candidates`. Empty if the policy
-    /// groups no keys into buckets ([`BalancePolicy::component_number`] is `None`), or if each node
-    /// prefers its own instances: then the owner is computed for each stanza.
+    /// The instance that owns each bucket, as an index into `candidates`.
+    ///
+    /// The list is empty if the policy has no buckets ([`BalancePolicy::component_number`] is
+    /// `None`), or if each node prefers its own instances. In those cases the instance is computed
+    /// for each stanza.
     buckets: Vec<u16>,
 }
 
-/// Hashes of one instance, computed once and used for the choice of every stanza.
+/// Precomputed hashes of one instance, used whenever an instance is chosen for a stanza.
 #[derive(Debug)]
 struct InstanceHashes {
     /// A hash of the instance's name for each unit of its weight.
@@ -108,7 +110,8 @@ struct InstanceHashes {
     bucket_ranks: Vec<u64>,
 }
 
-/// What an instance is chosen for: the key of a stanza, or the bucket to which this key belongs.
+/// The input from which an instance is chosen: a stanza's key or, if the policy has buckets, the
+/// bucket of that key.
 #[derive(Debug, Clone, Copy)]
 enum KeyOrBucket {
     Key(u64),
@@ -165,10 +168,11 @@ impl Balance {
         balance
     }
 
-    /// Chooses the instance that gets a stanza. `tried`: instances that have not accepted the
-    /// stanza, and are not chosen again. `me`: this node. `random`: a random number, by which the
-    /// instance is chosen if the policy is [`BalanceKey::Random`]. `None`: all instances are in
-    /// `tried`.
+    /// Chooses the instance that gets a stanza with the addresses `from` and `to`. Returns `None`
+    /// if no instance is left.
+    ///
+    /// The instances in `tried` have already failed to accept the stanza, and are skipped. `me` is
+    /// this node. `random` is a random number, used only if the policy is [`BalanceKey::Random`].
     pub fn choose(
         &self,
         (from, to): (Option<&Jid>, Option<&Jid>),
@@ -200,8 +204,8 @@ impl Balance {
             .and_then(|index| self.candidates.get(index))
     }
 
-    /// Whether a stanza goes to another instance than it would with `former`, the instances before
-    /// a change. The other arguments are those of [`Self::choose`].
+    /// Whether `self` and `former` choose different instances for a stanza. `former` is the state
+    /// from before the instances changed. The other arguments are those of [`Self::choose`].
     pub(super) fn differs_from(
         &self,
         former: &Self,
@@ -225,9 +229,9 @@ impl Balance {
         &self.policy
     }
 
-    /// Number of buckets that an instance owns. 0: other instances own all buckets, and this
-    /// instance is a standby. `None`: there are no buckets with fixed owners, or the instance is
-    /// not connected.
+    /// Returns the number of buckets that an instance owns. An instance with 0 buckets is a
+    /// standby. Returns `None` if the instance is not connected, or if the policy does not assign
+    /// buckets to fixed owners.
     pub fn buckets_of(&self, instance_ref: SessionRef) -> Option<usize> {
         self.policy.component_number.filter(|_| !self.policy.prefers_local())?;
         let index =
@@ -235,9 +239,9 @@ impl Balance {
         Some(self.buckets.iter().filter(|owner| usize::from(**owner) == index).count())
     }
 
-    /// The eligible instance with the highest rank for a key or a bucket, as an index into
-    /// `candidates`. Draining instances are chosen only if there are no others. `None`: no instance
-    /// is eligible.
+    /// Returns the index in `candidates` of the eligible instance with the highest rank for a key
+    /// or a bucket. A draining instance is chosen only if no other instance is eligible. Returns
+    /// `None` if no instance is eligible.
     fn owner(
         &self,
         key_or_bucket: KeyOrBucket,
@@ -286,9 +290,9 @@ fn sort_key(candidate: &InstanceCandidate) -> (&str, NodeId, u64) {
     (&candidate.name, candidate.instance_ref.owner, candidate.instance_ref.number)
 }
 
-/// The instance's name, hashed once for each unit of weight: an instance with twice the weight has
-/// two chances to win a key. This computation is part of the protocol between nodes and must never
-/// change, because nodes of different versions must choose the same instance.
+/// Returns one hash of the instance's name for each unit of its weight. An instance with twice the
+/// weight therefore has twice as many chances to win a key. This computation must never change,
+/// because nodes of different versions must choose the same instance.
 fn name_hashes(candidate: &InstanceCandidate) -> Vec<u64> {
     let base = stable_hash(candidate.name.as_bytes());
     (0..u64::from(candidate.weight.max(1))).map(|number| mix(base.wrapping_add(number))).collect()

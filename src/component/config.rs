@@ -23,20 +23,24 @@ pub struct Config {
     /// Addresses for streams with TLS from the first byte.
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
-    /// Time limit from the accepted connection to the end of the component's handshake.
+    /// Time limit for a component to complete its handshake, counted from when the connection is
+    /// accepted.
     pub negotiation_timeout: Span,
     /// Maximum number of connections on this node; further ones wait in the kernel.
     pub connections_max: usize,
     /// Maximum size of a component's stanza.
     pub stanza_bytes_max: Size,
-    /// Maximum size of the data that waits for a component that does not read. Above it, the stream
-    /// is closed with `resource-constraint`, and the waiting stanzas go to another instance or are
-    /// returned. The server also keeps the requests that the component has not answered, to send
-    /// them to another instance if the stream ends. They may take up to twice this size.
+    /// Maximum amount of data that is queued for a component that is not reading. If the limit is
+    /// exceeded, the stream is closed with `resource-constraint`, and the queued stanzas go to
+    /// another instance or are returned to their senders.
+    ///
+    /// The server also keeps the requests that the component has not answered, so that it can send
+    /// them to another instance if the stream ends. These requests may take up to twice this size.
     pub outbox_bytes_max: Size,
-    /// How long a component may accept no data before its connection counts as lost.
+    /// How long a write to a component may make no progress before the connection counts as lost.
     pub write_timeout: Span,
-    /// Stanzas per second accepted from one stream; further ones are read later. 0: no limit.
+    /// Maximum number of stanzas per second that are read from one stream. Further stanzas are
+    /// delayed. 0 means no limit.
     pub stanzas_per_second_max: u32,
     /// Listeners for load balancers that use the PROXY protocol.
     pub proxy_protocol: ProxyProtocol,
@@ -53,8 +57,8 @@ pub struct Config {
 pub struct ComponentPerAddressLimits {
     /// Maximum number of connections at a time.
     pub connections_max: u32,
-    /// Maximum number of connection attempts per second. Unused attempts accumulate for up to ten
-    /// seconds. A wrong secret counts as ten attempts.
+    /// Maximum number of connection attempts per second. Unused allowance is saved for up to ten
+    /// seconds, which permits bursts. A wrong secret counts as ten attempts.
     pub attempts_max: u32,
     /// Networks from which connections are not limited. Empty by default, because an attacker who
     /// guesses secrets may be on the same machine or network as the components.
@@ -76,7 +80,7 @@ pub struct Component {
     /// Whether the `from` of each stanza must have one of the component's own domains. If off, the
     /// component may use any sender, including accounts of this server.
     pub check_from: bool,
-    /// Domains from which stanzas may be sent to the component; empty: all.
+    /// Domains that may send stanzas to the component. If the list is empty, all domains may.
     pub reachable_from: BTreeSet<Domain>,
     /// Weights of instances, by the name of the instance, from 1 to 10. An instance with weight 2
     /// gets twice as much traffic as one with weight 1. An instance that is not listed has weight
@@ -89,8 +93,8 @@ pub struct Component {
     pub privileges: Privileges,
 }
 
-/// Maximum weight of an instance. It is limited because each unit of weight adds a hash to the
-/// computation that chooses an instance. Unmeasured default.
+/// Maximum weight of an instance. Weights are limited because each unit of weight costs one more
+/// hash when an instance is chosen. This is an unmeasured default.
 pub const WEIGHT_MAX: u8 = 10;
 
 impl Default for ComponentPerAddressLimits {

@@ -10,28 +10,31 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO};
 use crate::xmpp::stanza::Stanza;
 
-/// The two service discovery nodes at which a component lists features for a delegated namespace:
-/// one for features of the server, one for features of accounts. Each entry has the beginning of
-/// the discovery node's name, which the namespace follows, and a letter that marks the features in
-/// the cluster's table of components.
+/// The two kinds of service discovery node at which a component lists its features for a delegated
+/// namespace. The first is for features of the server, and the second for features of accounts.
+///
+/// In each entry, the string is the prefix of the discovery node's name, to which the namespace is
+/// appended. The letter tags these features where they are stored in the cluster's table of
+/// components.
 const NODES: [(&str, char); 2] =
     [("urn:xmpp:delegation:2::", 'h'), ("urn:xmpp:delegation:2:bare:", 'a')];
 
-/// Beginning of the id of each request to a component. The name of the requested discovery node
-/// follows.
+/// Prefix of the id of each discovery request to a component. The rest of the id is the name of the
+/// requested discovery node.
 const REQUEST_ID_PREFIX: &str = "jabiru-nested ";
 
-/// Maximum number of lines that are stored from one answer. Each feature or identity is a line;
-/// further ones are ignored. Unmeasured default, above what services send.
+/// Maximum number of features and identities that are stored from one answer, one per line. Further
+/// ones are ignored. This is an unmeasured default, chosen to be higher than services normally
+/// need.
 const LINES_MAX: usize = 50;
 
-/// Maximum length of a stored feature or identity in bytes; longer ones are ignored. Unmeasured
-/// default.
+/// Maximum length of a stored feature or identity in bytes. Longer ones are ignored. This is an
+/// unmeasured default.
 const LINE_BYTES_MAX: usize = 256;
 
 /// Asks a component which features it provides for the server and for accounts, in each namespace
-/// that is delegated to it. The requests come from `own_domain`, a domain of this server; `None`:
-/// this server has no domain of its own.
+/// that is delegated to it. `own_domain` is the domain of this server that is used as the sender of
+/// the requests. If it is `None`, the requests have no sender.
 pub(super) fn request(
     instance: &ComponentInstance,
     component: &Component,
@@ -50,8 +53,8 @@ pub(super) fn request(
     }
 }
 
-/// If a stanza is the answer to a [`request`] from `own_domain`, stores the features that it lists,
-/// and returns whether they have changed. `None`: the stanza is not such an answer.
+/// Stores the features from a component's answer to a [`request`], and returns whether they have
+/// changed. Returns `None` if `stanza` is not such an answer, or is not addressed to `own_domain`.
 pub(super) fn handle_answer(
     instance: &ComponentInstance,
     component: &Component,
