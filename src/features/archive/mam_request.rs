@@ -18,11 +18,13 @@ const PAGE_MAX: usize = 250;
 /// Maximum number of message ids in one query. A query with more is refused with `bad-request`.
 const IDS_MAX: usize = PAGE_MAX;
 
-/// Maximum number of addresses in both lists of an account's preferences together. Longer lists are
-/// refused with `resource-constraint`. A client sends the whole lists with each change, also if
-/// they were imported from another server. There they had to fit into one stanza too, of 256 KiB by
-/// default, so hardly any have more addresses than this. Must be less than the number of elements
-/// that a stanza may have (`Limits::client`): the server closes the stream if there are more.
+/// Maximum total number of addresses in the `always` and `never` lists of an account's preferences.
+/// More are refused with `resource-constraint`.
+///
+/// A client sends the complete lists with every change, so the limit must also allow for lists
+/// imported from another server. Those had to fit into one stanza there, 256 KiB by default, so
+/// they are rarely longer than this. The limit must be below the maximum number of elements in a
+/// stanza (`Limits::client`), because the server closes the stream if a stanza has more.
 const ADDRESSES_MAX: usize = 8_000;
 
 /// A parsed archive query.
@@ -30,7 +32,7 @@ const ADDRESSES_MAX: usize = 8_000;
 pub struct MamQuery {
     /// Which messages, and which page of them, the client wants.
     pub query: ArchiveQuery,
-    /// The client's id for the query, repeated in each result; `None`: the client has sent none.
+    /// The client's `queryid`, which is repeated in each result. `None` if the client sent none.
     pub id: Option<String>,
     /// Whether the client wants the page in reverse order.
     pub is_flipped: bool,

@@ -45,8 +45,8 @@ pub fn query_form() -> Element {
     Element::new("query", MAM).child(form)
 }
 
-/// The `<result/>` element for one archived message (XEP-0313 §4.2). `query`: the client's id for
-/// the query.
+/// Builds the `<result/>` element for one archived message (XEP-0313 §4.2). `query` is the client's
+/// `queryid`, if it sent one.
 pub fn result(entry: &ArchiveEntry, query: Option<&str>) -> Bytes {
     let stamp = utc_millis(UNIX_EPOCH + Duration::from_millis(entry.record.archived_millis));
     let delay = Element::new("delay", DELAY).attr("stamp", stamp).to_bytes(FORWARD);
@@ -86,8 +86,8 @@ pub fn fin(page: &ArchivePage) -> Element {
     end.child(set)
 }
 
-/// The `<metadata/>` element with id and time of an archive's first and last message (XEP-0313 §5).
-/// `None`: the archive is empty.
+/// Builds the `<metadata/>` element, with the id and the time of an archive's first and last
+/// message (XEP-0313 §5). `ends` holds these two messages, or is `None` if the archive is empty.
 pub fn metadata(ends: Option<(ArchiveEntry, ArchiveEntry)>) -> Element {
     let metadata = Element::new("metadata", MAM);
     let Some((first, last)) = ends else { return metadata };

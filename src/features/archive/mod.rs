@@ -35,7 +35,7 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, STANZA_ID};
 use crate::xmpp::stanza::{ChildName, Stanza};
 
-/// The extension that has the archives, and answers the queries of clients.
+/// The extension that owns the archives and answers clients' queries.
 #[derive(Debug)]
 pub struct MessageArchiveManagement {
     config: Config,
@@ -60,8 +60,8 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
 }
 
 impl MessageArchiveManagement {
-    /// The archives. The first call creates them, because the extension itself is created without
-    /// `modules`.
+    /// Returns the archive store, creating it on the first call. It cannot be created earlier,
+    /// because `modules` is not available when the extension is constructed.
     fn store(&self, modules: &Modules) -> &Arc<ArchiveStore> {
         self.store.get_or_init(|| Arc::new(ArchiveStore::new(modules, self.config.clone())))
     }
@@ -125,8 +125,8 @@ impl Extension for MessageArchiveManagement {
     }
 }
 
-/// Answers a client's query for archived messages. Called at the account's home node (the node that
-/// makes all changes of the account), which answers the account's queries one after the other.
+/// Answers a client's query for archived messages. Runs on the account's home node, the node that
+/// makes all changes to the account. That node answers the account's queries one at a time.
 async fn answer_query(
     (cx, store): (&IqContext<'_>, &Arc<ArchiveStore>),
     account: &BareJid,

@@ -38,9 +38,11 @@ pub async fn form_or_metadata(
     }
 }
 
-/// Reads a page, at the home node of the archive. First waits until all messages archived so far
-/// are on this node's disk. Otherwise a message could later appear before the end of the page,
-/// where the client does not look any more.
+/// Reads a page of an archive. Runs on the archive's home node.
+///
+/// First waits until all messages archived so far are on this node's disk. Otherwise a message
+/// could later appear within the range that the client has already read, and the client would miss
+/// it.
 ///
 /// # Errors
 ///
@@ -59,8 +61,8 @@ pub async fn read_page(
     })
 }
 
-/// The stanzas that carry a page to a client. `id`: the client's id for the query. `is_flipped`:
-/// the newest message comes first.
+/// Builds the result messages that carry a page to a client. `id` is the client's `queryid`. If
+/// `is_flipped` is true, the newest message comes first.
 pub fn results(
     page: &ArchivePage,
     (owner, to): (&BareJid, &Jid),

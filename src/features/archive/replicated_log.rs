@@ -1,9 +1,13 @@
-//! The log of archives, replicated on several nodes. A record is an archived message, or the
-//! removal of one; its owner is the account or chat room that has the archive. The owner's home
-//! node makes all changes of the archive.
+//! The archive log, replicated on several nodes. This module connects the replication state machine
+//! (`log::replication`) to the cluster, the clock and this node's disk, and executes its actions.
 //!
-//! Connects the replication (`log::replication`) to the cluster, the clock and the log on this
-//! node's disk, and executes the actions of its state machine.
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room
+//! whose archive it belongs to. The owner's home node makes all changes to the archive. A message's
+//! position is the timestamp in its id, which orders the archive. A node has caught up when it has
+//! fetched the records that it was missing from the other members of the cluster.
+//!
+//! Older versions of the server have no archive log. They keep messages in the durable table, a
+//! database table that every node has a full copy of.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -41,15 +45,15 @@ use crate::store::store_health::StoreHealth;
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::supervision::{lock, spawn_critical_thread};
 
-/// The topic number of requests between nodes about archives, by which the receiving node passes
-/// them to this module.
+/// The topic number that marks a request between nodes as being about archives. The receiving node
+/// uses it to dispatch the request to this module.
 pub const TOPIC: u8 = 70;
 
 /// How often the state machine receives [`ReplicationEvent::Tick`].
 const TICK: Duration = Duration::from_millis(500);
 
-/// Maximum number of writes that wait for the disk. A further one fails as if the disk had failed,
-/// so the records are stored on another node.
+/// Maximum number of writes that wait for the disk. When the queue is full, a write fails as if the
+/// disk had failed, and its records are stored on another node.
 const QUEUED_WRITES_MAX: usize = 16_384;
 /// Maximum total size of the records that wait for the disk, in bytes. Above it, further writes
 /// fail as if the disk had failed.
@@ -63,62 +67,68 @@ const WRITE_BYTES: usize = 8 << 20;
 /// take most of the processor time.
 const SYNC_INTERVAL: Duration = Duration::from_millis(6);
 
-/// The pause of the thread that maintains files when there is nothing to do.
+/// How long the file maintenance thread sleeps when it has nothing to do.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often files are searched for records that are not needed any more, and how often
 /// [`ExpiryClock`] checks the system clock.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// If the system clock has advanced by this much more than the monotonic clock since the last
-/// check, it was set, and may be wrong.
+/// Largest tolerated forward jump of the system clock, measured against the monotonic clock between
+/// two checks. After a larger jump, the system clock is assumed to have been changed and is not
+/// trusted.
 const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum time, in microseconds, by which the newest record may be ahead of the clock when the log
-/// is opened. Up to this limit, the clock counts as set back, and new messages get positions after
-/// that record. A record that is further ahead comes from a wrong clock and is ignored.
+/// Largest backward step of the clock that is compensated for when the log is opened, in
+/// microseconds.
+///
+/// If the newest record is at most this far in the future, the clock is assumed to have been set
+/// back, and new messages get positions after that record. If the record is further in the future,
+/// its time is assumed to be wrong and is ignored.
 const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
-/// How long new messages still go to the durable table after a node with an older version is lost.
-/// Older versions have no log of archives. If the node returns with the same version, it can read
-/// only the messages in the durable table. If it returns with a version that has the log, this time
-/// ends at once. Unmeasured default: longer than an upgrade takes, even one that is undone.
+/// How long new messages continue to go to the durable table after the cluster loses a node that
+/// runs an older version. If that node returns with the same version, it can read only the durable
+/// table. If it returns with a version that has the log, the wait ends at once. This is an
+/// unmeasured default, chosen to be longer than an upgrade takes, including a rollback.
 const OLD_NODE_TIME: Duration = Duration::from_secs(3_600);
 
 /// Records that expire within this many microseconds are not compared with those of other nodes. If
 /// the clock of another node is ahead, it may have deleted them already.
 const EXPIRY_MARGIN_MICROS: u64 = 600_000_000;
 
-/// Maximum number of requests of other nodes for which this node reads from its disk at a time.
-/// Further ones wait.
+/// Maximum number of requests from other nodes that this node serves from its disk concurrently.
+/// Further requests wait.
 const READS_MAX: usize = 4;
 
-/// How long another node's request for archives waits if this node has not yet fetched all records
-/// that it lacks. After this time the request is refused.
+/// How long a request from another node may wait for this node to catch up. After this time, the
+/// request is refused.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often this node checks, while another node's request waits, whether it has fetched all
-/// records that it lacks.
+/// How often a waiting request from another node checks whether this node has caught up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time limit for another node's answer about archives. It is longer than [`CATCH_UP_TIME_MAX`],
-/// for which that node may wait, and the time that it needs to read from its disk.
+/// Time limit for another node's answer about archives. It allows that node to spend
+/// [`CATCH_UP_TIME_MAX`] catching up and then to read from its disk.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Time limit of [`ReplicatedLog::complete`]. Messages of the account wait until it ends, and a
-/// hanging disk never answers. Other nodes may take 10 seconds for each answer. Unmeasured default.
+/// Time limit for [`ReplicatedLog::complete`], which fetches the missing records of an archive. The
+/// account's messages wait for that call, so a hanging disk must not block it forever. This is an
+/// unmeasured default, chosen to be longer than the 10 seconds that another node may take for each
+/// answer.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The pause before [`ReplicatedLog::flush`] tries again to join a full queue of writes.
+/// How long [`ReplicatedLog::flush`] waits before it retries if the write queue is full.
 const FLUSH_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Maximum number of lists of received records that wait to be searched for late messages. A
-/// message is late if clients may have received newer ones already (`store::late_messages`).
-/// Further lists are not searched, and their late messages stay where they are in their archives.
+/// Capacity of the queue in which batches of records from other nodes wait to be checked for late
+/// messages. A message is late if clients may already have received newer ones, and is then moved
+/// to the end of its archive (`store::late_messages`). If the queue is full, further batches are
+/// not checked and their late messages are not moved.
 const RECEIVED_MAX: usize = 1_024;
 
-/// The name of the log in error messages, and in this node's announcement to other nodes that it
-/// cannot write to the log.
+/// The name that identifies the log in error messages. It is also used when this node tells other
+/// nodes that it cannot write to the log.
 pub const STORE_NAME: &str = "archives";
 
 /// Decides which records are kept.
@@ -129,21 +139,21 @@ pub trait RetentionPolicy: Send + Sync {
     /// How long records are kept, in microseconds.
     fn kept(&self) -> u64;
 
-    /// The id from which on an owner's records are kept, because the earlier ones were deleted.
-    /// [`RecordId::MIN`]: none were deleted. Reads from the disk.
+    /// Returns the smallest id that is kept in an owner's archive. Records with smaller ids were
+    /// deleted. Returns [`RecordId::MIN`] if nothing was deleted. Reads from the disk.
     fn first_kept(&self, owner: &str) -> RecordId;
 
-    /// The id from which on an owner's records must stay on the disk; it may be earlier than the
-    /// result of [`Self::first_kept`]. The maintenance of files calls this method for many owners,
-    /// so it reads from the disk only for owners with deleted records.
+    /// Returns the smallest id of an owner's records that must stay on the disk. It may be smaller
+    /// than the result of [`Self::first_kept`]. File maintenance calls this method for many owners,
+    /// so it reads from the disk only for owners that have deleted records.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
 /// Owners and ids of records that another node has sent and that are on this node's disk.
 pub type ReceivedRecords = Vec<(Arc<str>, RecordId)>;
 
-/// A page of records from whole archives, and where the next page begins: an owner and an id.
-/// `None`: there is no next page.
+/// A page of exported records, together with the owner and the id at which the next page begins.
+/// The second value is `None` on the last page.
 pub type ExportedPage = (Vec<OwnedRecord>, Option<(Box<str>, RecordId)>);
 
 /// Records that wait for the disk.
@@ -154,44 +164,45 @@ struct QueuedWrite {
     records: Vec<OwnedRecord>,
     bytes: usize,
     is_foreign: bool,
-    /// Notifies a caller of [`ReplicatedLog::flush`] when this write has ended; `None`: no caller
-    /// waits for it.
+    /// Notifies a caller of [`ReplicatedLog::flush`] when this write has finished. `None` if no
+    /// caller is waiting.
     flushed: Option<oneshot::Sender<()>>,
 }
 
 /// The members of the cluster, and which of them run a version that has the log of archives. Older
 /// versions do not have it.
 struct LogMembers {
-    /// The members at the last update of this struct; `None`: there was none yet.
+    /// All members, as of the last update of this struct. `None` before the first update.
     all: Option<Arc<ClusterMembers>>,
     /// This node, and the other members whose version has the log.
     with_log: Arc<ClusterMembers>,
     /// Whether the version of each other member has the log. While there is no connection to a
     /// member, its entry stays as it is.
     knows_log: BTreeMap<NodeId, bool>,
-    /// Nodes of a version without the log that were lost, and when.
+    /// Lost nodes that ran a version without the log, with the time at which each was lost.
     lost_old_nodes: BTreeMap<NodeName, Instant>,
     /// A member has a version without the log, or such a node was lost less than [`OLD_NODE_TIME`]
     /// ago.
     has_old_node: bool,
 }
 
-/// The clock by which records expire. It is one to two hours behind, and stops while the system
-/// clock looks wrong. So a system clock that is wrong for a moment does not delete archives, for
-/// example while a starting machine has not asked a time server yet.
+/// The clock that decides when records expire. It lags one to two hours behind the system clock,
+/// and stops while the system clock looks wrong. This way, a briefly wrong system clock does not
+/// delete archives. A clock can be wrong, for example, after boot and before the first contact with
+/// a time server.
 #[derive(Debug)]
 struct ExpiryClock {
     /// When the system clock was last compared with the monotonic clock.
     checked_at: Instant,
     /// The time of the system clock at `checked_at`, in microseconds since 1970.
     time: u64,
-    /// The time by which records expire, in microseconds since 1970. It is the system time of an
-    /// earlier check, made one to two hours ago, which the next check has confirmed. 0 until a
-    /// check has been confirmed, so that nothing expires.
+    /// The time against which expiry is measured, in microseconds since 1970. It is a reading of
+    /// the system clock from one to two hours ago, which the following check found plausible. It is
+    /// 0 until there is such a reading, so nothing expires before then.
     trusted_time: u64,
 }
 
-/// The log of archives: the part on this node's disk, and its replication.
+/// This node's archive log, together with its replication to and from other nodes.
 pub struct ReplicatedLog {
     weak_self: Weak<Self>,
     cluster: Arc<Cluster>,
@@ -232,7 +243,7 @@ fn append_error(reason: &str) -> StoreError {
     StoreError { place: STORE_NAME.into(), reason: reason.into() }
 }
 
-/// The id from which on the records of an owner are compared with those of other nodes.
+/// Returns the smallest id of an owner's records that is included in comparisons with other nodes.
 fn first_compared(policy: &dyn RetentionPolicy, owner: &str) -> RecordId {
     let expired = policy.now().saturating_sub(policy.kept()).saturating_add(EXPIRY_MARGIN_MICROS);
     policy.first_kept(owner).max(RecordId::first_at(expired))
@@ -256,7 +267,7 @@ impl ExpiryClock {
     }
 
     /// Checks the system clock if the last check was at least an hour ago. Must be called
-    /// regularly. `time`: the time of the system clock, in microseconds since 1970.
+    /// regularly. `time` is the current system time, in microseconds since 1970.
     fn update(&mut self, now: Instant, time: u64) {
         let elapsed = now.saturating_duration_since(self.checked_at);
         if elapsed < GARBAGE_INTERVAL {
@@ -275,8 +286,9 @@ fn micros(span: Duration) -> u64 {
 }
 
 impl ReplicatedLog {
-    /// Opens the log in this folder. Must be called within a Tokio runtime, which then runs the
-    /// requests to other nodes. Also returns a channel with the records that other nodes send.
+    /// Opens the log in `folder`. Also returns a channel that reports the records received from
+    /// other nodes. Must be called within a Tokio runtime, which is then used for requests to other
+    /// nodes.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -347,16 +359,16 @@ impl ReplicatedLog {
         &self.log
     }
 
-    /// Whether new messages belong in the log: all members have a version that knows it, and no
-    /// node of an older version was lost within the last hour. Otherwise they belong in the durable
-    /// table, where every version finds them.
+    /// Whether new messages are written to the log. This requires that all members run a version
+    /// with the log, and that no node with an older version was lost within the last hour.
+    /// Otherwise, new messages go to the durable table, which every version can read.
     pub fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::Relaxed)
     }
 
     /// The time of the newest record on this node's disk, in microseconds since 1970. New messages
-    /// get later positions. The clock alone does not ensure that: it may have gone back, or the
-    /// clock of a former home node may have been ahead.
+    /// must get later positions than this. Using the current time is not enough, because this
+    /// node's clock may have gone back, or a former home node's clock may have been ahead.
     pub fn last_micros(&self) -> u64 {
         self.last_micros.load(Ordering::Relaxed)
     }
@@ -366,13 +378,13 @@ impl ReplicatedLog {
         self.health.error()
     }
 
-    /// Stores records on several nodes. Returns the number of disks that have them, or the smallest
-    /// number if it differs between the records. Storing a record again has no effect. Must be
-    /// called at the home node of the owners. Several records may have at most
-    /// [`APPEND_BYTES_MAX`](requests::APPEND_BYTES_MAX) bytes together; a single one may be larger.
+    /// Stores records on several nodes, and returns the smallest number of disks that any of them
+    /// is on. Storing a record again has no effect. Must be called on the owners' home node. The
+    /// total size of the records must not exceed [`APPEND_BYTES_MAX`](requests::APPEND_BYTES_MAX),
+    /// unless there is only one record.
     ///
-    /// The records are sent before this method returns its future. So the nodes get them in the
-    /// order of the calls, although the caller need not wait for the result of one call before the
+    /// The records are sent during the call, before the returned future is polled. Nodes therefore
+    /// receive them in call order, even if the caller does not await one call before making the
     /// next.
     ///
     /// # Errors
@@ -393,9 +405,10 @@ impl ReplicatedLog {
         async move { finished.await.unwrap_or_else(|_| Err(append_error("this node is stopping"))) }
     }
 
-    /// Fetches the records of an owner that other nodes have and this one lacks. Must be called
-    /// before this node reads an archive. Returns whether all other nodes have answered, and this
-    /// node's disk has all records, within `COMPLETION_TIME_MAX`.
+    /// Fetches the records that this node lacks in an owner's archive from the other nodes. Must be
+    /// called before this node reads the archive. Returns `true` if all other nodes have answered
+    /// and the records are on this node's disk. Returns `false` if that fails or takes longer than
+    /// `COMPLETION_TIME_MAX`.
     pub async fn complete(&self, owner: &str) -> bool {
         let number = self.next_number();
         let is_complete = timeout(COMPLETION_TIME_MAX, self.fetch_missing(number, owner)).await;
@@ -457,7 +470,7 @@ impl ReplicatedLog {
         self.handle_event(ReplicationEvent::CatchUp { node });
     }
 
-    /// Whether this node has all records that another one had when [`Self::start_catch_up`] was
+    /// Whether this node has all the records that `node` had when [`Self::start_catch_up`] was
     /// called.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         // a node with an older version has no records
@@ -517,8 +530,8 @@ impl ReplicatedLog {
         }
     }
 
-    /// Returns all home nodes, each with a description of the archives that must be requested from
-    /// it. Together, these are all archives of the cluster.
+    /// Divides all archives of the cluster by home node. Returns each home node together with a
+    /// selector for its archives, to be used in requests to that node.
     pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
         self.update_members();
         let members = Arc::clone(&lock(&self.members).with_log);
@@ -549,8 +562,8 @@ impl ReplicatedLog {
         Ok((records, answer.next))
     }
 
-    /// Like [`Self::export`], but requests a single archive from its home node. Returns a page and
-    /// the value of `from` for the next one; `None`: there is no next page.
+    /// Requests a page of one archive from its home node, using [`Self::export`]. Returns the
+    /// records and the value of `from` for the next page. That value is `None` on the last page.
     ///
     /// # Errors
     /// [`StoreError`]: the node has not answered.
@@ -633,8 +646,8 @@ impl ReplicatedLog {
         has_archives()
     }
 
-    /// Handles a change of the members, and finds out which of them have a version with the log.
-    /// Other members get no requests about the log.
+    /// Updates the list of members, and determines which of them run a version with the log. Only
+    /// those members are sent requests about the log.
     fn update_members(&self) {
         // locked until the state machine knows the members, so that an older list cannot replace a
         // newer one
@@ -839,8 +852,10 @@ impl ReplicatedLog {
         }
     }
 
-    /// Sends a request before this method returns, so that requests arrive in the order of the
-    /// calls: messages that overtake earlier ones would count as late (`store::late_messages`).
+    /// Sends a request to another node, and passes the answer to the state machine when it arrives.
+    /// The request is sent before this method returns, so that requests arrive in call order.
+    /// Otherwise an archived message could arrive after a newer one and be treated as late
+    /// (`store::late_messages`).
     fn send_request(&self, request: u64, to: NodeId, body: Bytes, timeout: Duration) {
         let Some(log) = self.weak_self.upgrade() else { return };
         let cluster = Arc::clone(&self.cluster);
@@ -861,7 +876,7 @@ impl ReplicatedLog {
 }
 
 impl LogMembers {
-    /// Remembers lost nodes whose version does not have the log, until they are back or
+    /// Tracks lost nodes that ran a version without the log. Each is remembered until it returns or
     /// [`OLD_NODE_TIME`] has passed.
     fn update_old_nodes(&mut self, current: &ClusterMembers, now: Instant) {
         for member in self.all.iter().flat_map(|all| all.others()) {
@@ -878,8 +893,8 @@ impl LogMembers {
     }
 }
 
-/// Writes records to this node's disk; what arrives during a sync is written together afterwards.
-/// Ends when the log is dropped.
+/// Writes queued records to this node's disk until the log is dropped. Records that arrive during a
+/// sync are written as one batch afterwards.
 fn write_queued_records(queue: &Receiver<QueuedWrite>, replicated_log: &Weak<ReplicatedLog>) {
     let mut last_sync = Instant::now();
     while let Ok(first) = queue.recv() {

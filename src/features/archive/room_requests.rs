@@ -51,9 +51,10 @@ pub(super) async fn answer(
     Ok(stanzas)
 }
 
-/// Checks the filter `with` of a query. If it is an address in the room, such as `ROOM/NICKNAME`,
-/// the query is changed to search by nickname. Other addresses are refused if the reader may see
-/// only nicknames: the query would reveal which address is behind a nickname (XEP-0313 §4.1.1).
+/// Adapts the `with` filter of a query to a room's archive. If the filter is an address in the
+/// room, such as `ROOM/NICKNAME`, the query is changed to search by nickname. Any other address is
+/// refused if the requester may see only nicknames, because the results would reveal the real
+/// address behind a nickname (XEP-0313 §4.1.1).
 fn visible_query(
     mut query: ArchiveQuery,
     room: &BareJid,

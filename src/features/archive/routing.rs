@@ -1,13 +1,14 @@
-//! Messages of accounts that have archives. A message passes the home nodes of its sender and of
-//! its recipient, so that each archive has one order. Each of the two nodes adds the message to its
-//! account's archive and assigns the id. Then the recipient's home node delivers the message, and
+//! Routes messages through the archives of their sender and their recipient. Each account has one
+//! home node, which makes all changes to its archive, so that the archive has a single order. A
+//! message passes through the home nodes of both accounts. Each node adds the message to its
+//! account's archive and assigns an id. The recipient's home node then delivers the message, and
 //! the sender's home node sends copies to the sender's other sessions. Delivery does not wait for a
 //! disk.
 //!
-//! The home node acknowledges a message only when another node has it on disk too. If the home node
-//! dies earlier, the message is returned to the node where it has entered the cluster, which sends
-//! it to the new home node. A client gets the acknowledgement of its message when this rule
-//! protects both archives: see `DeliveryToken::expect_archive`.
+//! A home node acknowledges a message only when another node has it on disk too. If the home node
+//! dies before that, the node where the message entered the cluster resends it to the new home
+//! node. A resent message may already be in the archive. The sending client gets its
+//! acknowledgement once neither archive can lose the message: see `DeliveryToken::expect_archive`.
 
 use std::cell::Cell;
 use std::sync::{Arc, Weak};
@@ -34,22 +35,23 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of messages of one account that were sent again, and wait until this node has
-/// checked whether the account's archive contains them. Further ones are refused. Unmeasured
-/// default: more than are on their way to one archive when a node is lost.
+/// Maximum number of resent messages per account that wait for this node to check whether they are
+/// already archived. Further messages are refused. This is an unmeasured default, chosen to exceed
+/// the number of messages in flight to one archive when a node is lost.
 const ARCHIVE_RETRIES_MAX: usize = 10_000;
 
-/// Maximum time that a message waits for earlier messages to reach the account's former home node.
-/// After this time, it is sent to the new home node anyway. Unmeasured default: far longer than it
-/// takes to detect a lost node and to send its messages to another one.
+/// After an account's home node has changed, a new message waits at most this long for earlier
+/// messages to reach the former home node. Then it is sent to the new home node anyway. This is an
+/// unmeasured default, chosen to be far longer than it takes to detect a lost node and resend its
+/// messages.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Messages that were sent again to the archive of one account, which may contain them already.
+/// Resent messages for one account's archive, which may already contain them.
 type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
 
 impl ArchiveParty {
-    /// The account in whose archive the message belongs, and the other party of the conversation.
-    /// `None`: the message has no sender or no recipient.
+    /// Returns the account in whose archive the message belongs, and the other party of the
+    /// conversation. Returns `None` if the message has no sender or no recipient.
     fn account_and_contact(self, stanza: &Stanza) -> Option<(BareJid, Jid)> {
         let (from, to) = (stanza.from.as_ref()?, stanza.to.as_ref()?);
         Some(match self {
@@ -59,21 +61,23 @@ impl ArchiveParty {
     }
 }
 
-/// The messages that this node sends to the archives of accounts, or has got for them.
+/// Routes messages to the archives of accounts. It tracks the messages in flight to home nodes, and
+/// the resent messages that this node has received.
 #[derive(Debug)]
 pub(super) struct ArchiveRouter {
     this: Weak<Self>,
-    /// For each account, the home node to which messages for its archive are on their way. If the
-    /// account gets another home node, new messages wait until the former one has received the
-    /// earlier ones or, if it has died, until they were sent to the new one.
+    /// For each account, the home node to which its messages are currently in flight. This keeps
+    /// messages in order when the home node changes. New messages then wait until the earlier
+    /// messages have reached the former home node. If that node has died, they wait until the
+    /// earlier messages have been resent to the new home node.
     transfers: Arc<FlowOrder<BareJid, NodeId>>,
     /// Messages that were sent to an archive again and may be in it already, by account.
     retries: DashMap<Box<str>, ArchiveRetries>,
 }
 
 impl ArchiveRouting for ArchiveRouter {
-    /// Messages to the sender's own account, and those of another type than `chat` and `normal`, do
-    /// not belong in the sender's archive.
+    /// A message is archived for its sender only if its type is `chat` or `normal` and it is not
+    /// addressed to the sender's own account.
     fn archive_for_sender(&self, router: &Router, stanza: &Stanza, context: &RouteContext) -> bool {
         let is_to_oneself = ArchiveParty::Sender
             .account_and_contact(stanza)
@@ -304,10 +308,10 @@ impl ArchiveRouter {
         router.send_envelope(home, &header, &stanza.write(), context.token);
     }
 
-    /// Archives and delivers the messages of an account that were sent again. A former home node,
-    /// or this node, may have archived them already without acknowledging them. So this function
-    /// first waits for all rows that are on their way to this node's disk, and then checks which of
-    /// the messages the archive contains.
+    /// Archives and delivers an account's resent messages, without archiving any of them twice.
+    /// This node or a former home node may have archived a message without acknowledging it. The
+    /// function therefore first waits for pending writes to this node's disk, and then checks which
+    /// of the messages are already in the archive.
     fn process_archive_retries(&self, router: &Router, account: BareJid) {
         let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
         let name = account.clone();
@@ -343,8 +347,8 @@ impl ArchiveRouter {
         }
     }
 
-    /// Archives a message and delivers it. `known`: the message's id in this archive, if it has
-    /// been archived already.
+    /// Archives a message and delivers it. If the message is already in this archive, `known` is
+    /// its id there, and the message is not added again.
     fn archive_and_deliver(
         &self,
         router: &Router,

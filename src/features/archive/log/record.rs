@@ -1,11 +1,11 @@
-//! Records of the log, and how they are encoded in files and in messages between nodes. A record is
-//! an archived message, or the removal of one; its owner is the account or chat room that has the
-//! archive.
+//! Records of the archive log, and their encoding in files and in messages between nodes. A record
+//! is an archived message, or the removal of one. Its owner is the account or chat room whose
+//! archive it belongs to.
 //!
-//! Encoding: groups of records of one owner. A group has the length of the owner's name (u16), the
-//! name, the number of records (u32), then for each record the two halves of its id (u64 each) and
-//! the size of its value (u32; the greatest number stands for a removal), then the values. Numbers
-//! are little endian.
+//! Records are encoded in groups, and all records of a group have the same owner. A group begins
+//! with the length of the owner's name (u16), the name, and the number of records (u32). A table
+//! follows, with the two halves of each record's id (u64 each) and the size of its value (u32, or
+//! `u32::MAX` for a removal). The values come last. Numbers are little endian.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub const VALUE_BYTES_MAX: usize = 512 << 10;
 /// Encoded in place of the value's size if the record is a removal, which has no value.
 pub(super) const REMOVED: u32 = u32::MAX;
 
-/// The size of an encoded group with one record, without the owner's name and the value, in bytes.
+/// The encoding overhead of a group with one record, in bytes: everything except the owner's name
+/// and the value.
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
 /// The id of a record. The upper half is the time of the record in microseconds since 1970, the
@@ -36,8 +37,8 @@ pub struct RecordId(u128);
 pub struct LogRecord {
     /// The id of the record; for a removal, the id of the record that it removes.
     pub id: RecordId,
-    /// The content; `None`: this is a removal. It removes the record with this id even if that
-    /// record arrives later.
+    /// The archived message, or `None` if this record is a removal. A removal takes effect even if
+    /// the message with the same id arrives after it.
     pub value: Option<Bytes>,
 }
 
@@ -55,25 +56,24 @@ pub struct OwnedRecord {
 pub(super) struct EncodedRecord<'a> {
     pub(super) owner: &'a str,
     pub(super) id: RecordId,
-    /// The offset of the value in the encoded groups, and its size; `None`: the record is a
+    /// The offset of the value in the encoded bytes, and its size. `None` if the record is a
     /// removal.
     pub(super) value: Option<(usize, usize)>,
 }
 
 impl RecordId {
-    /// The least possible id, with which the range of all records begins.
+    /// The smallest possible id.
     pub const MIN: Self = Self(0);
 
-    /// The greatest possible id, with which the range of all records ends.
+    /// The largest possible id.
     pub const MAX: Self = Self(u128::MAX);
 
-    /// Creates the id of a record. `micros`: its time, in microseconds since 1970; `random`: the
-    /// lower half of the id.
+    /// Creates an id from the record's time, in microseconds since 1970, and a random number.
     pub fn new(micros: u64, random: u64) -> Self {
         Self(u128::from(micros) << 64 | u128::from(random))
     }
 
-    /// The least id that a record of this time can have. `micros`: microseconds since 1970.
+    /// Returns the smallest id with the time `micros`, in microseconds since 1970.
     pub fn first_at(micros: u64) -> Self {
         Self::new(micros, 0)
     }
@@ -89,12 +89,12 @@ impl RecordId {
         u64::try_from(random).unwrap_or(u64::MAX)
     }
 
-    /// The id directly after this one; `None`: this is the greatest one.
+    /// Returns the id directly after this one, or `None` if this is the largest id.
     pub fn next(self) -> Option<Self> {
         self.0.checked_add(1).map(Self)
     }
 
-    /// The id directly before this one; `None`: this is the least one.
+    /// Returns the id directly before this one, or `None` if this is the smallest id.
     pub fn previous(self) -> Option<Self> {
         self.0.checked_sub(1).map(Self)
     }
@@ -121,10 +121,12 @@ impl LogRecord {
     }
 }
 
-/// Hash of a record's id and of whether the record is removed. The digest of a range is the sum of
-/// these hashes, so the order of the records does not matter. The hash need not be cryptographic,
-/// because clients cannot choose the random half of an id. It is part of the protocol between
-/// nodes, and stored on disks.
+/// Hashes a record's id together with the flag that says whether the record is a removal. Nodes
+/// compare a range of records by the sum of these hashes, so the order of the records does not
+/// matter.
+///
+/// The hash need not be cryptographic, because clients cannot choose the random half of an id. It
+/// is part of the protocol between nodes and of the file format.
 pub(super) fn record_digest(id: RecordId, is_removed: bool) -> u64 {
     // the finalizer of SplitMix64 (Steele, Lea and Flood, 2014)
     let mix = |mut word: u64| {
@@ -155,8 +157,9 @@ pub(super) fn encode_group(out: &mut Vec<u8>, owner: &str, records: &[LogRecord]
     });
 }
 
-/// Calls `on_record` for each record of encoded groups. `None`: the encoding is invalid, and only
-/// the records before the invalid part were passed to `on_record`.
+/// Decodes the groups in `encoded` and calls `on_record` for each record. Returns `None` if the
+/// encoding is invalid. The records before the invalid data have been passed to `on_record` by
+/// then.
 pub(super) fn for_each_record<'a>(
     encoded: &'a [u8],
     mut on_record: impl FnMut(EncodedRecord<'a>),
@@ -206,8 +209,8 @@ pub(super) fn encode_records<'a>(
     out
 }
 
-/// Decodes the records of a message between nodes, without copying their values. `None`: the
-/// message is malformed, or has a record of a size that is not permitted.
+/// Decodes the records in a message from another node, without copying their values. Returns `None`
+/// if the message is malformed, or if an owner's name or a value has an invalid size.
 pub(super) fn decode_records(encoded: &Bytes) -> Option<Vec<OwnedRecord>> {
     let mut records: Vec<OwnedRecord> = Vec::new();
     for_each_record(encoded, |EncodedRecord { owner, id, value }| {

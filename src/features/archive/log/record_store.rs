@@ -1,7 +1,10 @@
-//! The interface through which the replication uses the log of a node.
-//! [`ArchiveLog`](super::store::ArchiveLog) implements it with files, the simulation in memory. A
-//! record is an archived message, or the removal of one; its owner is the account or chat room that
-//! has the archive.
+//! The interface through which replication accesses a node's archive log.
+//! [`ArchiveLog`](super::store::ArchiveLog) implements it with files, and the simulation implements
+//! it in memory.
+//!
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room
+//! whose archive it belongs to. A digest is a checksum of a range of records, which nodes compare
+//! to find out whether they have the same records.
 
 use std::ops::RangeInclusive;
 
@@ -10,11 +13,12 @@ use serde::{Deserialize, Serialize};
 use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
 use crate::store::engine::StoreError;
 
-/// A position in the order in which a node has stored its records. Another node remembers it, and
-/// later asks only for archives that have changed after it.
+/// A point in the write history of a node's store. Another node remembers this position, so that it
+/// can later ask for only the archives that have changed since.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorePosition {
-    /// Identifies the run of the store: a random number that it has chosen when it was opened.
+    /// A random number that the store chooses each time it is opened. It identifies the run to
+    /// which this position belongs.
     pub epoch: u64,
     /// The number of the journal, which is the file to which the store was writing.
     pub journal: u64,
@@ -22,17 +26,17 @@ pub struct StorePosition {
     pub bytes: u64,
 }
 
-/// A part of the list of owners that [`RecordStore::changed_owners`] returns.
+/// One page of the list of owners that [`RecordStore::changed_owners`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnerPage {
-    /// Owners in the order of their names, each with a lower limit for the ids of its new records.
+    /// The owners, sorted by name. Each comes with a lower bound for the ids of its new records.
     pub owners: Vec<(Box<str>, RecordId)>,
-    /// Whether this part ends the list of owners.
+    /// Whether this is the last page.
     pub is_last: bool,
 }
 
-/// The digest of a range of an owner's records, by which nodes find out whether they have the same
-/// ones. In a list, each range begins directly after the one before.
+/// The digest of a range of one owner's records. Only the end of the range is stored: in a list of
+/// digests, each range begins directly after the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeDigest {
     /// The last id in the range.
@@ -53,9 +57,12 @@ pub trait RecordStore {
     /// The present position: all records that are stored from now on are after it.
     fn position(&self) -> StorePosition;
 
-    /// Lists the owners with records that were stored after the position `since`, and possibly some
-    /// others. Lists all owners if `since` is `None` or not known to this store. Returns at most
-    /// `limit` of them: the first ones that follow `after` in the order of names.
+    /// Returns one page of the owners whose archives have changed since the position `since`. The
+    /// page may also contain unchanged owners. If `since` is `None` or unknown to this store, all
+    /// owners count as changed.
+    ///
+    /// Owners are sorted by name. The page begins after the name `after` and has at most `limit`
+    /// entries.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -66,8 +73,8 @@ pub trait RecordStore {
         limit: usize,
     ) -> Result<OwnerPage, StoreError>;
 
-    /// The digests of consecutive ranges of an owner's records, which together cover `range`. Two
-    /// stores may divide the records differently.
+    /// Splits an owner's records in `range` into consecutive smaller ranges, and returns the digest
+    /// of each. Two stores may split the same records differently.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -77,7 +84,7 @@ pub trait RecordStore {
         range: RangeInclusive<RecordId>,
     ) -> Result<Vec<RangeDigest>, StoreError>;
 
-    /// The first records in `range`, including removals; at most `limit`.
+    /// Returns up to `limit` records from the start of `range`, including removals.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -1,9 +1,11 @@
-//! State machine of the replication of archives, without I/O: consumes events and emits actions. A
-//! record is an archived message, or the removal of one; its owner is the account or chat room that
-//! has the archive. The owner's home node makes all changes of the archive.
+//! State machine that replicates archives, without I/O: consumes events and emits actions. It
+//! stores new records on several nodes, and fetches missing records from other nodes.
 //!
-//! This file stores new records on several nodes and runs the jobs that fetch records from other
-//! nodes. When nodes compare their records is decided in `comparison`.
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room
+//! whose archive it belongs to. The owner's home node makes all changes to the archive. A record is
+//! confirmed when the caller is told that it is stored. In a comparison, this node checks its
+//! archives against those of another member of the cluster and fetches the records that it lacks.
+//! The module `comparison` decides when that happens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,33 +26,34 @@ use crate::store::engine::StoreError;
 /// disks are enough.
 pub const DISKS_MIN: usize = 2;
 
-/// How long another node may take to store new records. After that, a further node gets them, if
-/// fewer than [`DISKS_MIN`] disks have them.
+/// Time limit for another node to store new records. If it expires and fewer than [`DISKS_MIN`]
+/// disks have the records, they are sent to an additional node.
 const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-/// Time limit for an answer that the other node reads from its disk. Unmeasured default.
+/// Time limit for a request that another node must answer by reading from its disk. This is an
+/// unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long, in milliseconds, it may take until all nodes know of a change of the members. Until
-/// then, a former home node may still confirm records that have not reached this node yet.
-/// Unmeasured default: longer than it usually takes.
+/// Time allowed for all nodes to learn of a membership change, in milliseconds. During this time, a
+/// former home node may still confirm records that have not reached this node. This is an
+/// unmeasured default, chosen to be longer than the usual delay.
 const VIEW_MILLIS: u64 = 1_000;
 
-/// How long, in milliseconds, a record may wait until this node's disk has written it. The queue
-/// has room for 16 large writes, and each takes 5 seconds at most: a slower disk counts as failing,
-/// and its node is no home node any more.
+/// Upper bound on the time that a record waits in this node's write queue, in milliseconds. The
+/// queue holds 16 large writes, and each takes at most 5 seconds. A slower disk is treated as
+/// failing, and its node stops being a home node.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
-/// Maximum size, in bytes, of the records that comparisons fetch in half a second, between two
-/// [`ReplicationEvent::Tick`]s. So the archives of a lost node are copied with 32 MiB a second at
-/// most, and disks and network have room for new messages. Unmeasured default: a third of what a
-/// hard disk or a gigabit network transfers.
+/// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`], that is, per half
+/// second. This limits the copying of a lost node's archives to 32 MiB a second, which leaves disk
+/// and network capacity for new messages. This is an unmeasured default, about a third of the
+/// throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
-/// If there was no event for longer than this, in milliseconds, this process was stalled, because a
-/// [`ReplicationEvent::Tick`] comes every half second. This node then compares its archives with
-/// those of all others. After a shorter stall, it does so only if another node asks for it
-/// ([`LogRequest::Compare`]).
+/// A gap between two events that is longer than this, in milliseconds, means that the process was
+/// stalled, because a [`ReplicationEvent::Tick`] is due every half second. After such a gap, this
+/// node compares its archives with those of all other nodes. After a shorter stall, it starts a
+/// comparison only at another node's request ([`LogRequest::Compare`]).
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -69,14 +72,14 @@ pub struct ReplicationCore {
     /// The size of the records that comparisons have fetched since the last
     /// [`ReplicationEvent::Tick`], in bytes.
     copied_bytes: usize,
-    /// The number of the [`FetchJob`] that continues after the next [`ReplicationEvent::Tick`] (see
-    /// [`COPIED_BYTES_MAX`]); `None`: no job waits for it.
+    /// The number of the [`FetchJob`] that is paused until the next [`ReplicationEvent::Tick`]
+    /// because [`COPIED_BYTES_MAX`] was reached. `None` if no job is paused.
     paused_fetch: Option<u64>,
     completions: BTreeMap<u64, PendingCompletion>,
     pub(super) comparison: ComparisonState,
 }
 
-/// Why this node has sent a request to another one, and what continues when the answer arrives.
+/// The purpose of a request to another node, which determines how the answer is handled.
 #[derive(Debug)]
 enum PendingRequest {
     Store { append: u64, node: NodeId },
@@ -85,7 +88,7 @@ enum PendingRequest {
     Compare,
 }
 
-/// Why records are being written to this node's log, and what continues afterwards.
+/// The purpose of a write to this node's log, which determines how the result is handled.
 #[derive(Debug)]
 enum PendingWrite {
     Append(u64),
@@ -93,7 +96,7 @@ enum PendingWrite {
     Fetch(u64),
 }
 
-/// Why this node's log is being read, and what continues afterwards.
+/// The purpose of a read from this node's log, which determines how the result is handled.
 #[derive(Debug)]
 enum PendingRead {
     Comparison,
@@ -131,7 +134,8 @@ struct RecordGroup {
 struct FetchJob {
     purpose: FetchPurpose,
     node: NodeId,
-    /// What the request in progress asks for; after a partial answer, what is left of it.
+    /// The records that the current request asks for. After a partial answer, only those that are
+    /// still outstanding.
     wanted: Vec<WantedRecords>,
     /// What further requests will ask for.
     later: Vec<WantedRecords>,
@@ -155,10 +159,13 @@ impl PendingAppend {
         group.stored + usize::from(self.is_written)
     }
 
-    /// The result for the caller: how many disks have each record, or an error if some record is on
-    /// no disk. `None`: the caller must wait. The result is ready when the home nodes have answered
-    /// and [`DISKS_MIN`] disks have all records, or when all nodes have answered. The home nodes
-    /// must answer because a new home node needs all records that the former one has confirmed.
+    /// Returns the result of the append, or `None` if it is not finished yet. The result is the
+    /// smallest number of disks that any of the records is on. If a record is on no disk, the
+    /// result is an error.
+    ///
+    /// The append is finished when all nodes have answered. It finishes earlier if every record is
+    /// on [`DISKS_MIN`] disks and the home nodes have answered. Their answers are required because
+    /// a new home node must have every record that the former home node has confirmed.
     fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
         if self.is_unwritten && self.homes.contains(&me) {
             return None;
@@ -181,9 +188,10 @@ impl PendingAppend {
 }
 
 impl ReplicationCore {
-    /// Creates the state of a starting node. `marks`: the value of the last
-    /// [`ReplicationAction::SaveMarks`] before the start; `None`: there was none. If this node has
-    /// lost records after that, the first event must be [`ReplicationEvent::RecordsLost`].
+    /// Creates the state of a starting node. `marks` holds the saved results of earlier
+    /// comparisons: the value of the last [`ReplicationAction::SaveMarks`] before this start, if
+    /// there was one. If this node has lost records since the marks were saved, the first event
+    /// must be [`ReplicationEvent::RecordsLost`].
     pub fn new(name: NodeName, members: Arc<ClusterMembers>, marks: Option<&[u8]>) -> Self {
         Self {
             now: 0,
@@ -202,8 +210,8 @@ impl ReplicationCore {
         }
     }
 
-    /// Handles one event and appends the resulting actions to `out`. `now`: milliseconds of a clock
-    /// that never goes back.
+    /// Handles one event and appends the resulting actions to `out`. `now` is the time of a
+    /// monotonic clock, in milliseconds.
     pub fn handle(&mut self, now: u64, event: ReplicationEvent, out: &mut Vec<ReplicationAction>) {
         if now.saturating_sub(std::mem::replace(&mut self.now, now)) > STALL_MILLIS {
             self.catch_up_with_all(now);
@@ -288,22 +296,24 @@ impl ReplicationCore {
         self.comparison.has_caught_up(&self.members)
     }
 
-    /// Whether this node has all archives whose home node it is. Some may be missing if at least
-    /// three nodes are lost or have just started: these may be all nodes that kept an archive.
+    /// Whether this node is sure to have every archive for which it is the home node. Returns
+    /// `false` until it has caught up with the other members. Also returns `false` if three or more
+    /// nodes are lost or have just started, because those nodes may hold all three copies of an
+    /// archive.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
         self.has_caught_up() && names.iter().filter(is_missing).count() < COPIES
     }
 
-    /// Whether the home nodes of archives have changed so recently that this node's disk may not
-    /// have the last records of a former home node yet.
+    /// Whether home nodes were reassigned recently. If so, the last records from a former home node
+    /// may not be on this node's disk yet.
     pub fn has_new_homes(&self) -> bool {
         self.now < self.comparison.changed_at + QUEUED_MILLIS_MAX
     }
 
-    /// Whether this node has all records that another member had when a comparison with it was last
-    /// requested.
+    /// Whether this node has all the records that `node` had when the latest comparison with `node`
+    /// was requested.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.comparison.caught_up_with.contains(&node)
     }
@@ -366,8 +376,8 @@ impl ReplicationCore {
         wanted.map(|member| member.node.name.clone()).collect()
     }
 
-    /// Sends records of a [`PendingAppend`] to other nodes. `append`: its key in `appends`;
-    /// `requests`: the nodes, each with the indices of the groups that it gets.
+    /// Sends records of a [`PendingAppend`] to other nodes. `append` is its key in `appends`.
+    /// `requests` maps each target node to the indices of the record groups to send to that node.
     fn send_groups(
         &mut self,
         append: u64,
@@ -451,9 +461,9 @@ impl ReplicationCore {
         self.finish_append(append, out);
     }
 
-    /// Sends records to home nodes to which they were not sent yet. If so many nodes have failed
-    /// that fewer than [`DISKS_MIN`] disks can have the records, sends them to further nodes as
-    /// well.
+    /// Sends the records of a pending append to any other nodes that need them. A home node gets
+    /// the records if they have not been sent to it yet. If failures have left fewer than
+    /// [`DISKS_MIN`] disks that can still store the records, additional nodes get them too.
     fn ask_further_nodes(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -483,8 +493,9 @@ impl ReplicationCore {
 
     // --- records of other nodes
 
-    /// Fetches the records of one owner from all other nodes, because this node is about to read
-    /// the archive or to add to it. If this node has the whole archive, it fetches nothing.
+    /// Makes this node's copy of an archive complete, before this node reads it or adds to it.
+    /// Fetches the missing records from all other nodes, unless the copy is known to be complete
+    /// already.
     fn complete(&mut self, number: u64, owner: Box<str>, out: &mut Vec<ReplicationAction>) {
         // within the last second, another node may have confirmed records that are not here yet
         let is_view_settled = self.now >= self.comparison.changed_at + VIEW_MILLIS;
@@ -628,7 +639,7 @@ impl ReplicationCore {
         out.push(ReplicationAction::Read { read, what });
     }
 
-    /// Reads this node's log to find out which records it lacks. `what`: a
+    /// Reads this node's log to find out which records it lacks. `what` is a
     /// [`ReadAction::FindMissing`].
     pub(super) fn read_for_comparison(
         &mut self,
@@ -638,7 +649,7 @@ impl ReplicationCore {
         self.read(PendingRead::Comparison, what, out);
     }
 
-    /// Asks another node to list the owners of its archives. `body`: a [`LogRequest::List`].
+    /// Asks another node to list the owners of its archives. `body` is a [`LogRequest::List`].
     pub(super) fn request_owners(
         &mut self,
         node: NodeId,

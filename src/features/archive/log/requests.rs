@@ -1,13 +1,15 @@
-//! Requests between nodes about archives, their answers, and what a node reads from its own log for
-//! them. A record is an archived message, or the removal of one; its owner is the account or chat
-//! room that has the archive. The owner's home node makes all changes of the archive. Nothing here
-//! is remembered between requests.
+//! Requests that nodes send each other about archives, and the functions that answer them from the
+//! local log. No state is kept between requests.
 //!
-//! To find what it lacks, a node asks another one for its owners, with a digest of each archive. It
-//! compares these with its own digests, and requests the records of the owners that differ. With
-//! that request it sends the digests of several ranges of its own records, short ones at the end of
-//! the archive and longer ones before. The other node answers with its records of the ranges that
-//! differ.
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room
+//! whose archive it belongs to. The owner's home node makes all changes to the archive. A digest is
+//! a checksum of a range of records.
+//!
+//! A node finds its missing records by a comparison with another node. First it asks the other node
+//! for a list of owners, with a digest of each archive. Then it requests the records of each
+//! archive whose digest differs from its own. That request contains digests of the requester's
+//! records, for short ranges at the end of the archive and for longer ranges further back. The
+//! other node answers with its records in the ranges that differ.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -26,20 +28,21 @@ use crate::features::archive::log::record_store::{
 };
 use crate::store::engine::StoreError;
 
-/// Records are added to an answer until they have this size, in bytes. The last record may exceed
-/// it: even if that record has the maximum size, a message between nodes has room for the answer.
+/// An answer is full when its records reach this size, in bytes. The last record may take it over
+/// the limit. Even with a last record of the maximum size, the answer fits into a message between
+/// nodes.
 const ANSWER_BYTES: usize = 256 << 10;
 
-/// Maximum size of the records that are stored together, as [`OwnedRecord::encoded_bytes`] counts
-/// it: they must fit into a request between nodes.
+/// Maximum total size of the records in one append, as measured by [`OwnedRecord::encoded_bytes`].
+/// The records must fit into one request between nodes.
 pub const APPEND_BYTES_MAX: usize = 768 << 10;
 
-/// Time limit for reading what one answer contains. After it, the answer has what was found so far,
-/// and says where to continue. Unmeasured default: a hard disk reads some hundred places in this
-/// time.
+/// Time limit for the disk reads for one answer. When it expires, the node sends what it has found
+/// so far and says where to continue. This is an unmeasured default, enough for a few hundred seeks
+/// on a hard disk.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
-/// Maximum number of archives whose owners are read from the log at a time.
+/// Maximum number of owner names that are read from the log at a time.
 const LISTED_OWNERS: usize = 1_024;
 
 /// Approximate maximum size of the names of all archive owners in one answer, in bytes. A single
@@ -55,13 +58,14 @@ pub(super) const WANTED_OWNERS: usize = 256;
 /// Maximum number of records that are read from the log at a time.
 const READ_RECORDS: usize = 256;
 
-/// Number of records that are read first for an answer, because a few large ones may fill it. Each
-/// further read takes twice as many.
+/// Number of records in the first read for an answer. It is small because a few large records may
+/// already fill the answer. Each further read doubles the number.
 const FIRST_RECORDS: usize = 4;
 
-/// To get the records that it lacks in an archive, a node sends digests of the records that it has,
-/// divided into ranges. This many of the newest ranges have a digest each. Further back, one digest
-/// covers two ranges, the next one four, then eight and so on, so that the request stays short.
+/// Number of digests in a request for missing records that are sent at full resolution. The local
+/// store splits an archive into ranges, and this many of the newest ranges each get their own
+/// digest. Older ranges are combined to keep the request short: the next digest covers two ranges,
+/// then four, then eight, and so on.
 const SINGLE_RANGES: usize = 4;
 
 /// The answer to [`LogRequest::Store`] if the records are on the disk.
@@ -70,9 +74,10 @@ pub const STORED: Bytes = Bytes::new();
 /// The answer to [`LogRequest::Store`] if the records could not be stored.
 pub const NOT_STORED: Bytes = Bytes::from_static(b"not stored");
 
-/// The empty answer to a request that this node cannot answer, or to which it has nothing to say.
-/// It is sent so that the asking node does not wait. It is not used for [`LogRequest::Store`],
-/// where an empty answer means [`STORED`]. All other answers have content.
+/// The empty answer that a node sends if it cannot answer a request or has nothing to report, so
+/// that the requesting node does not wait for a timeout. It is never sent for
+/// [`LogRequest::Store`], where an empty answer means [`STORED`]. For all other requests, a real
+/// answer is never empty.
 pub const NO_ANSWER: Bytes = Bytes::new();
 
 /// A request to another node.
@@ -93,8 +98,8 @@ pub enum LogRequest {
     Compare,
 }
 
-/// Selects the archives of one home node. Also lists the nodes among which home nodes are chosen,
-/// because the selection depends on them.
+/// Selects all archives that have a given home node. Which node is an archive's home depends on the
+/// set of candidate nodes, so this set is included.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveShare {
     /// The home node of the selected archives.
@@ -106,12 +111,14 @@ pub struct ArchiveShare {
 /// Asks for all records of one or more archives, page by page.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRequest {
-    /// The owner of the archive that is sent first; empty: only the archives in `share` are sent.
+    /// The owner whose archive is sent first. If it is empty, only the archives in `share` are
+    /// sent.
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// Selects the archives that are sent after that of `owner`; only those whose owners follow
-    /// `owner` in the order of names are sent. `None`: only the archive of `owner` is sent.
+    /// Selects further archives to send after the archive of `owner`. Archives are sent in the
+    /// order of their owners' names, and names up to `owner` are skipped. If this is `None`, only
+    /// the archive of `owner` is sent.
     pub share: Option<ArchiveShare>,
 }
 
@@ -120,7 +127,7 @@ pub struct ExportRequest {
 pub struct ExportedRecords {
     /// The encoded records.
     pub records: Bytes,
-    /// `owner` and `from` of the next request; `None`: there are no further records.
+    /// The values of `owner` and `from` for the next request. `None` if there are no more records.
     pub next: Option<(Box<str>, RecordId)>,
 }
 
@@ -129,7 +136,8 @@ pub struct ExportedRecords {
 pub struct CountRequest {
     /// Which archives are counted.
     pub share: ArchiveShare,
-    /// Only this owner and those after it in the order of names; empty: all owners.
+    /// The name of the first owner to count. Owners are counted in the order of their names. If it
+    /// is empty, counting starts at the beginning.
     pub first: Box<str>,
     /// The first id that is not old.
     pub before: RecordId,
@@ -138,30 +146,32 @@ pub struct CountRequest {
 /// Answer to [`LogRequest::CountOld`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldRecordCounts {
-    /// The owners that have old records, in the order of their names, and how many each of them
-    /// has.
+    /// The owners that have old records, sorted by name, each with its number of old records.
     pub owners: Vec<(Box<str>, u64)>,
-    /// `first` of the next request; `None`: there are no further owners with old records.
+    /// The value of `first` for the next request. `None` if no more owners have old records.
     pub next: Option<Box<str>>,
 }
 
-/// Asks for the owners of those archives of which the requesting node should have a copy. The
-/// answer contains digests, by which that node finds out which records it lacks.
+/// Asks for a list of the archives that the requesting node should keep a copy of. The answer has
+/// the owner and a digest of each archive, so that the requesting node can tell where it lacks
+/// records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListRequest {
     /// The name of the requesting node.
     pub keeper: NodeName,
-    /// The nodes among which archives are divided; empty: each node has all archives.
+    /// The nodes among which archives are distributed. An empty list means that every node keeps
+    /// all archives.
     pub names: Vec<NodeName>,
-    /// Only owners with records that were stored after this position in the answering node's log;
-    /// `None`: all.
+    /// Restricts the list to archives that have changed since this position in the answering node's
+    /// log. If it is `None`, all archives are listed.
     pub since: Option<StorePosition>,
-    /// Only owners after this one; empty: from the first one on.
+    /// The list begins after the owner with this name. If it is empty, the list begins with the
+    /// first owner.
     pub after: Box<str>,
 }
 
-/// The owner of an archive, and a digest of its records, by which another node finds out whether it
-/// has the same ones.
+/// The owner of an archive and a digest of its records. The requesting node uses the digest to
+/// check whether it has the same records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedOwner {
     /// The account or chat room that has the archive.
@@ -182,7 +192,7 @@ pub struct ListedOwners {
     pub position: StorePosition,
     /// The listed owners, in the order of their names.
     pub owners: Vec<ListedOwner>,
-    /// `after` of the next request; `None`: there are no more owners.
+    /// The value of `after` for the next request. `None` if there are no more owners.
     pub next: Option<Box<str>>,
 }
 
@@ -191,11 +201,14 @@ pub struct ListedOwners {
 pub struct WantedRecords {
     /// The account or chat room that has the archive.
     pub owner: Box<str>,
-    /// Only records from this id on.
+    /// The smallest id that is requested.
     pub from: RecordId,
-    /// Describes the records that the requesting node has from `from` on, as consecutive ranges:
-    /// the last id and the digest of each. The answering node sends its records from those ranges
-    /// for which it computes another digest, and all its records after the last range.
+    /// Digests of the records that the requesting node already has. Each entry is the last id of a
+    /// range and the digest of that range. The ranges are consecutive, and the first one starts at
+    /// `from`.
+    ///
+    /// The answering node sends its records for every range where its own digest differs. It also
+    /// sends all its records after the last range.
     pub ranges: Vec<(RecordId, u64)>,
 }
 
@@ -204,8 +217,9 @@ pub struct WantedRecords {
 pub struct FetchedRecords {
     /// The encoded records.
     pub records: Bytes,
-    /// Where the next answer must begin: the index of the owner in the list of [`WantedRecords`],
-    /// and the id of the first record that was left out. `None`: the answer is complete.
+    /// Where the next request must continue, or `None` if the answer is complete. The pair is an
+    /// index into the requested list of [`WantedRecords`], and the id of the first record of that
+    /// archive that was not sent.
     pub next: Option<(u32, RecordId)>,
 }
 
@@ -219,12 +233,13 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Returns the id from which on an owner's records are kept. Older ones have expired or were
-/// deleted. They are not compared, because some nodes may still have them and others not.
+/// A function that returns the smallest id that is still kept in an owner's archive. Older records
+/// have expired or were deleted. They are left out of comparisons, because only some nodes may
+/// still have them.
 pub type FirstKept<'a> = &'a dyn Fn(&str) -> RecordId;
 
-/// Answers a request of another node with what the log of this node contains. `None`: the request
-/// does not read the log, and `replication` must handle it.
+/// Answers another node's request from this node's log. Returns `None` for requests that do not
+/// read the log, which the module `replication` must handle.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -298,7 +313,8 @@ pub fn find_missing(
     Ok(wanted)
 }
 
-/// Creates a request for those records of an owner, from the id `from` on, that this node lacks.
+/// Builds a request for the records that this node lacks in an owner's archive, starting at the id
+/// `from`.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -360,8 +376,8 @@ fn fetch_records(
     Ok(FetchedRecords { records: encode_records(&found).into(), next: None })
 }
 
-/// Appends the records of a range to `found`, and adds their size to `bytes`, until the answer is
-/// full. Returns the id of the first record that was left out; `None`: there is none.
+/// Appends the records in `range` to `found`, and adds their size to `bytes`. If the answer becomes
+/// full, stops and returns the id of the first record that was left out. Otherwise returns `None`.
 fn read_range(
     store: &dyn RecordStore,
     owner: &str,
@@ -437,7 +453,7 @@ fn count_old(
         }
         Ok(counts.owners.len() >= COUNTED_OWNERS || started.elapsed() > ANSWER_TIME)
     };
-    // the name begins the next page after this owner
+    // a name that sorts directly after this owner, so that the next page starts there
     let after_owner = |owner: &str| Some(format!("{owner}\u{1}").into());
     if !first.is_empty() && add(first)? {
         counts.next = after_owner(first);
@@ -459,8 +475,7 @@ fn count_old(
     }
 }
 
-/// Counts an owner's records from the id `first` to the last one before the id `before`. Removed
-/// records do not count.
+/// Counts an owner's records with ids in `first..before`. Removed records do not count.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -514,8 +529,8 @@ impl FetchedRecords {
     }
 }
 
-/// The records of the request `wanted` that must still be requested after an answer. `next`: the
-/// answer's [`FetchedRecords::next`].
+/// Returns what is still outstanding of the request `wanted` after an answer has arrived. `next` is
+/// the [`FetchedRecords::next`] field of that answer.
 pub(super) fn remaining(
     mut wanted: Vec<WantedRecords>,
     next: Option<(u32, RecordId)>,
@@ -524,8 +539,8 @@ pub(super) fn remaining(
     let number = usize::try_from(number).unwrap_or(usize::MAX);
     wanted.drain(..number.min(wanted.len()));
     if let Some(first) = wanted.first_mut() {
-        // a part of an answer has at least one record: a wrong one must not repeat the request for
-        // ever
+        // a valid partial answer has at least one record; always advance, so that an invalid answer
+        // cannot make the request repeat forever
         let from_min = if number == 0 { first.from.next() } else { Some(first.from) };
         first.from = from.max(from_min.unwrap_or(RecordId::MAX));
         first.ranges.retain(|(last, _)| *last >= first.from);

@@ -1,6 +1,9 @@
-//! Merges the records of several files of the log, sorted by owner and id, so that they can be
-//! written to new segments. Of several copies of a record only one remains; a removal replaces the
-//! record that it removes.
+//! Merges the records of several files of the archive log, so that they can be written to new
+//! segments. Duplicates of a record are dropped, and a removal replaces the record that it removes.
+//!
+//! A record is an archived message, or the removal of one. Its owner is the account or chat room
+//! whose archive it belongs to. A journal is a file with records in order of arrival. A segment is
+//! a file with records sorted by owner and id.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,9 +28,10 @@ pub(super) enum RecordStream {
 #[derive(Debug)]
 pub(super) struct JournalStream {
     journal: Arc<JournalFile>,
-    /// The whole journal, as [`JournalFile::read_content`] returns it. The records of an owner are
-    /// all over the file, and reading each on its own takes several times as long. `None`: it could
-    /// not be read at once, so the records are read one by one.
+    /// The content of the whole journal, from [`JournalFile::read_content`]. It is held in memory
+    /// because an owner's records are scattered across the file, and reading them one by one takes
+    /// several times as long. If the file could not be read in one piece, this is `None` and each
+    /// record is read separately.
     content: Option<Bytes>,
     /// The owners that still have records to be read, in reverse order: the last one is read next.
     /// Each comes with the id of its next record.
@@ -44,7 +48,8 @@ struct StreamHead {
 }
 
 impl RecordStream {
-    /// Reads a journal. `content`: the result of [`JournalFile::read_content`].
+    /// Creates a stream of a journal's records. `content` is the result of
+    /// [`JournalFile::read_content`]. If it is `None`, each record is read from the file.
     pub(super) fn of_journal(journal: Arc<JournalFile>, content: Option<Bytes>) -> Self {
         let mut owners = journal.owners_after("", usize::MAX);
         owners.reverse();
@@ -87,8 +92,8 @@ impl RecordStream {
 }
 
 impl StreamHead {
-    /// Reads the next records of the stream, possibly of another owner. `false`: the stream has
-    /// ended.
+    /// Reads the next records from the stream. They may belong to a different owner. Returns
+    /// `false` if the stream has ended.
     fn refill(&mut self) -> io::Result<bool> {
         let Some((owner, records)) = self.stream.next_part()? else { return Ok(false) };
         (self.owner, self.records) = (owner, records.into());
@@ -96,9 +101,11 @@ impl StreamHead {
     }
 }
 
-/// Merges the streams, and calls `write` with each record, sorted by owner and id. `first_kept`
-/// returns the id from which on an owner's records are kept; earlier ones are left out. Returns
-/// whether damaged records of a journal were left out; a damaged segment is an error.
+/// Merges the streams and calls `write` for each record, in the order of owner and id. `first_kept`
+/// returns the smallest id to keep for an owner, and records with smaller ids are dropped.
+///
+/// Damaged records in a journal are skipped, and the function then returns `true`. Damage in a
+/// segment is an error.
 ///
 /// # Errors
 /// The errors of reading and of `write`.

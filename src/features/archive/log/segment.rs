@@ -1,11 +1,13 @@
-//! Segments: files that are written once, with records sorted by owner and id. A record is an
-//! archived message, or the removal of one; its owner is the account or chat room that has the
-//! archive.
+//! Segments: immutable files of the archive log, with records sorted by owner and id. A record is
+//! an archived message, or the removal of one. Its owner is the account or chat room whose archive
+//! it belongs to. New records first go to a journal, a numbered file that is later rewritten as
+//! segments.
 //!
-//! The records of an owner are in one or more parts, each a frame of some kilobytes. After every
-//! few parts follows an index frame, which says where they are. The last frame lists the index
-//! frames; it is in memory while the segment is open. The last 12 bytes of the file are the offset
-//! of the last frame (u64, little endian) and its size (u32).
+//! A segment consists of frames, which are blocks with checksums. A part is a frame with some
+//! kilobytes of consecutive records of one owner. After every few parts comes an index frame, which
+//! holds the locations of those parts. The last frame lists the index frames, and is kept in memory
+//! while the segment is open. The last 12 bytes of the file are the offset of the last frame (u64,
+//! little endian) and its size (u32).
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -24,7 +26,8 @@ use crate::features::archive::log::record::{
     EncodedRecord, LogRecord, RecordId, encode_group, for_each_record,
 };
 
-/// Approximate size of a part, in bytes: a page of 50 messages usually needs one read.
+/// Approximate size of a part, in bytes. With this size, a page of 50 messages usually takes one
+/// read.
 const PART_BYTES: usize = 32 << 10;
 
 /// Maximum number of records in a part, in case they are very short.
@@ -33,11 +36,11 @@ const PART_RECORDS_MAX: usize = 1_024;
 /// Number of parts that an index frame describes. A lookup reads and decodes one such frame.
 const INDEX_PARTS: usize = 24;
 
-/// While a segment is written, it is synced each time after this many bytes. A single sync at the
-/// end would keep the disk busy with gigabytes, and new records in the journal would wait for it.
+/// Number of bytes between two syncs while a segment is being written. A single sync at the end
+/// could have gigabytes to flush, and would delay the writing of new records to the journal.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// Size of what follows the last frame: the offset and the size of that frame.
+/// Size of the file's trailer, which holds the offset and the size of the last frame.
 const END_BYTES: usize = 12;
 
 /// Describes a part of a segment: where it is, its owner, and the ids of its first and last record.
@@ -52,8 +55,8 @@ pub(super) struct SegmentPart<'a> {
     bytes: u32,
 }
 
-/// Describes an index frame: its place in the file, and the owner and the id of the first record
-/// that can be found with it.
+/// The location of an index frame in the file, with the owner and the id of the first record that
+/// it covers.
 #[derive(Debug, Serialize, Deserialize)]
 struct IndexFrame {
     owner: Box<str>,
@@ -62,8 +65,8 @@ struct IndexFrame {
     bytes: u32,
 }
 
-/// The last frame of a segment: its index frames, the number of its records, and the least and the
-/// greatest id.
+/// The content of a segment's last frame: the list of index frames, the number of records, and the
+/// smallest and largest record id.
 #[derive(Debug, Serialize, Deserialize)]
 struct SegmentContents {
     frames: Vec<IndexFrame>,
@@ -72,11 +75,11 @@ struct SegmentContents {
     last: RecordId,
 }
 
-/// The properties of a segment that the name of its file contains.
+/// The properties of a segment that are encoded in its file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct SegmentName {
-    /// The span of time that the records are from: its start, in microseconds since 1970, and its
-    /// length, in microseconds.
+    /// The time span that the segment covers, as start and length. Both are in microseconds, and
+    /// the start is counted from 1970.
     pub(super) partition: (u64, u64),
     /// The numbers of the first and the last journal whose records are in the segment.
     pub(super) numbers: (u64, u64),
@@ -110,8 +113,8 @@ pub(super) struct SegmentWriter {
     owner: Box<str>,
     records: Vec<LogRecord>,
     records_bytes: usize,
-    /// The owner of each entry of `parts`. Both lists have the parts written since the last index
-    /// frame.
+    /// The owner of each entry in `parts`. Both lists cover only the parts written since the last
+    /// index frame.
     part_owners: Vec<Box<str>>,
     parts: Vec<SegmentPart<'static>>,
     contents: SegmentContents,
@@ -130,7 +133,7 @@ impl SegmentName {
         format!("{start:016x}-{micros:x}-{first:x}-{last:x}-{salt:08x}.segment")
     }
 
-    /// Parses the name of a file; `None`: it is not the name of a segment.
+    /// Parses a file name. Returns `None` if it is not the name of a segment.
     pub(super) fn parse(file_name: &str) -> Option<Self> {
         let numbers = file_name.strip_suffix(".segment")?.split('-');
         let numbers: Result<Vec<u64>, _> =
@@ -141,8 +144,8 @@ impl SegmentName {
         (name.file_name() == file_name && first <= last).then_some(name)
     }
 
-    /// Whether the segment `other` was merged from this one and others, so that this one is not
-    /// needed any more.
+    /// Whether this segment has been merged into the segment `other`, and is therefore no longer
+    /// needed.
     pub(super) fn is_part_of(&self, other: &Self) -> bool {
         self.numbers != other.numbers
             && self.partition == other.partition
@@ -198,8 +201,9 @@ impl SegmentFile {
         *damage = damage.max(found);
     }
 
-    /// Reads records of an owner from the id `from` on, in ascending order, up to the end of the
-    /// part that has the first of them. An empty list means that there are no more.
+    /// Reads the next batch of an owner's records, in ascending order. The batch starts with the
+    /// first record whose id is at least `from`, and runs to the end of the part that contains this
+    /// record. An empty list means that there are no more records.
     pub(super) fn records_from(&self, owner: &str, from: RecordId) -> io::Result<Vec<LogRecord>> {
         let mut found = None;
         self.visit_parts(owner, from, |part| {
@@ -214,8 +218,9 @@ impl SegmentFile {
         Ok(records)
     }
 
-    /// Reads records of an owner from the id `to` back, in descending order, up to the beginning of
-    /// the part that has the first of them. An empty list means that there are no more.
+    /// Reads the previous batch of an owner's records, in descending order. The batch starts with
+    /// the last record whose id is at most `to`, and runs back to the beginning of the part that
+    /// contains this record. An empty list means that there are no more records.
     pub(super) fn records_back_from(
         &self,
         owner: &str,
@@ -257,7 +262,8 @@ impl SegmentFile {
         Ok(found)
     }
 
-    /// The size of the parts that have records of this owner from the id `from` on, in bytes.
+    /// Returns the total size, in bytes, of this owner's parts that contain an id of at least
+    /// `from`.
     pub(super) fn bytes_from(&self, owner: &str, from: RecordId) -> io::Result<u64> {
         let mut bytes = 0;
         self.visit_parts(owner, from, |part| {
@@ -268,7 +274,7 @@ impl SegmentFile {
         Ok(bytes)
     }
 
-    /// The owners that follow `after` in the order of their names, at most `limit`. Each comes with
+    /// Returns up to `limit` owners whose names sort after `after`, in that order. Each comes with
     /// the id of its first record.
     pub(super) fn owners_after(
         &self,
@@ -286,8 +292,9 @@ impl SegmentFile {
         Ok(owners)
     }
 
-    /// The share of the file, from 0 to 1, that is not needed any more: parts whose records all
-    /// come before the id that `first_kept` returns for their owner.
+    /// Returns the fraction of the file, from 0 to 1, that is taken up by obsolete parts.
+    /// `first_kept` returns the smallest id to keep for an owner. A part is obsolete if all its
+    /// records have smaller ids.
     pub(super) fn garbage_share(&self, first_kept: &dyn Fn(&str) -> RecordId) -> io::Result<f64> {
         let (mut garbage_bytes, mut owner, mut first) = (0, Box::<str>::default(), RecordId::MIN);
         self.visit_parts("", RecordId::MIN, |part| {
@@ -300,9 +307,9 @@ impl SegmentFile {
         Ok(garbage_bytes as f64 / self.bytes.max(1) as f64)
     }
 
-    /// Calls `on_part` with the parts of the segment in ascending order, until it returns `false`.
-    /// Begins at the record `from` of `owner` or some parts before it, so `on_part` must ignore
-    /// parts that are too early.
+    /// Calls `on_part` for each part in ascending order, until it returns `false`. The scan starts
+    /// at the part where the id `from` of `owner` belongs, or a few parts earlier. `on_part` must
+    /// ignore those earlier parts.
     fn visit_parts(
         &self,
         owner: &str,
@@ -318,9 +325,9 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Returns with which index frame a search for the record `id` of `owner` must begin, as an
-    /// index in `contents.frames`. It is the last frame that begins at or before the record, or 0
-    /// if all begin after it.
+    /// Finds the index frame at which a search for the record `id` of `owner` must start, and
+    /// returns its position in `contents.frames`. This is the last frame that begins at or before
+    /// the record. If there is no such frame, returns 0.
     fn index_frame_of(&self, owner: &str, id: RecordId) -> usize {
         let is_before = |frame: &IndexFrame| (&*frame.owner, frame.first) <= (owner, id);
         self.contents.frames.partition_point(is_before).saturating_sub(1)
@@ -357,7 +364,8 @@ impl SegmentFile {
     }
 }
 
-/// Calls `on_record` with the records of a part and their owner. `None`: the part is malformed.
+/// Decodes a part and calls `on_record` with each record and its owner. Returns `None` if the part
+/// is malformed.
 fn decode_part(payload: &Bytes, mut on_record: impl FnMut(&str, LogRecord)) -> Option<()> {
     for_each_record(payload, |EncodedRecord { owner, id, value }: EncodedRecord<'_>| {
         let value = value.map(|(offset, size)| payload.slice(offset..offset + size));
@@ -365,8 +373,9 @@ fn decode_part(payload: &Bytes, mut on_record: impl FnMut(&str, LogRecord)) -> O
     })
 }
 
-/// Writes the intact records of a damaged segment to a new segment, and returns that; `None`: no
-/// record is intact. Also returns how the old segment is damaged. Its file stays.
+/// Copies the intact records of a damaged segment to a new segment. Returns the new segment and the
+/// kind of damage that was found. If no record is intact, the returned segment is `None`. The
+/// damaged file is not deleted.
 ///
 /// # Errors
 /// Errors of the operating system, except for those that mean damage.
@@ -408,7 +417,7 @@ impl SegmentPart<'_> {
 pub(super) struct SegmentStream {
     segment: Arc<SegmentFile>,
     next_frame: usize,
-    /// The parts of the last read index frame that were not read yet, in reverse order.
+    /// The unread parts that the current index frame lists, in reverse order.
     parts: Vec<(Box<str>, FramePlace)>,
 }
 
@@ -417,7 +426,7 @@ impl SegmentStream {
         Self { segment, next_frame: 0, parts: Vec::new() }
     }
 
-    /// The records of the next part, with their owner; `None`: all parts were read.
+    /// Returns the owner and the records of the next part, or `None` at the end of the segment.
     pub(super) fn next_part(&mut self) -> io::Result<Option<(Box<str>, Vec<LogRecord>)>> {
         while self.parts.is_empty() {
             if self.next_frame >= self.segment.contents.frames.len() {

@@ -44,7 +44,8 @@ const OWNERS: u64 = 12;
 
 type Archives = BTreeMap<Arc<str>, BTreeMap<RecordId, (Option<Bytes>, u64)>>;
 
-/// A log in memory. Each record has the number of the change that stored it.
+/// An in-memory archive log. Changes are numbered, and each record is stored with the number of the
+/// change that wrote it.
 #[derive(Debug, Default)]
 struct MemoryLog(RefCell<MemoryLogState>);
 
@@ -52,7 +53,8 @@ struct MemoryLog(RefCell<MemoryLogState>);
 struct MemoryLogState {
     archives: Archives,
     changes: u64,
-    /// The id of each run of the node, and the number of changes before that run.
+    /// One entry for each start of the node: the id of that run, and the number of changes made
+    /// before it.
     epochs: Vec<(u64, u64)>,
 }
 
@@ -136,7 +138,7 @@ enum Event {
     OfRun(NodeId, RunEvent),
 }
 
-/// What happens to one run of a node.
+/// An event for one run of a node. A run lasts from the node's start until it is killed.
 #[derive(Debug, Clone)]
 enum RunEvent {
     Tick,
@@ -170,17 +172,18 @@ struct Run {
     started: Time,
     core: ReplicationCore,
     members: Arc<ClusterMembers>,
-    /// The other nodes that could be reached, and when each could be reached last.
+    /// The time at which each other node was last reachable.
     seen: BTreeMap<NodeId, Time>,
     unsynced: Vec<(u64, Vec<OwnedRecord>)>,
     /// The records that the disk is writing, each list with the number of its write.
     syncing: Vec<(u64, Vec<OwnedRecord>)>,
-    /// The number of writes that have begun, and of those that have ended.
+    /// The number of writes started, and the number of writes finished.
     writes: (u64, u64),
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
-    /// For the number of each running [`ReplicationEvent::Complete`]: the owner, and the ids of the
-    /// confirmed records that the other members had when it began.
+    /// The [`ReplicationEvent::Complete`] operations in progress, by number. Each entry has the
+    /// archive's owner and the ids that this node must have afterwards. These are the ids of the
+    /// confirmed records that members had when the operation began.
     completions: BTreeMap<u64, (Arc<str>, BTreeSet<RecordId>)>,
     next_number: u64,
 }
@@ -320,8 +323,8 @@ impl ArchiveStory {
         }
     }
 
-    /// While the other machines work, removes a machine, empties its disk, deletes a part of its
-    /// records, or adds a machine.
+    /// Applies one random change while the other machines keep running. It removes a machine, wipes
+    /// a machine's disk, deletes some of a machine's records, or adds a new machine.
     fn replace_or_damage(&mut self) {
         let live: Vec<usize> =
             (0..self.machines.len()).filter(|machine| !self.machines[*machine].is_gone).collect();
@@ -359,7 +362,8 @@ impl ArchiveStory {
         }
     }
 
-    /// Stops expecting those records that were confirmed with only one disk and were lost with it.
+    /// Removes records from the expected result if they were confirmed with only one disk and that
+    /// copy has been lost.
     fn forget_single_copies(&mut self) {
         let has = |machine: &&Machine, (owner, id): &(Arc<str>, RecordId)| {
             let state = machine.log.0.borrow();
@@ -771,11 +775,11 @@ impl ArchiveStory {
     }
 }
 
-/// Seeds with which this test has failed once; they are run in addition to the others.
+/// Seeds that have failed in the past. They are run in addition to the regular seeds.
 const FORMER_FAILURES: [u64; 1] = [390];
 
-/// Runs the seeds from 0 on. The environment variable `JABIRU_SEEDS` sets their number; with
-/// `JABIRU_SEED`, only that seed is run.
+/// Runs the simulation with consecutive seeds, starting at 0. The environment variable
+/// `JABIRU_SEEDS` sets the number of seeds. If `JABIRU_SEED` is set, only that seed is run.
 #[test]
 fn archive_log_copies_stay_and_end_equal() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());

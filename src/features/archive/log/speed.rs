@@ -23,7 +23,7 @@ const RECORD_BYTES: usize = 520;
 
 const OWNERS: u64 = 10_000;
 
-/// The owner of the archive from which `pages` reads.
+/// The owner of the large archive that the `pages` benchmark reads.
 const LARGE: &str = "large@example.org";
 
 /// Minimum time between two syncs, as on a node.
@@ -94,7 +94,7 @@ fn tell(what: &str, mut times: Vec<Duration>) {
     println!("{what}: p50 {:.3?}, p99 {:.3?}", at(0.5), at(0.99));
 }
 
-/// Measures how long it takes to store records: `rate` a second, for ten seconds.
+/// Stores `rate` records per second for ten seconds, and measures how long the writes take.
 fn store(folder: &Path, rate: u64) {
     let log = ArchiveLog::open(folder).expect("a log");
     let (mut records, mut times) = (Records::new(RECORD_BYTES), Vec::new());

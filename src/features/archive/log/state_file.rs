@@ -1,6 +1,6 @@
-//! Small files beside the journals and segments: the list of the log's starts, and the results of
-//! comparisons with other nodes. Each file is one frame, whose checksums reveal damage, and is
-//! always replaced as a whole.
+//! Small state files in the folder of the archive log. One lists the starts of the log, and one
+//! holds the results of comparing archives with other nodes. Each file is a single frame, a block
+//! whose checksums reveal damage, and is always replaced as a whole.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,12 +13,12 @@ use crate::features::archive::log::frame::{
 };
 use crate::store::backup::replace_file;
 
-/// The number with which the checksums of a small file begin. Other files of the log have a random
-/// one, so that no text from a client can look like valid data. Small files contain no text from
-/// clients.
+/// The initial value of the checksums in a state file. The other files of the log use a random
+/// value, so that a client cannot send text that looks like a valid frame. State files contain no
+/// text from clients, so a constant is enough.
 const SALT: u32 = 0;
 
-/// Reads the content of a file; `None`: there is no file, or it is damaged.
+/// Reads the content of a state file. Returns `None` if the file is missing or damaged.
 ///
 /// # Errors
 /// Errors of the operating system, except for those that mean damage.

@@ -1,14 +1,20 @@
-//! The log of archives on the disk of one node. A record is an archived message, or the removal of
-//! one; its owner is the account or chat room that has the archive. New records go to a journal
-//! (`journal`). Full journals are rewritten as segments (`segment`), where the records of each
-//! owner stand together, one segment for each span of time. Segments of the same span are merged,
-//! and deleted when all their records have expired.
+//! The archive log on the disk of one node. A record is an archived message, or the removal of one.
+//! Its owner is the account or chat room whose archive it belongs to.
 //!
-//! A crash may leave files that are not needed any more, or two files with the same records. Both
-//! are harmless, because copies of a record are merged when they are read; [`ArchiveLog::open`]
-//! removes such files. If a file is damaged, its intact records are kept. [`ArchiveLog::take_loss`]
-//! reports that the others must be fetched from other nodes. A file that the disk could not read is
-//! never deleted: it is set aside, and read again after the next start.
+//! New records are appended to a file called a journal (`journal`). A full journal is rewritten as
+//! segments (`segment`), which are files sorted by owner and id. Each segment covers one time span.
+//! Segments of the same span are merged, and a segment is deleted when all its records have
+//! expired.
+//!
+//! Nodes compare their records by digests, which are checksums of ranges of records. The saved
+//! results of these comparisons are called marks, and are stored here too. An epoch is one run of
+//! the log, from opening to closing.
+//!
+//! A crash may leave obsolete files behind, or two files with the same records. Both are harmless,
+//! because reads merge duplicate records, and [`ArchiveLog::open`] removes such files. If a file is
+//! damaged, its intact records are kept, and [`ArchiveLog::take_loss`] reports that the lost
+//! records must be fetched from other nodes. A file that the disk could not read is set aside
+//! instead of deleted, and is read again after the next start.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::{self, File};
@@ -36,38 +42,42 @@ use crate::features::archive::log::state_file::{read_state_file, replace_state_f
 use crate::store::engine::StoreError;
 use crate::util::supervision::lock;
 
-/// A journal of this size, in bytes, is full: it is rewritten as segments. Meanwhile, the whole
-/// journal is in memory.
+/// Size at which a journal is full and is rewritten as segments, in bytes. The whole journal is
+/// held in memory during the rewrite.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
-/// How long, in microseconds, the memory with the content of a full journal is kept after the
-/// journal was rewritten, so that the next journal can use it. A busy node fills a journal in
-/// seconds, and virtual machines can take several times as long to provide new memory as to read
-/// the journal into it. Unmeasured default: if journals fill more slowly, the time for new memory
-/// hardly matters.
+/// How long the buffer for rewriting journals is kept after its last use, in microseconds.
+///
+/// Reusing the buffer helps a busy node, which fills a journal in seconds. On a virtual machine,
+/// allocating fresh memory can take several times as long as reading the journal into it. This is
+/// an unmeasured default: if journals fill more slowly than this, the allocation time hardly
+/// matters.
 const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 
-/// A journal with this many records is rewritten, because its index in memory has about 32 bytes
-/// for each.
+/// Number of records at which a journal is full and is rewritten. This limits the journal's
+/// in-memory index, which takes about 32 bytes per record.
 const JOURNAL_RECORDS_MAX: usize = 500_000;
 
-/// If there are more full journals than this, maintenance is too slow, and the indexes of the
-/// journals would fill the memory. Writers then pause before each batch, for [`CATCH_UP_PAUSE`]
-/// times the number of journals above this limit. Every [`JOURNAL_RECORDS_MAX`] records in journals
-/// count as one full journal.
+/// Number of full journals that may wait to be rewritten before writers are throttled. Without
+/// throttling, the indexes of these journals could fill the memory.
+///
+/// Above this limit, a writer pauses before each batch, for one [`CATCH_UP_PAUSE`] per excess
+/// journal. The number of full journals is computed as the number of records in all journals
+/// divided by [`JOURNAL_RECORDS_MAX`].
 const FULL_JOURNALS_MAX: usize = 5;
 
-/// Pause of a writer for each journal above [`FULL_JOURNALS_MAX`]. Unmeasured default: with batches
-/// of 8 MiB, one such pause for each batch allows 80 MiB a second.
+/// How long a writer pauses before a batch, for each full journal in excess of
+/// [`FULL_JOURNALS_MAX`]. This is an unmeasured default. With batches of 8 MiB, one such pause
+/// limits writes to 80 MiB a second.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum pause of a writer before a batch, however many journals are full. If writes took longer,
 /// the disk would count as failing.
 const CATCH_UP_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Each segment has the records of one span of time (`partition_micros`). Segments of the current
-/// span are merged when there are this many. With a smaller number, records are rewritten more
-/// often; with a larger one, reads must search more files.
+/// The segments of the current time span (see `partition_micros`) are merged when there are this
+/// many of them. A smaller number would rewrite records more often. A larger number would make
+/// reads search more files.
 const MERGED_SEGMENTS: usize = 16;
 
 /// Segments of a past span of time are merged when there are this many. The number is small,
@@ -78,25 +88,26 @@ const MERGED_OLD_SEGMENTS: usize = 4;
 /// the merged files have.
 const MERGED_BYTES_MAX: u64 = 4 << 30;
 
-/// Segments are divided into size classes, and only those of the same class are merged. Each class
-/// begins at about this many times the size of the class before.
+/// Approximate ratio between the segment sizes of two adjacent size classes. Segments are grouped
+/// into classes by size, and only segments of the same class are merged.
 const SIZE_RATIO: u64 = 8;
 
 /// Segments below this size, in bytes, are all in the same size class.
 const SIZE_MIN: u64 = 64 << 10;
 
-/// A segment is rewritten if more than this share of it is not needed any more.
+/// A segment is rewritten if more than this fraction of it consists of deleted records.
 const GARBAGE_SHARE_MAX: f64 = 0.5;
 
-/// Number of records that are read at a time to compute a digest from the records themselves.
+/// Number of records that are read at a time when a digest must be computed from individual
+/// records.
 const READ_RECORDS: usize = 256;
 
-/// Maximum number of runs of this node ([`Epoch`]) that the log remembers. If another node asks for
-/// changes since a position in an earlier run, it gets all archives to compare.
+/// Maximum number of [`Epoch`]s that the log remembers. If another node asks what has changed since
+/// a position in a forgotten epoch, all archives are reported as changed.
 const EPOCHS_MAX: usize = 1_024;
 
-/// Files are rewritten only if this much disk space stays free, in bytes. Unmeasured default:
-/// enough for the new records of some minutes.
+/// Disk space that must remain free when files are rewritten, in bytes. This is an unmeasured
+/// default, chosen to hold a few minutes of new records.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// The name of the file with the list of [`Epoch`]s.
@@ -105,21 +116,21 @@ const EPOCHS_FILE: &str = "epochs";
 /// The name of the file with the marks: the results of comparisons with other nodes.
 const MARKS_FILE: &str = "marks";
 
-/// The name of an empty file that exists while this node may lack records because a file was
-/// damaged. It is created before the damaged file is replaced. It is deleted when the disk has new
-/// marks (results of comparisons with other nodes) that take the loss into account.
+/// The name of an empty file whose presence means that this node may have lost records to file
+/// damage. It is created before the damaged file is replaced. It is deleted once marks that reflect
+/// the loss have been saved.
 const LOSS_FILE: &str = "loss";
 
-/// The ending that is added to a file's name if the disk could not read a part of the file.
+/// The extension that is appended to a file's name if the disk could not read all of the file.
 const UNREADABLE: &str = "unreadable";
 
-/// When a file with the ending [`UNREADABLE`] is read again, its records are stored in portions of
-/// about this size, in bytes.
+/// Approximate batch size, in bytes, for storing the records that are recovered from a file with
+/// the extension [`UNREADABLE`].
 const READ_AGAIN_BYTES: usize = 8 << 20;
 
-/// The size of the file that tests whether the disk accepts writes, in bytes. It is larger than a
-/// usual batch of records with new padding. Otherwise a nearly full disk would count as working,
-/// and fail again with the next batch.
+/// Size of the test file that is written to check whether the disk accepts writes, in bytes. It is
+/// larger than a typical write to the journal, including any padding added to the file. With a
+/// smaller file, a nearly full disk would pass the test and then fail again on the next write.
 const PROBE_BYTES: usize = 512 << 10;
 
 /// The log on the disk of this node.
@@ -134,8 +145,8 @@ pub struct ArchiveLog {
     epochs: Vec<Epoch>,
     writer: Mutex<JournalWriter>,
     files: RwLock<Arc<LogFiles>>,
-    /// Memory for the rewriting of journals. Locked while files are rewritten, so that only one
-    /// thread does this at a time.
+    /// The buffer for rewriting journals. Its lock is held during every rewrite of files, so that
+    /// only one thread rewrites at a time.
     maintenance: Mutex<JournalMemory>,
     has_loss: AtomicBool,
     marks: Mutex<MarksState>,
@@ -143,7 +154,8 @@ pub struct ArchiveLog {
     unreadable: Mutex<Vec<PathBuf>>,
 }
 
-/// Memory for the content of a journal that is rewritten: see [`JOURNAL_MEMORY_MICROS`].
+/// A reusable buffer that holds a journal's content during a rewrite. See
+/// [`JOURNAL_MEMORY_MICROS`].
 #[derive(Debug, Default)]
 struct JournalMemory {
     buffer: BytesMut,
@@ -151,12 +163,12 @@ struct JournalMemory {
     used_at: u64,
 }
 
-/// Decides which marks may be written to the disk. Marks are the results of comparisons with other
-/// nodes. Those from before a loss of records are refused: they would say that this node still has
-/// the lost records.
+/// Decides which marks may be saved. Marks made before a loss of records are refused, because they
+/// would claim that this node still has the lost records.
 #[derive(Debug, Default)]
 struct MarksState {
-    /// Marks (results of comparisons with other nodes) with a lower number are outdated.
+    /// The lowest sequence number that marks must have to be saved. Marks with a lower number are
+    /// outdated.
     first_number: u64,
     loss: LossState,
 }
@@ -165,24 +177,24 @@ struct MarksState {
 enum LossState {
     #[default]
     None,
-    /// Records were lost, or are about to be, and the replication does not know it yet. In this
-    /// state, its marks (results of comparisons with other nodes) are not written to the disk.
+    /// Records were lost or are about to be lost, and the replication has not been told yet. No
+    /// marks are saved in this state.
     Unreported,
-    /// The replication knows that records were lost. When its next marks (results of comparisons
-    /// with other nodes) have been written, [`LOSS_FILE`] is deleted.
+    /// The replication has been told that records were lost. [`LOSS_FILE`] is deleted the next time
+    /// marks are saved.
     Reported,
 }
 
-/// One run of the log, from its opening on: a random id, and the number of its first journal. Each
-/// [`StorePosition`] names the run to which it belongs.
+/// One run of the log, from opening to closing. It has a random id and the number of the first
+/// journal that it created. Each [`StorePosition`] contains the id of its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct Epoch {
     id: u64,
     first_journal: u64,
 }
 
-/// The files with records. If files are replaced during a read, the reader continues with its old
-/// list.
+/// A snapshot of the list of journals and segments. If files are replaced during a read, the reader
+/// continues with its snapshot.
 #[derive(Debug, Clone, Default)]
 struct LogFiles {
     /// New records go to the last journal.
@@ -199,7 +211,8 @@ pub struct Retention<'a> {
     pub kept: u64,
     /// Records from before this time, in microseconds since 1970, are deleted.
     pub expired_before: u64,
-    /// Returns the id from which on an owner's records are kept. Earlier ones were deleted.
+    /// Returns the smallest id that is kept in an owner's archive. Records with smaller ids were
+    /// deleted.
     pub first_kept: &'a dyn Fn(&str) -> RecordId,
 }
 
@@ -228,9 +241,9 @@ enum LogFile {
 }
 
 impl LogFile {
-    /// Reads the next records of an owner in ascending or descending order, beginning with the id
-    /// `from`: at most `limit` from a journal, or those in one part of a segment. An empty list
-    /// means that there are no more.
+    /// Reads the next batch of an owner's records in the given order, starting at the id `from`. A
+    /// journal returns at most `limit` records. A segment ignores `limit` and returns records from
+    /// one of its blocks. An empty list means that there are no more records.
     fn read(
         &self,
         owner: &str,
@@ -285,8 +298,8 @@ impl LogFiles {
         journals.chain(self.segments.iter().cloned().map(LogFile::Segment))
     }
 
-    /// Reads at most `limit` records of an owner in ascending or descending order, beginning with
-    /// the id `from`. `has_removals`: whether removals, which have no value, are returned as well.
+    /// Reads at most `limit` records of an owner in the given order, starting at the id `from`.
+    /// Removals are included only if `has_removals` is true.
     fn read(
         &self,
         owner: &str,
@@ -294,8 +307,8 @@ impl LogFiles {
         order: ReadOrder,
         (limit, has_removals): (usize, bool),
     ) -> io::Result<Vec<LogRecord>> {
-        // Files that may have further records, with the first id that they may have; the next one
-        // last. Most pages need only the newest files.
+        // The files that may contain further records, each with its first id in reading order. The
+        // file to read next is at the end of the list. Most pages need only the newest files.
         let mut unread: Vec<(RecordId, LogFile)> = self
             .iter()
             .filter_map(|file| {
@@ -459,8 +472,8 @@ impl ArchiveLog {
         })
     }
 
-    /// Returns at most `limit` records of an owner from the id `from` on, in ascending order. If
-    /// there are fewer, no more follow.
+    /// Returns at most `limit` records of an owner in ascending order, starting at the id `from`. A
+    /// shorter list means that there are no more records.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -474,8 +487,8 @@ impl ArchiveLog {
         read.map_err(|error| self.failed(&error))
     }
 
-    /// Returns at most `limit` records of an owner up to the id `to`, in descending order. If there
-    /// are fewer, no more follow.
+    /// Returns at most `limit` records of an owner in descending order, starting at the id `to`. A
+    /// shorter list means that there are no more records.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -489,8 +502,8 @@ impl ArchiveLog {
         read.map_err(|error| self.failed(&error))
     }
 
-    /// The size of an owner's records from the id `from` on, in bytes, without reading them. Copies
-    /// of a record count several times until they are merged.
+    /// Returns the size, in bytes, of an owner's records whose id is at least `from`. The records
+    /// themselves are not read. Duplicates of a record each count until they are merged.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -504,16 +517,17 @@ impl ArchiveLog {
         in_segments.map(|bytes| bytes + in_journals).map_err(|error| self.failed(&error))
     }
 
-    /// Whether records were lost, because a file was damaged. Returns `true` once for each loss,
-    /// and after a restart again if the loss may not have been handled. The caller must fetch the
-    /// records from other nodes, and call [`Self::accept_marks`]: until then, [`Self::save_marks`]
-    /// has no effect.
+    /// Returns `true` once for each loss of records caused by a damaged file. If the loss may not
+    /// have been handled before a restart, it is reported again.
+    ///
+    /// After `true`, the caller must fetch the records from other nodes and call
+    /// [`Self::accept_marks`]. Until that call, [`Self::save_marks`] has no effect.
     pub fn take_loss(&self) -> bool {
         self.has_loss.swap(false, Ordering::Relaxed)
     }
 
-    /// The marks (results of comparisons with other nodes) that were written last; `None`: there
-    /// are none, or they are damaged.
+    /// Reads the most recently saved marks. Returns `None` if there are none or their file is
+    /// damaged.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -521,8 +535,8 @@ impl ArchiveLog {
         read_state_file(&self.folder.join(MARKS_FILE)).map_err(|error| self.failed(&error))
     }
 
-    /// Writes marks, the results of comparisons with other nodes, to the disk. Does nothing if
-    /// marks with a greater `number` were written, or if these are from before a loss of records.
+    /// Saves marks to the disk. `number` is their sequence number. Does nothing if marks with a
+    /// higher number have been saved, or if `marks` were made before a loss of records.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -540,10 +554,11 @@ impl ArchiveLog {
         written.map_err(|error| self.failed(&error))
     }
 
-    /// Must be called when the caller has handled a loss of records that [`Self::take_loss`] has
-    /// reported. From then on, [`Self::save_marks`] accepts marks (results of comparisons with
-    /// other nodes) with this `number` or a greater one. Older marks would say that this node still
-    /// has the lost records.
+    /// Allows marks to be saved again after a loss of records. Must be called once the caller has
+    /// handled a loss that [`Self::take_loss`] reported.
+    ///
+    /// From then on, [`Self::save_marks`] accepts marks whose sequence number is at least `number`.
+    /// Older marks are still refused, because they would claim that this node has the lost records.
     pub fn accept_marks(&self, number: u64) {
         *lock(&self.marks) = MarksState { first_number: number, loss: LossState::Reported };
     }
@@ -583,9 +598,9 @@ impl ArchiveLog {
         }
     }
 
-    /// Does the next part of the work that keeps the log small and fast: deletes expired files,
-    /// rewrites a journal, or merges segments. Returns `false` if there is nothing to do. Reads and
-    /// writes go on meanwhile. Must be called regularly, in a thread of its own.
+    /// Performs one step of maintenance: deletes expired files, rewrites a journal, or merges
+    /// segments. Returns `false` if there is nothing to do. Reads and writes can continue
+    /// meanwhile. Must be called regularly, on a dedicated thread.
     ///
     /// # Errors
     /// [`StoreError`]; the records stay as they are.
@@ -598,8 +613,8 @@ impl ArchiveLog {
         has_worked.map_err(|error| self.failed(&error))
     }
 
-    /// Rewrites the segments of which more than half is not needed any more. Reads the index of
-    /// every segment, so it should be called only every hour or so.
+    /// Frees disk space by rewriting each segment that is more than half deleted records. This
+    /// reads the index of every segment, so it should be called only about once an hour.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -637,8 +652,9 @@ impl ArchiveLog {
         Ok(())
     }
 
-    /// Tries again to read a file that the disk could not read in an earlier run, and stores its
-    /// records once more. `false`: there is no such file that this run has not tried yet.
+    /// Retries one file that the disk could not read in an earlier run. If the file is readable
+    /// now, its records are appended to the log. Each file is retried once per run. Returns `false`
+    /// if no file is left to retry.
     fn read_again(&self) -> io::Result<bool> {
         let Some(path) = lock(&self.unreadable).pop() else { return Ok(false) };
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -730,17 +746,17 @@ impl ArchiveLog {
         }
     }
 
-    /// Whether the disk has enough space for new files of this size beside the files that they
-    /// replace. Rewriting must not fill the disk, because new records could not be stored then.
+    /// Whether the disk has room to write `bytes` of new files while the old files still exist. A
+    /// rewrite must not fill the disk, because new records could then not be stored.
     fn has_space_for(&self, bytes: u64) -> io::Result<bool> {
         let disk = rustix::fs::statvfs(&self.folder)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         Ok(free >= bytes.saturating_add(FREE_BYTES_MIN))
     }
 
-    /// Replaces a journal, or segments of one span of time, by new segments with those records that
-    /// are still kept. `journal`: the journal, and its content as [`JournalFile::read_content`] has
-    /// returned it.
+    /// Rewrites either one journal or some segments of the same time span. The new segments replace
+    /// these files and contain only the records that `retention` keeps. `journal` is the journal
+    /// together with the result of [`JournalFile::read_content`].
     fn rewrite(
         &self,
         retention: &Retention<'_>,
@@ -757,7 +773,8 @@ impl ArchiveLog {
         let journal_stream = journal
             .map(|(journal, content)| RecordStream::of_journal(Arc::clone(journal), content));
         let segment_streams = segments.iter().cloned().map(RecordStream::of_segment);
-        // merged segments are of the same span, which may be another one than that of new segments
+        // a merge keeps the time span of its inputs, which may differ from the span that new
+        // segments would get
         let same_partition = segments.first().map(|segment| segment.name.partition);
         let span = partition_micros(retention.kept);
         let horizon = RecordId::first_at(retention.expired_before);
@@ -801,8 +818,9 @@ impl ArchiveLog {
         replaced
     }
 
-    /// Replaces files by new segments, which are on the disk already, and deletes the replaced
-    /// files. Reads that have begun continue with the deleted files.
+    /// Replaces `journals` and `segments` with `new_segments` in the list of files, and deletes the
+    /// old files. The new segments must already be on the disk. Reads in progress continue to use
+    /// the deleted files.
     fn replace(
         &self,
         journals: &[Arc<JournalFile>],
@@ -881,9 +899,10 @@ impl ArchiveLog {
         position.journal < next
     }
 
-    /// Returns digests of an owner's records in `range`, in the order of the ids. Each digest
-    /// covers one record of a journal, or one part of a segment. If several of these overlap, one
-    /// digest covers them all.
+    /// Returns the digests of non-overlapping ranges of an owner's records in `range`, sorted by
+    /// id. Normally there is one digest for each record in a journal, and one for each block of
+    /// records in a segment. Records and blocks whose ids overlap are combined into a single
+    /// digest.
     fn disjoint_digests(
         &self,
         owner: &str,
@@ -1002,8 +1021,8 @@ impl RecordStore for ArchiveLog {
     }
 }
 
-/// Computes the digest of a range from the records themselves. A record of which several files have
-/// copies counts once.
+/// Computes the digest of a range by reading its records. A record that is in several files counts
+/// once.
 fn exact_digest(files: &LogFiles, owner: &str, range: RangeInclusive<RecordId>) -> io::Result<u64> {
     let (mut digest, mut from) = (0_u64, *range.start());
     loop {
@@ -1025,11 +1044,12 @@ fn partition_micros(kept: u64) -> u64 {
     (kept / 8).max(3_600_000_000)
 }
 
-/// Returns the start of the time span whose segments get a record, in microseconds since 1970.
-/// `micros`: the time of the record, which is usually in this span. Two kinds of records get
-/// another span, because they could otherwise lead to any number of files. Records from the future,
-/// which only a wrong clock makes, get the last possible span. Imported records that have expired
-/// get the oldest span that is still kept.
+/// Chooses the time span in which a record with the time `micros` is stored, and returns the start
+/// of that span. Both times are in microseconds since 1970.
+///
+/// Normally this is the span that contains `micros`. Two exceptions keep the number of files
+/// bounded. Records from the future, which only a wrong clock produces, go to the last possible
+/// span. Imported records that have already expired go to the oldest span that is still kept.
 fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     let span = partition_micros(retention.kept);
     let start_of = |time: u64| time / span * span;
@@ -1039,14 +1059,17 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     }
 }
 
-/// Chooses segments to merge: several of one span of time and of about the same size. `None`: there
-/// are not enough such segments. No other segment of this span may be between the chosen ones in
-/// the order of journals: it would later be taken for a part of the merged segment and deleted
-/// (`SegmentName::is_part_of`).
+/// Chooses segments to merge. They cover the same time span and have about the same size. Returns
+/// `None` if there are not enough such segments.
+///
+/// The chosen segments must be adjacent when the segments of their span are sorted by journal
+/// number. A segment that was skipped would later be mistaken for an input of the merge and be
+/// deleted (see `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
     sorted.sort_unstable_by_key(|segment| segment.name);
-    // `None`: too large to be merged; four of the others make no segment that is too large
+    // `None` if the segment is too large to be merged; any four smaller ones stay within the size
+    // limit
     let size_class = |segment: &Arc<SegmentFile>| {
         let is_small = segment.bytes <= MERGED_BYTES_MAX / 4;
         is_small.then(|| (segment.bytes / SIZE_MIN + 1).ilog(SIZE_RATIO))
@@ -1081,11 +1104,14 @@ fn bytes_of(segments: &[Arc<SegmentFile>]) -> u64 {
     segments.iter().map(|segment| segment.bytes).sum()
 }
 
-/// Deletes files whose records are all in other files as well. A crash can leave such files behind.
-/// `journals`: the number and the salt (a random number in the file name) of each journal; deleted
-/// journals are removed from this list. Returns the remaining segments. Relies on two rules:
-/// journals are rewritten in their order, and a journal is deleted before its segments are merged
-/// with others.
+/// Deletes redundant files, whose records are all in other files too. A crash can leave such files
+/// behind. Returns the remaining segments.
+///
+/// `journals` lists each journal by the two values in its file name: its number and a random salt.
+/// Deleted journals are removed from this list.
+///
+/// This function relies on two rules. Journals are rewritten in the order of their numbers, and a
+/// journal is deleted before its segments are merged with others.
 fn remove_superseded(
     folder: &Path,
     journals: &mut Vec<(u64, u32)>,
@@ -1123,8 +1149,9 @@ fn create_loss_file(folder: &Path) -> io::Result<()> {
     sync_folder(folder)
 }
 
-/// Deletes a file whose readable records are in other files. If the disk could not read a part of
-/// it, renames the file instead, and this node tries to read it again after its next start.
+/// Deletes a file after its readable records have been copied to other files. If the disk could not
+/// read all of the file, the file is renamed instead, so that this node can retry it after the next
+/// start.
 fn remove_replaced(path: &Path, damage: Damage) -> io::Result<()> {
     if damage < Damage::Unreadable {
         return fs::remove_file(path);
@@ -1153,11 +1180,12 @@ fn create_journal(folder: &Path, number: u64) -> io::Result<Arc<JournalFile>> {
     Ok(Arc::new(journal))
 }
 
-/// Adds an [`Epoch`] for this start of the log, and returns all epochs. `last_journal`: the
-/// greatest number of a journal so far; 0: there was none. If the file with the earlier epochs is
-/// damaged, only the new epoch is returned. If the disk is full, the log is opened without storing
-/// the new epoch, so that records can be read. After the next start, other nodes then compare all
-/// archives.
+/// Adds an [`Epoch`] for this run of the log to the epochs file, and returns all epochs.
+/// `last_journal` is the highest journal number so far, or 0 if there was no journal.
+///
+/// If the epochs file is damaged, only the new epoch is returned. If the disk is full, the new
+/// epoch is not saved, but the function succeeds so that the log can still be read. The unsaved
+/// epoch is forgotten at the next start, and other nodes then compare all archives.
 fn begin_epoch(folder: &Path, last_journal: u64) -> io::Result<Vec<Epoch>> {
     let path = folder.join(EPOCHS_FILE);
     let stored = read_state_file(&path)?.unwrap_or_default();

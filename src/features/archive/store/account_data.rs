@@ -1,4 +1,8 @@
-//! Messages of accounts that move to another server, or come from one (XEP-0227).
+//! Export and import of archived messages, for accounts that move between servers (XEP-0227).
+//!
+//! Messages are stored in the archive log, or as rows of the durable table `Archive`, a database
+//! table that every node has a full copy of. A message's position is the timestamp that orders it
+//! in its archive.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -42,10 +46,14 @@ impl ArchiveStore {
     }
 
     /// Stores imported messages in the log: see `MessageArchive::store_imported`. Returns the rows
-    /// that the caller must write to the durable tables. Among them are messages that the log would
-    /// hide: those from before a chat room of this name was closed, and all messages of an account
-    /// that was removed and created again. A repeated import has no further effect in the log, and
-    /// does not restore messages that were deleted there.
+    /// that were not stored, which the caller must write to the durable tables.
+    ///
+    /// A message is also returned if the log would hide it. That applies to messages from before a
+    /// chat room of this name was closed, and to all messages of an account that was removed and
+    /// created again.
+    ///
+    /// Repeating an import does not change the log, and does not restore messages that were deleted
+    /// from it.
     ///
     /// # Errors
     /// [`ChangeError`]; some of the messages may be stored.
@@ -94,9 +102,10 @@ impl ArchiveStore {
         Ok(others)
     }
 
-    /// Converts an exported message to a row: see `MessageArchive::import_message`. `last`: the
-    /// position of the previously converted message. If the new message is not later, it gets the
-    /// microsecond after `last`, so that messages keep their order.
+    /// Converts an exported message to a row: see `MessageArchive::import_message`. `last` is the
+    /// position of the previously converted message, and is updated. If this message's time is not
+    /// after `last`, its position becomes one microsecond after `last`, so that messages keep their
+    /// order.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.
@@ -144,8 +153,9 @@ impl ArchiveStore {
     }
 }
 
-/// The message as an XEP-0313 result; `None`: the stored message cannot be read. A message in the
-/// archive of a room also has the real address of its sender, in an element of XEP-0045.
+/// Converts an archived message to an XEP-0313 `<result/>` element. For a room's archive, the
+/// sender's real address is added as an XEP-0045 `<item/>`. Returns `None` if the stored message
+/// cannot be parsed.
 fn result_element(owner: &BareJid, entry: &ArchiveEntry) -> Option<Element> {
     let ArchiveEntry { id, record } = entry;
     let mut message = Element::parse(&record.message, CLIENT).ok()?;

@@ -1,5 +1,7 @@
-//! Reads the messages in the log for backups, and counts old ones for purges. If there are more
-//! than three nodes, none of them has all archives, so each home node is asked for its own.
+//! Reads the messages in the archive log for backups, and counts old messages for purges. An
+//! archive's owner is an account or a chat room, and its home node is the node that makes all
+//! changes to it. With more than three nodes, no single node has all archives, so each home node is
+//! asked for its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,23 +20,24 @@ use crate::store::row_owners::AccountIncarnation;
 use crate::store::{Table, key_of};
 use crate::util::supervision::spawn;
 
-/// Maximum number of pages that wait to be written to a backup. If there are more, no further ones
-/// are requested.
+/// Maximum number of pages of messages that wait to be written to a backup. While the queue is
+/// full, no further pages are requested.
 const WAITING_PAGES_MAX: usize = 2;
 
-/// The owner of an archive, and what decides which of its messages are in a backup.
+/// The owner of an archive, with the data needed to decide which of its messages belong in a
+/// backup.
 struct BackupOwner {
     name: Arc<str>,
-    /// Distinguishes the account from former ones of the same name. `None`: the owner is a room,
-    /// the account was removed, or an older version has created it.
+    /// Distinguishes the account from former accounts of the same name. It is `None` for a room,
+    /// for a removed account, and for an account created by an older server version.
     account: Option<AccountIncarnation>,
     /// Messages before this id were deleted, or belonged to a removed account.
     first_kept: RecordId,
 }
 
 impl ArchiveStore {
-    /// Reads all messages in the log for a backup. They become rows of the durable table, which
-    /// every version can restore.
+    /// Reads all messages in the log for a backup. They are converted to rows of the database table
+    /// `Archive`, a format that every server version can restore.
     pub fn backup_rows(self: Arc<Self>) -> FurtherBackupRows {
         let (pages, further_rows) = mpsc::channel(WAITING_PAGES_MAX);
         spawn(async move {
@@ -106,7 +109,7 @@ impl ArchiveStore {
             let request = CountRequest { share, first: from.into(), before };
             let counts = log.count_old(node, request).await?;
             owners.extend(counts.owners);
-            // the result ends where the first of the nodes has more
+            // the page ends at the earliest name at which any node has more to report
             next = match (next, counts.next) {
                 (Some(next), Some(other)) => Some(next.min(other)),
                 (next, other) => next.or(other),
@@ -127,9 +130,9 @@ impl BackupOwner {
         id >= self.first_kept && message.belongs_to(self.account, id)
     }
 
-    /// The time of a row in the backup, in milliseconds since 1970. It is always after the creation
-    /// of the account, even if the clocks of nodes differ: otherwise the row would count as one of
-    /// a former account of this name.
+    /// Returns the timestamp for a message's row in the backup, in milliseconds since 1970. The
+    /// timestamp is always after the account's creation, even if the nodes' clocks differ.
+    /// Otherwise the row would be attributed to a former account of the same name.
     fn row_time(&self, archived_millis: u64) -> u64 {
         let created = self.account.map_or(0, |account| account.created_millis() + 1);
         archived_millis.max(created)

@@ -1,11 +1,15 @@
-//! Deletion marks. A file of the log is deleted only when all its messages have expired. To delete
-//! old messages of an archive earlier, a mark says from which id on its messages are kept. It hides
-//! earlier messages at once, and their disk space is freed later. A mark is written when an archive
-//! has too many messages, an operator deletes old ones, or a chat room is closed. Messages in the
-//! durable table need no mark: their rows are removed.
+//! Deletion marks, which delete the old messages of one archive before they expire. They are needed
+//! because a file of the archive log is deleted only when all its messages have expired. A mark
+//! holds the id of the first message to keep. It hides earlier messages at once, and their disk
+//! space is freed later.
 //!
-//! A mark is a row of the durable table `Archive`, which all nodes have. Its id is in the key, so
-//! that two sides of a network split cannot overwrite each other's marks: the greatest id counts.
+//! A mark is written when an archive has too many messages, when an operator deletes old messages,
+//! or when a chat room is closed. Messages that are stored in the durable table instead of the log
+//! need no mark, because their rows are simply removed.
+//!
+//! A mark is a row of the durable table `Archive`, which all nodes have. The row's key contains the
+//! archive's owner (an account or a room) and the id. The two sides of a network split therefore
+//! cannot overwrite each other's marks, and the mark with the greatest id applies.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -20,9 +24,9 @@ use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 
-/// In the key of a mark, this prefix stands between the owner and the id. It is greater than any
-/// message's position, so marks follow all messages of their owner. Versions without the log ignore
-/// such keys.
+/// The bytes between the owner and the id in a mark's key. A message's key has a timestamp in this
+/// place, which is always smaller, so marks sort after all messages of their owner. Server versions
+/// without the log ignore such keys.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
 /// Number of rows that are read at a time to find the latest mark. Usually the first row is the
@@ -35,8 +39,8 @@ pub(super) struct DeletionMarks {
     durable: Arc<DurableTables>,
     /// How long messages are kept, in microseconds.
     kept: u64,
-    /// The marks by owner: all those that the last search of the table has found, and later ones
-    /// that this node has written.
+    /// In-memory copy of the marks, by owner. It contains the marks found by the last scan of the
+    /// table, and those that this node has written since.
     known: RwLock<HashMap<Box<str>, RecordId>>,
 }
 
@@ -46,16 +50,19 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
     key_of(owner, &[MARK_PREFIX, micros, random].concat())
 }
 
-/// The value of a mark. Older versions do not know marks, and take a mark for the newest message of
-/// the archive, so it is encoded like a message. These versions remove messages whose numbers are
-/// much smaller than that of the newest one: the mark has the number 0, so they remove none.
-/// `is_room_closed`: whether the messages are deleted because their chat room was closed.
+/// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
+/// because their chat room was closed.
+///
+/// The value is encoded like a message, because older server versions mistake a mark for the newest
+/// message of the archive. Those versions remove messages whose sequence number is far below that
+/// of the newest message. A mark has the sequence number 0, so they remove nothing.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
 }
 
-/// The id in a mark, given the part of its key that follows the owner. `None`: the row is no mark.
+/// Extracts the id from a mark's key. `key` is the part of the row key after the owner. Returns
+/// `None` if the row is not a mark.
 pub(super) fn parse_mark(key: &[u8]) -> Option<RecordId> {
     key.strip_prefix(&MARK_PREFIX).and_then(ArchiveId::of_key).map(record_id)
 }
@@ -65,9 +72,9 @@ impl DeletionMarks {
         Self { durable, kept, known: RwLock::default() }
     }
 
-    /// The id from which on messages of this archive are kept in the log. If its account was
-    /// removed, and there is no new one of this name, messages from before the removal are not kept
-    /// either.
+    /// Returns the smallest id that is kept in the log for this archive. Normally this is the id in
+    /// the archive's mark. If the account was removed and has not been created again, messages from
+    /// before the removal are excluded as well.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -77,7 +84,7 @@ impl DeletionMarks {
         Ok(self.find(owner)?.max(RecordId::first_at(removed)))
     }
 
-    /// The id in the mark of this archive; [`RecordId::MIN`]: there is no mark.
+    /// Returns the id in this archive's mark, or [`RecordId::MIN`] if there is no mark.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -85,8 +92,8 @@ impl DeletionMarks {
         Ok(self.latest(owner)?.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// The id in the mark of this archive if it was written when a chat room was closed; otherwise
-    /// [`RecordId::MIN`].
+    /// If the archive's mark was written because its chat room was closed, returns the id in the
+    /// mark. Otherwise returns [`RecordId::MIN`].
     ///
     /// # Errors
     /// [`StoreError`].
@@ -95,7 +102,7 @@ impl DeletionMarks {
         Ok(mark.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// The latest mark of this archive: its id and its value; `None`: there is no mark.
+    /// Returns the id and the value of this archive's latest mark, or `None` if there is no mark.
     fn latest(&self, owner: &str) -> Result<Option<(RecordId, Bytes)>, StoreError> {
         let mut before: Option<Vec<u8>> = None;
         loop {
@@ -114,9 +121,9 @@ impl DeletionMarks {
         }
     }
 
-    /// Deletes the messages of an archive that come before an id. Must be called at the archive's
-    /// home node (the node that makes all changes of the archive). `is_room_closed`: see
-    /// [`mark_value`].
+    /// Deletes the messages before the id `first_kept` by writing a mark. Must be called on the
+    /// archive's home node, the node that makes all changes to the archive. `is_room_closed` is
+    /// stored in the mark: see [`mark_value`].
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -192,9 +199,9 @@ impl RetentionPolicy for DeletionMarks {
         if known == RecordId::MIN {
             return known;
         }
-        // The account may have been created again since, with old messages that were imported. The
-        // time of its removal does not count: the removals of its messages must stay as long as
-        // these.
+        // The account may have been created again since then, and old messages may have been
+        // imported, so the mark is read again. The time of the account's removal is ignored,
+        // because the records that remove its messages must stay as long as those messages do.
         known.min(self.find(owner).unwrap_or(RecordId::MIN))
     }
 }

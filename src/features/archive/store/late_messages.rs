@@ -1,15 +1,20 @@
-//! Moves late messages to the end of their archive. A message is late if it comes from another node
-//! and its position is before messages that clients may have received already. An account's home
-//! node is the node that makes all changes of the account. Messages are late after a network split,
-//! or if two nodes were home node for a moment. Clients that ask only for newer messages would
-//! never get late ones, so these get new ids at the end of the archive. A client that refers to an
-//! old id gets an error and starts again (XEP-0313 §4.3).
+//! Moves late messages to the end of their archive, and removes duplicates.
 //!
-//! Both home nodes may have archived the same message, if the first one was lost before it could
-//! acknowledge the message. Then only the copy with the greatest id stays, whether any of them is
-//! late or not. All nodes follow this rule, so no node removes the copy that another one keeps. A
-//! client that has read a part of the archive either has the message already, or finds it after
-//! this part.
+//! An account's home node makes all changes to its archive, and gives each message a position,
+//! which is a timestamp. A network split or a membership change can leave an account with two home
+//! nodes for a while. A message is late if it arrives from another node with a position before
+//! messages that clients may already have received. Clients that ask only for newer messages would
+//! never get it, so it gets a new id at the end of the archive. A client that refers to the old id
+//! gets an error and starts again (XEP-0313 §4.3).
+//!
+//! Two home nodes may also archive the same message, if the first was lost before it could
+//! acknowledge the message. Only the copy with the greatest id is then kept, whether or not any
+//! copy is late. All nodes follow this rule, so no node removes the copy that another node keeps. A
+//! client that has read the archive up to some point either has the message already or finds it
+//! after that point.
+//!
+//! Messages are stored in the archive log or in the durable table, a database table that every node
+//! has a full copy of.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -47,23 +52,24 @@ const REMOVED_MAX: usize = 256;
 /// Number of messages that are read at once.
 const READ_ROWS: usize = 256;
 
-/// Maximum number of late messages that wait to be put in order. If there are more, the further
-/// ones stay where they are. Two million take some 100 MB (not measured).
+/// Maximum number of late messages that wait to be moved. Late messages beyond this limit stay
+/// where they are. Two million entries take about 100 MB (not measured).
 const WAITING_MAX: usize = 2_000_000;
 
-/// The messages of one archive that are late, or of which another copy exists.
+/// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// A time in microseconds since 1970: this node cannot tell whether earlier messages are late.
-    /// By this time, `ArchiveStore::is_ordering_node` decides which node moves the late messages.
-    /// The least value that `Tail::followed_since` had when one of the messages arrived.
+    /// The time since which this node has been able to detect late messages in this archive, in
+    /// microseconds since 1970. It is the smallest value of `Tail::followed_since` seen when these
+    /// messages arrived. `ArchiveStore::is_ordering_node` uses it to decide which node moves the
+    /// late messages.
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
-    /// Messages that are not late, but of which this node has archived another copy.
+    /// Messages that are not late, but are duplicates of messages that this node has archived.
     copies: BTreeSet<ArchiveId>,
 }
 
-/// Late messages and copies that wait to be put in order.
+/// The queue of late messages that wait to be moved, and of duplicates that wait to be removed.
 #[derive(Debug, Default)]
 pub(super) struct LateMessages {
     waiting: Mutex<WaitingIds>,
@@ -119,8 +125,8 @@ impl LateMessages {
 }
 
 impl OrderPlan {
-    /// Plans the changes for one message. `copies`: the ids of all its copies in the archive.
-    /// `late`: the ids of late messages, which clients may have missed.
+    /// Plans the changes for one message. `copies` holds the ids of all its copies in the archive.
+    /// `late` holds the ids of the archive's late messages, which clients may have missed.
     fn add(&mut self, copies: &BTreeSet<ArchiveId>, late: &BTreeSet<ArchiveId>) {
         let Some(last) = copies.last() else { return };
         self.superfluous.extend(copies.iter().filter(|id| *id != last));
@@ -162,9 +168,9 @@ impl ArchiveStore {
         }
     }
 
-    /// If a message that another node has archived is late, or is a copy of one that this node has
-    /// archived, queues it for [`Self::order_late_messages`]. Usually this node has not recently
-    /// been the home node of the account, and nothing needs to be done.
+    /// Checks a message that another node has archived. If it is late, or duplicates a message that
+    /// this node has archived, it is queued for [`Self::order_late_messages`]. Usually there is
+    /// nothing to do, because this node has not recently been the account's home node.
     fn note_replicated(&self, owner: &str, id: ArchiveId) {
         let Some(tail) = self.tails.get(owner).map(|tail| Arc::clone(&tail)) else { return };
         let mut tail = lock(&tail);
@@ -273,8 +279,9 @@ impl ArchiveStore {
         Ok(message.is_some_and(|message| message.is_imported))
     }
 
-    /// Archives messages again, as new ones, and removes them from their old positions when the new
-    /// copies are on disks. Messages for which the queue has no room stay where they are.
+    /// Moves messages to the end of the archive. Each message is archived again with a new id, and
+    /// the old copy is removed once the new copy is on disk. If the write queue has no room for a
+    /// message, that message stays where it is.
     async fn move_to_end(
         self: &Arc<Self>,
         owner: &BareJid,
@@ -300,7 +307,8 @@ impl ArchiveStore {
         self.remove_messages(owner, moved).await
     }
 
-    /// Queues a late message to be written at the end of an archive. `false`: the queue is full.
+    /// Queues a late message to be written at the end of an archive. Returns `false` if the queue
+    /// is full.
     fn archive_at_end(&self, owner: &BareJid, dedup_id: DedupId, record: ArchiveRecord) -> bool {
         let members = self.durable.cluster().members();
         let is_home = members.home_node(owner.as_str().as_bytes()) == members.me();
@@ -339,8 +347,8 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Returns the changes that remove the messages `ids` of an archive: those of the durable
-    /// table, and those of the log.
+    /// Builds the changes that remove the messages `ids` from an archive. Returns the changes for
+    /// the durable table and the removal records for the log.
     pub(super) fn removals(
         &self,
         owner: &BareJid,
@@ -363,9 +371,10 @@ impl ArchiveStore {
         Ok((rows, records))
     }
 
-    /// Whether this node must move the late messages of an account. Normally the account's home
-    /// node moves them. But a home node that was started after `followed_since` (see `Tail`) cannot
-    /// tell which messages are late. In this case, the previous home node moves them.
+    /// Whether this node is responsible for moving an account's late messages. Normally the
+    /// account's home node is responsible. `followed_since` is the time since which this node has
+    /// been able to detect late messages in the archive. If the home node was started after that
+    /// time, it cannot tell which messages are late, so the previous home node moves them.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

@@ -1,16 +1,18 @@
-//! The archives of accounts and rooms. New messages go to the log, which is replicated between
-//! nodes; the durable table `Archive` has older and restored ones. The home node of an account, the
-//! one node that makes its changes, gives each message a position: a time in microseconds since
-//! 1970.
+//! The message archives of accounts and rooms. The account or room is called the archive's owner.
 //!
-//! The position is later than those of all earlier messages in the archive. An id consists of the
-//! position and the message's deduplication id. `features::archive::routing` sends messages to the
-//! home node. An account that is created again after its removal has another incarnation, by which
-//! the old messages are told apart from its own.
+//! New messages go to the log (`log`), which keeps each archive on three nodes. They go to the
+//! durable table `Archive` instead if the log fails, or while the cluster has a node with an older
+//! server version. Every node has a full copy of that table, which also holds older and restored
+//! messages. Readers merge the messages from both places.
 //!
-//! The log (`log`) keeps each archive on three nodes. New messages go to the durable table instead
-//! as long as a node of an older version is a member, or if the log fails. Readers merge the
-//! messages of both.
+//! Each account has one home node, which makes all changes to it. `features::archive::routing`
+//! sends messages to that node. The home node gives each message a position: a time in microseconds
+//! since 1970 that is later than all earlier positions in the archive. A message's id consists of
+//! its position and its deduplication id, which stays the same if the message is resent. The tail
+//! of an archive (`Tail`) is the in-memory state needed to append to it.
+//!
+//! An account that is removed and created again gets a new incarnation, which distinguishes its
+//! messages from those of the former account.
 
 mod account_data;
 mod backup;
@@ -64,34 +66,33 @@ use crate::util::supervision::{lock, spawn_critical};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// Number of archives whose [`Tail`] (the state of the archive's end) is kept in memory. If there
-/// are more, the tails that were not used recently are removed from memory. This number of them
-/// takes about 20 MB (not measured).
+/// Number of archives whose [`Tail`] is cached in memory. When the cache reaches this size, tails
+/// that were not used recently are evicted. This many tails take about 20 MB (not measured).
 const TAILS_MAX: usize = 100_000;
 
-/// A message that is at most this old, in microseconds, may still wait to be written to a disk.
-/// Therefore the [`Tail`] of its archive stays in memory.
+/// Age up to which a message counts as recent, in microseconds. A recent message may not have been
+/// written to disk yet, so the [`Tail`] of its archive is not evicted from memory.
 const RECENT_MICROS: u64 = 600_000_000;
 
-/// Maximum length of [`Tail::own_ids`], the ids of the messages that this node has recently added
-/// to an archive. While a message waits to be written to disks, its id is only in this list.
-/// Therefore the limit is greater than the usual number of waiting messages of one archive. If the
-/// list is full, [`ArchiveStore::recent_ids`] waits for the disks.
+/// Maximum length of [`Tail::own_ids`], the list of ids that this node has recently assigned in an
+/// archive. Until a message is on disk, its id can be found only in this list. The limit is
+/// therefore higher than the usual number of unwritten messages of one archive. If the list is
+/// full, [`ArchiveStore::recent_ids`] waits for pending writes to finish.
 const OWN_IDS_MAX: usize = 1_024;
 
-/// Size limit of the cache of [`OwnerSettings`]: the number of accounts and rooms plus the number
-/// of their settings, so 50,000 accounts and rooms fit. They take some MB (not measured).
+/// Capacity of the cache of [`OwnerSettings`]. Each account or room counts twice, once for its key
+/// and once for its settings, so 50,000 of them fit. They take a few MB (not measured).
 const CACHED_SETTINGS_MAX: usize = 100_000;
 
-/// The maximum size of an archive, in bytes, is `archive.messages_max` times this number. If an
-/// archive is larger, its oldest messages are removed, so a few thousand very large messages cannot
-/// fill the disks. Unmeasured default: some ten times the size of an encrypted message for several
-/// devices.
+/// Average size allowed per archived message, in bytes. An archive's size limit is this number
+/// times `archive.messages_max`. If an archive exceeds the limit, its oldest messages are removed,
+/// so that a few thousand very large messages cannot fill the disks. This is an unmeasured default,
+/// about ten times the size of a message encrypted for several devices.
 const MESSAGE_BYTES: usize = 16 << 10;
 
-/// How long a query waits until disks have the latest messages of the archive. While it waits, so
-/// do all later requests of the account. Unmeasured default: a disk counts as failing if it takes
-/// half of this time for a write.
+/// Maximum time that a query waits for the archive's latest messages to be written to disk. All
+/// later requests of the account wait behind the query. This is an unmeasured default, twice the
+/// time after which a slow write marks a disk as failing.
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Name of the folder in the data directory that contains the files of the log.
@@ -102,16 +103,16 @@ const LOG_FOLDER: &str = "archives";
 pub struct ArchiveStore {
     config: Config,
     durable: Arc<DurableTables>,
-    /// The log; `None`: archives are turned off, or the log could not be opened.
+    /// The log. `None` if archives are turned off or the log could not be opened.
     log: Option<Arc<ReplicatedLog>>,
-    /// Why the log could not be opened; `None`: it is open, or archives are turned off.
+    /// The error from opening the log. `None` if the log is open or archives are turned off.
     log_error: Option<StoreError>,
-    /// Whether the log has files on this node although it is not open. They may contain messages of
-    /// a chat room that is closed in the meantime. Therefore a deletion mark is written, which
-    /// hides these messages when the log is open again.
+    /// Whether the log is not open but its files exist on this node. If so, closing a chat room
+    /// must still record that the room's messages are deleted (see `deletions`). Otherwise any of
+    /// its messages in these files would reappear when the log is opened again.
     has_closed_log: bool,
-    /// The channel with the log records that other nodes send; `None`: there is no log, or
-    /// [`Self::start_tasks`] has taken the channel.
+    /// The channel that reports log records received from other nodes. `None` if there is no log,
+    /// or after [`Self::start_tasks`] has taken the channel.
     received: Mutex<Option<mpsc::Receiver<ReceivedRecords>>>,
     deletions: Arc<DeletionMarks>,
     late_messages: LateMessages,
@@ -121,7 +122,7 @@ pub struct ArchiveStore {
     contacts: Arc<ContactStore>,
     offline: Arc<OfflineStore>,
     tails: DashMap<Box<str>, Arc<Mutex<Tail>>>,
-    /// Number of entries in `tails` at which those that were not used recently are removed.
+    /// When `tails` has this many entries, the entries that were not used recently are removed.
     tails_max: AtomicUsize,
     write_queue: ArchiveWriteQueue,
     /// Accounts and rooms whose archives exceed `archive.messages_max` by more than a tenth, or may
@@ -129,18 +130,18 @@ pub struct ArchiveStore {
     oversized: DashSet<Box<str>>,
 }
 
-/// What is needed to archive a message of an account or a room.
+/// The data about an account or a room that is needed to archive its messages.
 #[derive(Debug, Clone)]
 struct OwnerSettings {
-    /// The archiving preferences; `None`: the owner has chosen none.
+    /// The archiving preferences, or `None` if the owner has not set any.
     preferences: Option<ArchivePreferences>,
-    /// Distinguishes the account from former ones of the same name. `Ok(None)`: the owner is a
-    /// room, the account was removed, or an older version has created it.
+    /// Distinguishes the account from former accounts of the same name. It is `Ok(None)` for a
+    /// room, for a removed account, and for an account created by an older server version.
     incarnation: Result<Option<AccountIncarnation>, StoreError>,
 }
 
-/// State of the end of an archive, behind a lock. Messages are archived in the order in which tasks
-/// get this lock.
+/// The in-memory state needed to append to an archive. It is protected by a lock, and messages are
+/// archived in the order in which tasks acquire that lock.
 #[derive(Debug, Default)]
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
@@ -148,9 +149,9 @@ pub struct Tail {
     /// The latest position that a home node has assigned to a new message. Clients may have
     /// received the message at this position.
     last_assigned: u64,
-    /// Ids of recent messages whose position this node has assigned. Another node may write such a
-    /// message to disk for this node, and send it back. By the id, this node recognises the message
-    /// as its own.
+    /// The ids that this node has recently assigned in this archive. Another node may write one of
+    /// these messages to disk on this node's behalf and then replicate it back. The list lets this
+    /// node recognise such a message as its own.
     own_ids: VecDeque<ArchiveId>,
     /// The sequence number of the latest message in the archive. Messages of accounts get their
     /// numbers when they are written.
@@ -161,30 +162,33 @@ pub struct Tail {
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// How many messages, of all archives, the process had queued when it last queued one of this
-    /// archive. As soon as that many are on disks, no message of this archive waits. 0: no message
-    /// of this archive was queued.
+    /// The sequence number of this archive's latest message in the write queue, which all archives
+    /// share. Once the queue has written that many messages, this archive has no unwritten
+    /// messages. It is 0 if no message of this archive has been queued.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
     unchecked_bytes: usize,
-    /// Where the messages in the durable table begin; `None`: not read yet.
+    /// Where this archive's messages begin in the durable table. `None` if that has not been read
+    /// yet.
     table_start: Option<TableStart>,
-    /// Of messages after this position, this node can tell whether they arrive late: after newer
-    /// ones that clients may have received (see `late_messages`). It is the end of the archive at
-    /// the time when this node first had the messages of all other nodes. `None`: there was no such
-    /// time yet.
+    /// The position after which this node can detect late messages. A message is late if it arrives
+    /// after newer messages that clients may already have received (see `late_messages`).
+    ///
+    /// It is set to the end of the archive when this node first has all messages from the other
+    /// nodes. Until then it is `None`.
     followed_since: Option<u64>,
 }
 
-/// The beginning of an archive in the durable table. Pages are read from there on, because it may
-/// take long to read past removed messages.
+/// The cached position at which an archive begins in the durable table. Reads start there, because
+/// skipping over the rows of removed messages can be slow.
 #[derive(Debug, Clone, Copy)]
 struct TableStart {
     /// The archive has no message before this position in the durable table.
     position: u64,
-    /// `DurableTables::write_count` before `position` was determined. Later writes may have added
-    /// earlier messages, for example from a backup.
+    /// The value of `DurableTables::write_count` just before `position` was determined. If the
+    /// count has changed, `position` may be out of date, because a write may have added older
+    /// messages, for example from a backup.
     write_count: u64,
 }
 
@@ -196,8 +200,8 @@ enum ReplicatedPlace {
     /// The message precedes others that clients may have received already, so it is moved to the
     /// end of the archive.
     Late,
-    /// This node has archived the same message at another position, because it came again after the
-    /// former home node was lost.
+    /// This node has archived the same message at a different position, because the message was
+    /// resent after the former home node was lost.
     Copy,
 }
 
@@ -211,8 +215,8 @@ pub struct ArchivedConversation<'a> {
 }
 
 impl ArchiveStore {
-    /// Opens the log in the data directory, and accesses the archives in the durable tables of
-    /// `modules`. If archives are turned on, this must be called within a Tokio runtime.
+    /// Creates the store, and opens the log in the data directory if archives are turned on. In
+    /// that case, it must be called within a Tokio runtime.
     pub fn new(modules: &Modules, config: Config) -> Self {
         let kept = u64::try_from(config.keep.get().as_micros()).unwrap_or(u64::MAX);
         let deletions = Arc::new(DeletionMarks::new(Arc::clone(&modules.durable), kept));
@@ -300,9 +304,9 @@ impl ArchiveStore {
         self.config.enabled
     }
 
-    /// Locks the end of an archive while `act` runs. Call this only on a node that assigns or
-    /// stores positions in the archive, usually the home node. `act` must not call `with_tail`
-    /// again: that would be a deadlock.
+    /// Runs `act` with the archive's tail locked. Call this only on a node that assigns or stores
+    /// positions in the archive, usually the home node. `act` must not call `with_tail` again, or
+    /// it will deadlock.
     pub fn with_tail<T>(&self, account: &BareJid, act: impl FnOnce(&mut Tail) -> T) -> T {
         let tail = self.tail(account);
         let mut tail = lock(&tail);
@@ -312,8 +316,9 @@ impl ArchiveStore {
         act(&mut tail)
     }
 
-    /// Archives a message if its content and the preferences of the account allow it, and returns
-    /// its id in the archive: see `AccountArchive::add`. `None`: it is not archived.
+    /// Archives a message if its content and the account's preferences allow it: see
+    /// `AccountArchive::add`. Returns the message's id in the archive, or `None` if it is not
+    /// archived.
     pub fn archive_message(
         &self,
         tail: &mut Tail,
@@ -383,9 +388,9 @@ impl ArchiveStore {
         self.write_queue.flush().await;
     }
 
-    /// Waits until this node can read the whole archive: until the messages that are queued on this
-    /// node are on disks, and other nodes have sent those that only they have. Gives up waiting for
-    /// disks after `STORED_TIME_MAX`.
+    /// Waits until this node can read the whole archive. First waits for the messages queued on
+    /// this node to be written to disk, for at most `STORED_TIME_MAX`. Then fetches the messages
+    /// that only other nodes have.
     pub async fn wait_until_complete(&self, owner: &BareJid) {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner)).await.is_err() {
@@ -418,9 +423,9 @@ impl ArchiveStore {
         }
     }
 
-    /// The earliest position of a new message: the present time, or directly after the newest
-    /// message in the log if that is later. `now_millis`: the present time in milliseconds since
-    /// 1970.
+    /// Returns the earliest position that a new message may get. This is the current time, or the
+    /// microsecond after the newest message in the log if that is later. `now_millis` is the
+    /// current time in milliseconds since 1970.
     fn new_position(&self, now_millis: u64) -> u64 {
         let last = self.log.as_ref().map_or(0, |log| log.last_micros());
         now_millis.saturating_mul(1_000).max(last + 1)
@@ -449,9 +454,11 @@ impl ArchiveStore {
         Ok(row.and_then(|row| postcard::from_bytes(&row).ok()))
     }
 
-    /// The settings of an account or a room, from a cache; the list has one entry. They are read
-    /// again when the account or its preferences have changed, a failed store is open again, or a
-    /// damaged row was replaced. While the preferences cannot be read, all messages are archived.
+    /// Returns the cached settings of an account or a room, as a list with one entry. If the
+    /// preferences cannot be read, the returned settings archive all messages.
+    ///
+    /// The cache entry is refreshed when the account or its preferences change, when the database
+    /// is reopened after a failure, and when a damaged row is replaced.
     fn settings(&self, owner: &BareJid) -> Arc<[OwnerSettings]> {
         let changes = self.durable.write_count_of_owner(Table::Archive, owner.as_str());
         self.settings.get_or_read(owner.as_str(), changes, || {
@@ -464,8 +471,9 @@ impl ArchiveStore {
         })
     }
 
-    /// Returns what distinguishes an account from former ones of the same name. `None`: the owner
-    /// is a room, the account was removed, or an older version has created it.
+    /// Returns the account's incarnation, which distinguishes it from former accounts of the same
+    /// name. Returns `None` for a room, for a removed account, and for an account created by an
+    /// older server version.
     fn incarnation(&self, owner: &BareJid) -> Result<Option<AccountIncarnation>, StoreError> {
         match self.settings(owner).first() {
             Some(settings) => settings.incarnation.clone(),
@@ -485,8 +493,8 @@ impl ArchiveStore {
         self.durable.change([preferences.to_change(account)]).await
     }
 
-    /// Whether messages of a conversation are archived. `preferences`: what the account has chosen;
-    /// `None`: the configured default applies.
+    /// Whether the messages of a conversation are archived under the account's `preferences`. If
+    /// `preferences` is `None`, the configured default applies.
     fn is_archived(
         &self,
         preferences: Option<&ArchivePreferences>,
@@ -530,9 +538,9 @@ impl ArchiveStore {
 }
 
 impl OwnerSettings {
-    /// A number that distinguishes the account from former ones of the same name
-    /// (`AccountIncarnation::tag`); 0: the owner has no such number, for example because it is a
-    /// room. `None`: the number cannot be read.
+    /// Returns the number that distinguishes the account from former accounts of the same name
+    /// (`AccountIncarnation::tag`). The number is 0 if the owner has no incarnation, for example
+    /// because it is a room. Returns `None` if the incarnation could not be read.
     fn incarnation_tag(&self) -> Option<u32> {
         let incarnation = self.incarnation.as_ref().ok()?;
         Some(incarnation.map_or(0, AccountIncarnation::tag))
@@ -540,7 +548,8 @@ impl OwnerSettings {
 }
 
 impl Tail {
-    /// The position of the next message: after all others, even if the clock has gone back.
+    /// Returns the position for the next message. It is after all earlier positions, even if the
+    /// clock has gone back.
     fn next_position(&self, now: u64) -> ArchivePosition {
         ArchivePosition {
             micros: now.max(self.last_position.saturating_add(1)),

@@ -8,8 +8,8 @@ use crate::router::archive::id::ArchiveId;
 use crate::store::engine::StoreError;
 use crate::xmpp::jid::Jid;
 
-/// Approximate maximum size, in bytes, of the messages on a page: a quarter of the default of
-/// `c2s.outbox_bytes_max`, which limits the data that waits to be sent to a client.
+/// Approximate maximum size of the messages on a page, in bytes. It is a quarter of the default
+/// limit on a client's send queue (`c2s.outbox_bytes_max`).
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Maximum number of messages that are read at once.
@@ -57,9 +57,9 @@ pub struct ArchiveQuery {
     pub after: Option<ArchiveId>,
     /// Only messages that precede the one with this id.
     pub before: Option<ArchiveId>,
-    /// Only messages with these ids; empty: with any id.
+    /// Only messages with these ids. If the list is empty, this filter does not apply.
     pub ids: Vec<ArchiveId>,
-    /// Which page of the selected messages.
+    /// Which page of the matching messages to return.
     pub page: RsmPosition,
     /// Maximum number of messages on the page; 0 if only [`ArchivePage::count`] is wanted.
     pub max: usize,
@@ -87,9 +87,9 @@ pub struct ArchivePage {
     /// Whether there are no more matching messages after this page, or before it if the query pages
     /// backwards ([`RsmPosition::Last`] and [`RsmPosition::Before`]).
     pub is_last: bool,
-    /// Number of messages on all pages; `None`: not counted. If a query selects messages by address
-    /// or id, they can be counted only by reading the whole archive. That is done if the query's
-    /// `max` is 0, which asks for the number alone.
+    /// The total number of matching messages on all pages, or `None` if they were not counted. For
+    /// a query that filters by address or id, counting can require reading the whole archive. That
+    /// is done only if the query's `max` is 0, which asks for just the count.
     pub count: Option<u64>,
 }
 
@@ -104,7 +104,8 @@ pub enum ArchivePageError {
     Store(#[from] StoreError),
 }
 
-/// The ids after `after` and before `before`; `None`: no limit in this direction.
+/// The range of ids between `after` and `before`, both exclusive. A bound that is `None` does not
+/// apply.
 #[derive(Debug, Clone, Copy)]
 struct ArchiveIdRange {
     after: Option<ArchiveId>,
@@ -164,7 +165,7 @@ pub fn select_page(
     Ok(page)
 }
 
-/// Reads the message with this id; `None`: it is not in the archive.
+/// Reads the message with this id. Returns `None` if it is not in the archive.
 fn find_entry(
     rows: &impl ArchiveEntries,
     id: ArchiveId,
@@ -172,8 +173,9 @@ fn find_entry(
     Ok(rows.after(id.previous(), 1)?.into_iter().next().filter(|entry| entry.id == id))
 }
 
-/// Reads the messages in `range` that match `query`, as many as fit on a page. Returns them in the
-/// order of reading, and whether no more matching ones follow in `direction`.
+/// Reads up to one page of the messages in `range` that match `query`. Returns the messages in the
+/// order in which they were read. The returned flag is `true` if there are no more matches in
+/// `direction`.
 fn read_matching(
     rows: &impl ArchiveEntries,
     query: &ArchiveQuery,
@@ -211,9 +213,9 @@ fn read_matching(
     }
 }
 
-/// Counts the messages in a range without reading them all: by the difference between
-/// `ArchiveRecord::number` of the first and of the last one. After a network split the result may
-/// be wrong, because both sides have assigned the same numbers.
+/// Counts the messages in a range from the sequence numbers (`ArchiveRecord::number`) of its first
+/// and last message, without reading the messages in between. The result may be wrong after a
+/// network split, because both sides have then assigned the same numbers.
 fn count_by_numbers(rows: &impl ArchiveEntries, range: ArchiveIdRange) -> Result<u64, StoreError> {
     let first =
         rows.after(range.after, 1)?.into_iter().next().filter(|entry| range.contains(entry.id));

@@ -1,6 +1,10 @@
-//! Reads archives from the local disk. A message is in the log, or in the durable table if an older
-//! version has archived it or the log could not take it. Clients' queries are answered by the home
-//! node of the account, the one node that makes its changes.
+//! Reads archives from the local disk. A message is normally in the archive log. It is in the
+//! durable table, a database table that every node has, if an older server version archived it or
+//! the log could not store it. Clients' queries are answered by the account's home node, which
+//! makes all changes to the account.
+//!
+//! A message's position is the timestamp that orders it in its archive. The tail of an archive is
+//! the in-memory state needed to append to it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,7 +46,7 @@ pub(super) struct ArchiveReader<'a> {
     /// Messages in the durable table from before this time, in microseconds since 1970, are left
     /// out: they were removed, have expired, or the caller does not need them.
     start_position: u64,
-    /// Reads the messages in the log; `None`: only those in the durable table are read.
+    /// The reader for messages in the log. If it is `None`, only the durable table is read.
     log: Option<LogReader<'a>>,
 }
 
@@ -60,8 +64,7 @@ struct LogReader<'a> {
 /// Some messages from the log or from the durable table, in the order of reading.
 struct EntryList {
     entries: Vec<ArchiveEntry>,
-    /// If the list is not complete, its last message, after which more may follow. `None`: no more
-    /// follow.
+    /// The id of the last entry if more messages may follow it. `None` if the list is complete.
     end: Option<ArchiveId>,
 }
 
@@ -71,8 +74,9 @@ enum EntryOrder {
     Descending,
 }
 
-/// Adds the id of a message, unless `ids` has that of a later copy. Of several copies, only the
-/// latest one stays in the archive (`late_messages`).
+/// Inserts a message's id into `ids`, unless `ids` already has a later copy of the same message.
+/// The latest copy is preferred because it is the one that stays in the archive (see
+/// `late_messages`).
 fn keep_latest(ids: &mut HashMap<DedupId, ArchiveId>, id: ArchiveId) {
     let latest = ids.entry(id.dedup_id).or_insert(id);
     *latest = id.max(*latest);
@@ -93,7 +97,7 @@ impl ArchiveStore {
         select_page(&self.reader(account, start)?, query)
     }
 
-    /// A position before which an archive has no messages in the durable table.
+    /// Returns a lower bound for the positions of the account's messages in the durable table.
     fn table_start(&self, account: &BareJid) -> Result<u64, StoreError> {
         let write_count = self.durable.write_count(Table::Archive);
         let known = self.with_tail(account, |tail| tail.table_start);
@@ -161,9 +165,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Returns some messages of an archive: those that follow `after`, or the first ones if `after`
-    /// is `None`. An empty list means that no more follow. Works at any node, because messages in
-    /// the log are requested from the account's home node.
+    /// Returns the next page of an archive for an export. The page starts after the id `after`, or
+    /// at the beginning if `after` is `None`. An empty list means that there are no more messages.
+    /// Can be called on any node, because messages in the log are requested from the account's home
+    /// node.
     ///
     /// # Errors
     /// [`StoreError`], also if the home node does not answer.
@@ -200,9 +205,9 @@ impl ArchiveStore {
         self.durable.cluster_time_millis().saturating_mul(1_000)
     }
 
-    /// Creates the [`Tail`] of an archive from the first and the last message in the durable table.
-    /// [`Self::read_log_end`] adds the last one in the log later, because reading the log's files
-    /// takes longer than the delivery of a message may wait.
+    /// Creates the [`Tail`] of an archive from its first and last message in the durable table. The
+    /// log is not read here, because that would delay the delivery of a message too long.
+    /// [`Self::read_log_end`] later updates the tail from the log.
     pub(super) fn read_tail(&self, account: &BareJid) -> Result<Tail, StoreError> {
         let is_numbered = self.log.is_none();
         let Some((first, last)) = self.table_reader(account, 0).first_and_last()? else {
@@ -218,8 +223,8 @@ impl ArchiveStore {
         })
     }
 
-    /// Reads the position and the number of the last message of an archive, so that those of new
-    /// messages follow. Must be called before new messages are written.
+    /// Updates an archive's tail with the position and the sequence number of its last message, so
+    /// that new messages continue from there. Must be called before new messages are written.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -241,9 +246,10 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Returns a reader for the messages of an account. The reader leaves out messages that are
-    /// older than `archive.keep`, even if they are not removed yet. It also leaves out messages in
-    /// the durable table from before `start`, in microseconds since 1970; 0: none.
+    /// Returns a reader for the messages of an account. The reader skips messages that are older
+    /// than `archive.keep`, even if they have not been removed yet. In the durable table, it also
+    /// skips messages from before the time `start`, in microseconds since 1970. Pass 0 for no such
+    /// limit.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -302,8 +308,8 @@ impl ArchiveReader<'_> {
         rows.into_iter().filter_map(entry).filter(move |entry| entry.id.micros >= start)
     }
 
-    /// Reads messages in the durable table from the id `first` on. The list is empty only if there
-    /// are none.
+    /// Reads messages from the durable table, starting at the id `first`. The list is empty only if
+    /// there are no such messages.
     fn rows_from(&self, first: ArchiveId, limit: usize) -> Result<EntryList, StoreError> {
         let (mut from, mut limit) = (first.key(), limit.max(READ_ROWS_MIN));
         loop {
@@ -318,8 +324,9 @@ impl ArchiveReader<'_> {
         }
     }
 
-    /// Reads messages in the durable table before the id `before`, or the last ones if it is
-    /// `None`, the newest first. The list is empty only if there are none.
+    /// Reads messages from the durable table backwards, newest first. Starts before the id
+    /// `before`, or at the end of the archive if `before` is `None`. The list is empty only if
+    /// there are no such messages.
     fn rows_before(
         &self,
         before: Option<ArchiveId>,
@@ -349,8 +356,8 @@ impl ArchiveReader<'_> {
 }
 
 impl LogReader<'_> {
-    /// Reads messages in the log from the id `from` on, forward or back as `order` says. The list
-    /// is empty only if there are none.
+    /// Reads messages from the log in the given order, starting at the id `from`. The list is empty
+    /// only if there are no such messages.
     fn read(
         &self,
         mut from: RecordId,
@@ -397,9 +404,9 @@ impl EntryList {
         Self { entries, end }
     }
 
-    /// Merges two lists that are both sorted by `order`. If one list is not complete, the result
-    /// ends where this list ends: the messages that it lacks may belong before the rest of the
-    /// other list.
+    /// Merges two lists that are both sorted by `order`. If a list is incomplete, the result is cut
+    /// off after that list's last entry. Continuing past that point could skip messages that have
+    /// not been read yet.
     fn merge(self, other: Self, order: EntryOrder) -> Vec<ArchiveEntry> {
         let (ends, mut entries) = ([self.end, other.end], self.entries);
         if !other.entries.is_empty() {
