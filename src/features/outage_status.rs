@@ -1,5 +1,5 @@
-//! Service Outage Status (XEP-0455): the address of a file in which the operators tell about
-//! outages. Clients remember the address, and read the file when they cannot connect.
+//! Service Outage Status (XEP-0455): announces the URL of a file in which the operators report
+//! outages. Clients remember the URL, and read the file when they cannot connect.
 
 use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xml::element::Element;
@@ -14,7 +14,7 @@ const FORM_TYPE: &str = "urn:xmpp:sos:0";
 /// Announces the addresses of the status file.
 #[derive(Debug)]
 pub struct OutageStatus {
-    /// URLs of the status file; empty: there is none.
+    /// URLs of the status file. Empty if none is configured.
     pub urls: Vec<String>,
 }
 

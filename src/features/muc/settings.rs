@@ -34,7 +34,7 @@ pub struct RoomSettings {
     pub members_invite: bool,
     /// Every occupant with a voice may change the subject.
     pub anyone_changes_subject: bool,
-    /// The maximum number of nicknames in the room; 0: the limit of the service.
+    /// The maximum number of nicknames in the room. If it is 0, the limit of the service applies.
     pub occupants_max: u32,
 }
 

@@ -60,11 +60,13 @@ pub(super) fn row_bytes(room: &StoredRoom) -> usize {
     settings_bytes(&room.settings) + affiliations.sum::<usize>() + room.subject.len()
 }
 
-/// The accounts whose affiliations must be removed so that the room fits into its row
-/// ([`MERGED_ROW_BYTES_MAX`]); empty: it fits. Owners are kept first, then admins, outcasts and
-/// members, each group in the order of addresses. This protects owners and admins if another admin
-/// has added many entries on one side of a network split. All nodes that merge the same changes
-/// remove the same affiliations, and a repeated merge changes nothing.
+/// Returns the accounts whose affiliations must be removed to keep the stored room within
+/// [`MERGED_ROW_BYTES_MAX`]. The result is empty if the room already fits.
+///
+/// Affiliations are kept in this order of priority: owners, admins, outcasts, members. So an admin
+/// who adds many entries on one side of a network split cannot displace owners and admins in the
+/// merge. Within each group, entries are taken in address order. All nodes therefore remove the
+/// same affiliations, and repeating a merge changes nothing.
 pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
     // the estimated size is never less than the exact one
     if row_bytes(room) <= MERGED_ROW_BYTES_MAX || room.encode().len() <= MERGED_ROW_BYTES_MAX {
@@ -88,7 +90,7 @@ pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
 }
 
 impl StoredRoom {
-    /// Removes the affiliations for which the room's row has no space.
+    /// Removes the affiliations that would make the stored room exceed its size limit.
     #[must_use]
     pub fn without_excess_affiliations(mut self) -> Self {
         for account in excess_affiliations(&self) {

@@ -19,8 +19,8 @@ use crate::xmpp::stanza::Stanza;
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PresenceDetails {
-    /// The payload of unavailable presence, if the occupant leaves the room or gives up the
-    /// nickname. `None`: the presence is available.
+    /// The payload of the unavailable presence, if the occupant leaves the room or gives up the
+    /// nickname. If it is `None`, available presence is sent.
     pub(super) leave_payload: Option<Bytes>,
     /// Status codes (§16.6.2).
     pub(super) status_codes: Vec<u16>,
@@ -33,8 +33,8 @@ pub(super) struct PresenceDetails {
     pub(super) reason: Option<Box<str>>,
 }
 
-/// An occupant's presence as certain recipients get it. `sees_address`: the recipients may see the
-/// real address; `is_own`: the recipients are the occupant's own sessions.
+/// Builds an occupant's presence for one group of recipients. `sees_address` says whether they may
+/// see the occupant's real address. `is_own` says whether they are the occupant's own sessions.
 pub(super) fn presence(
     state: &RoomState,
     occupant: &Occupant,
@@ -81,8 +81,8 @@ pub(super) fn presence(
     Stanza::new(Kind::Presence(kind), Some(from), None, payload.into())
 }
 
-/// The payload of the unavailable presence that all occupants get when the room is closed (§10.9).
-/// `destroy`: the element with the reason and the room's successor.
+/// The payload of the unavailable presence that all occupants receive when the room is closed
+/// (§10.9). `destroy` is the `<destroy/>` element with the reason and the alternate venue.
 pub(super) fn closing_payload(destroy: Element) -> Bytes {
     let item = Element::new("item", MUC_USER)
         .attr("affiliation", Affiliation::None.word())
@@ -90,16 +90,17 @@ pub(super) fn closing_payload(destroy: Element) -> Bytes {
     muc_user_element(item, Some(destroy), [110].into_iter()).to_bytes(CLIENT)
 }
 
-/// The unavailable presence that `occupant` gets when the room is closed. `farewell`: its payload,
-/// the same for all occupants.
+/// The unavailable presence that `occupant` receives when the room is closed. `farewell` is the
+/// part of the payload that is the same for all occupants.
 pub fn closing_presence(occupant: &RemovedOccupant, farewell: &Bytes) -> Bytes {
     let payload = [farewell, &occupant_id_element(&occupant.id)[..]].concat().into();
     let from = Some(occupant.address.as_jid().clone());
     Stanza::new(Kind::Presence(PresenceType::Unavailable), from, None, payload).write()
 }
 
-/// The presence that informs a user of not being in the room (§7.2.18). `address`: the user's
-/// supposed address in the room; `codes`: the status codes.
+/// Builds the presence that tells a user that they are not in the room (§7.2.18). `address` is the
+/// occupant address that the user's client believes it has. `codes` are the status codes to
+/// include.
 pub(super) fn not_in_room(address: &Jid, codes: &[u16]) -> Stanza {
     let item = Element::new("item", MUC_USER)
         .attr("affiliation", Affiliation::None.word())
@@ -125,7 +126,8 @@ pub(super) fn status(code: u16) -> Element {
     Element::new("status", MUC_USER).attr("code", code.to_string())
 }
 
-/// The message that informs occupants of changes of the configuration by status codes (§10.2.1).
+/// The message that tells occupants that the room's configuration has changed. The status `codes`
+/// say what has changed (§10.2.1).
 pub(super) fn configuration_message(room: &BareJid, codes: impl IntoIterator<Item = u16>) -> Bytes {
     let codes = codes.into_iter().map(status);
     let x = codes.fold(Element::new("x", MUC_USER), Element::child).to_bytes(CLIENT);
@@ -137,8 +139,8 @@ fn occupant_id_element(id: &str) -> Bytes {
     Element::new("occupant-id", OCCUPANT_ID).attr("id", id).to_bytes(CLIENT)
 }
 
-/// An occupant's message as the recipients get it. `id`: the id that the room assigns (XEP-0359);
-/// `None`: it assigns none.
+/// Builds an occupant's message in the form in which the room delivers it. If `id` is given, it is
+/// added as the room's stanza id (XEP-0359).
 pub(super) fn occupant_message(
     state: &RoomState,
     occupant: &Occupant,

@@ -1,5 +1,6 @@
 //! The state of a room: occupants, affiliations, configuration and history. It exists on the room's
-//! home node and on its backup node.
+//! home node, which runs the room, and as a copy on a backup node. During a network split, both
+//! nodes may change their copies, which are merged afterwards.
 //!
 //! This module makes no decisions. The state changes only by [`RoomChange`]s, so a node that
 //! applies all of them has the same state.
@@ -22,9 +23,9 @@ use crate::session_manager::dedup::DedupId;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Maximum number of deduplication ids that a room remembers. By them it recognises stanzas that
-/// arrive again after the loss of a node. Above this number, the oldest id is forgotten. Unmeasured
-/// default: as many as a busy room handles in one second.
+/// Maximum number of deduplication ids that a room remembers. The room uses them to recognise
+/// stanzas that are resent after a node failure. Beyond this number, the oldest id is dropped. This
+/// is an unmeasured default, about what a busy room handles in one second.
 const DEDUP_IDS_MAX: usize = 512;
 
 /// The complete state of a room.
@@ -32,13 +33,14 @@ const DEDUP_IDS_MAX: usize = 512;
 pub struct RoomState {
     /// The room's address.
     pub jid: BareJid,
-    /// How many replicated steps ([`RoomStep::is_replicated`]) the room has made. The latest of
-    /// them is identified by this number.
+    /// The number of replicated steps ([`RoomStep::is_replicated`]) applied so far. It is also the
+    /// sequence number of the latest step.
     pub steps: u64,
     /// Configuration, affiliations and subject: what is on disk if the room is persistent.
     pub stored: StoredRoom,
-    /// When the room began to wait for its first configuration, in seconds since 1970; `None`: it
-    /// is configured. While the room waits, only its owner may enter (XEP-0045 §10.1).
+    /// The time since which the room has been locked, waiting for its first configuration, in
+    /// seconds since 1970. `None` if the room is not locked. Only the owner may enter a locked room
+    /// (XEP-0045 §10.1).
     pub locked_since: Option<u64>,
     /// The latest messages, the oldest first.
     pub history: VecDeque<HistoryMessage>,
@@ -55,12 +57,12 @@ pub struct RoomState {
     /// The record of an earlier room with this address that its owner has closed.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
-    /// The state that the room had when a node with a copy of it was lost. `None`: no such copy
-    /// remains to be merged after a network split.
+    /// Set when a node with a copy of the room is lost. Records the room's state at that time, as
+    /// the base for merging that copy after a network split. `None` if no merge is pending.
     #[serde(skip)]
     pub fork: Option<Fork>,
-    /// The values that settings, affiliations and subject had when another node last had a complete
-    /// copy of the room. Contains only those that have changed since then.
+    /// The previous values of the settings, affiliations and subject that have changed since the
+    /// room was last replicated to another node.
     #[serde(skip)]
     pub(super) unreplicated: PreviousValues,
 }
@@ -108,7 +110,8 @@ impl RoomState {
     /// Checks that the room stays within its size limits after these changes.
     ///
     /// # Errors
-    /// `resource-constraint`. Changes that make a room smaller are always allowed.
+    /// Returns `resource-constraint` if a limit would be exceeded. Changes that make a room smaller
+    /// are always allowed.
     pub(super) fn check_size_limits(&self, changes: &[RoomChange]) -> Result<(), StanzaError> {
         let full =
             |text| Err(StanzaError::from(StanzaCondition::ResourceConstraint).with_text(text));
@@ -190,15 +193,17 @@ impl RoomState {
         self.dedup_ids.contains(&dedup_id)
     }
 
-    /// Whether this copy of a room contains all changes of the copy `other`: it has handled the
-    /// last stanza that `other` has handled.
+    /// Whether this copy of a room contains all changes of the copy `other`. This is assumed if
+    /// this copy has also handled the last stanza that `other` handled.
     pub fn includes(&self, other: &Self) -> bool {
         other.dedup_ids.back().is_none_or(|last| self.has_processed(*last))
     }
 
-    /// The sessions of occupants that get a stanza for `recipients`. `step`: the number of the
-    /// [`RoomStep`] that sends the stanza. Empty for [`RoomRecipients::Addresses`]: the caller
-    /// sends the stanza to those addresses itself.
+    /// Resolves `recipients` to the sessions of occupants. `step` is the number of the [`RoomStep`]
+    /// that sends the stanza. Only sessions that entered before that step are included.
+    ///
+    /// For [`RoomRecipients::Addresses`] the result is empty, because the caller sends to those
+    /// addresses directly.
     pub fn recipients<'a>(
         &'a self,
         recipients: &'a RoomRecipients,
@@ -221,8 +226,7 @@ impl RoomState {
         }
     }
 
-    /// Applies a [`RoomStep`] that the room's home node has sent to this node, which has the backup
-    /// copy.
+    /// Applies a [`RoomStep`] from the room's home node to this backup copy.
     pub fn apply_step(&mut self, step: &RoomStep) {
         step.changes.iter().for_each(|change| self.apply(change));
         self.mark_replicated();
@@ -293,26 +297,25 @@ impl RoomState {
         }
     }
 
-    /// The name of the lost node whose copy of the room still has to be merged; `None`: there is no
-    /// such copy.
+    /// The name of the lost node whose copy of the room still has to be merged, if there is one.
     pub fn lost_node(&self) -> Option<&str> {
         self.fork.as_ref().map(|fork| &*fork.lost_node)
     }
 
-    /// Forgets the lost node and the state of its copy, because there is nothing to merge: the node
-    /// has no copy of its own any more, or will never return.
+    /// Discards the record that `begin_fork` made. Called when nothing is left to merge, because
+    /// the lost node no longer has its own copy of the room or will never return.
     pub fn end_fork(&mut self) {
         self.fork = None;
     }
 
-    /// Forgets the former values in `unreplicated`: another node has a complete copy of the room,
-    /// or the room needs no copy.
+    /// Marks all changes so far as replicated, by clearing `unreplicated`. Called when another node
+    /// has an up-to-date copy of the room, or when no copy is needed.
     pub fn mark_replicated(&mut self) {
         self.unreplicated = PreviousValues::default();
     }
 
-    /// The stored state that both sides of a network split had in common before the split; `None`:
-    /// there was no split, or the state is unknown.
+    /// The stored state that both sides of a network split had in common before the split. Returns
+    /// `None` if there was no split, or if that state is unknown.
     pub fn merge_base(&self) -> Option<StoredRoom> {
         self.fork.as_ref().and_then(|fork| fork.previous.restore(&self.stored))
     }

@@ -1,6 +1,7 @@
-//! A step is what follows from one event in a room, usually a stanza: changes of the room's state,
-//! and stanzas to send. The backup node gets a replicated step ([`RoomStep::is_replicated`]) before
-//! the step's stanzas are sent, so these types are part of the protocol between nodes.
+//! A step is the result of one event in a room, usually an incoming stanza. It consists of changes
+//! to the room's state and stanzas to send. A replicated step ([`RoomStep::is_replicated`]) is
+//! copied to the room's backup node before its stanzas are sent, so these types are part of the
+//! protocol between nodes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,12 +23,12 @@ pub enum RoomChange {
     Occupant(Occupant),
     /// The occupant with this nickname has left.
     Left(Box<str>),
-    /// An account's affiliation has changed; `None`: it was removed.
+    /// An account's affiliation has changed. The entry is `None` if the affiliation was removed.
     Affiliation(BareJid, Option<AffiliationEntry>),
     /// The configuration has changed.
     Settings(RoomSettings),
-    /// The room has begun to wait for its first configuration at this time, in seconds since 1970;
-    /// `None`: it was configured.
+    /// The room was locked or unlocked. `Some` holds the time, in seconds since 1970, at which the
+    /// room began to wait for its first configuration. `None` unlocks the room.
     Locked(Option<u64>),
     /// The subject has changed. Contains the message that has set it, in the form of
     /// [`StoredRoom::subject`].
@@ -48,14 +49,12 @@ pub enum RoomRecipients {
     All,
     /// The occupants who may see real addresses, except the one with the nickname `except`.
     SeeingAddresses {
-        /// The nickname of the one occupant to whom the stanza is not sent; empty: there is no
-        /// exception.
+        /// The nickname of the occupant to leave out. If it is empty, no occupant is left out.
         except: Box<str>,
     },
     /// The occupants who may not see real addresses, except the one with the nickname `except`.
     NotSeeingAddresses {
-        /// The nickname of the one occupant to whom the stanza is not sent; empty: there is no
-        /// exception.
+        /// The nickname of the occupant to leave out. If it is empty, no occupant is left out.
         except: Box<str>,
     },
     /// The sessions or accounts with these real addresses, in the room or not.
@@ -93,9 +92,9 @@ pub enum RoomOutput {
     },
     /// A message to all occupants, which is also archived.
     ArchivedMessage(ArchivedRoomMessage),
-    /// The room is closed: each occupant gets unavailable presence from its own address in the
-    /// room. Nodes of older versions do not know this variant, and lose their copy of the room.
-    /// That does no harm, because the room has ended.
+    /// The room is closed: each occupant receives unavailable presence from its own occupant
+    /// address. A backup node that runs an older version cannot decode this variant, and loses its
+    /// copy of the room. That is harmless, because the room has ended.
     Closed {
         /// The occupants of the closed room.
         occupants: Vec<RemovedOccupant>,
@@ -127,11 +126,11 @@ pub enum RoomRowAction {
     Remove,
 }
 
-/// What follows from one event in a room, usually a stanza that the room has handled.
+/// The result of one event in a room, usually a stanza that the room has handled.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoomStep {
-    /// The deduplication id of the stanza that has caused the step. The ids of the envelopes to the
-    /// occupants' nodes are derived from it, so that no session gets a stanza twice.
+    /// The deduplication id of the stanza that caused the step. The messages that carry the step's
+    /// stanzas to other nodes get ids derived from it, so that no session receives a stanza twice.
     pub dedup_id: DedupId,
     /// The changes of the room's state, in order.
     pub changes: Vec<RoomChange>,
@@ -143,9 +142,8 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// When the room's row is written to the table of rooms, only the fields that differ from
-    /// `row_before` are written. `None`: the new row is compared with the row that this node has
-    /// last read or written.
+    /// The baseline for writing the room's database row: only fields that differ from it are
+    /// written. If it is `None`, the baseline is the row as this node last read or wrote it.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// Set if the owner asks to turn the archive on (`true`) or off (`false`). The step has no
@@ -165,8 +163,8 @@ pub struct RoomStep {
     /// the tombstone that replaces it.
     #[serde(skip)]
     pub tombstone: Option<(ArchiveId, Bytes)>,
-    /// Set if the owner asks to change the room's vCard: the new vCard, or nothing to remove it.
-    /// The step has no other effect. The room service stores the vCard, and then calls
+    /// Set if the owner asks to change the room's vCard. Holds the new vCard, or empty bytes to
+    /// remove it. The step has no other effect. The room service stores the vCard, and then calls
     /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,
@@ -186,7 +184,7 @@ impl RoomStep {
         !self.changes.is_empty() || self.outputs.iter().any(is_for_all)
     }
 
-    /// The message that this step adds to the room's archive; `None`: it adds none.
+    /// The message that this step adds to the room's archive, if any.
     pub fn archived_message(&self) -> Option<&ArchivedRoomMessage> {
         self.outputs.iter().find_map(|output| match output {
             RoomOutput::ArchivedMessage(message) => Some(message),

@@ -21,8 +21,8 @@ use crate::xmpp::kind::{IqType, Kind, PresenceType};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, MUC, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Whether the answer to a stanza depends on the room's vCard: the stanza enters the room, or
-/// requests the vCard or information about the room.
+/// Whether the room needs its vCard to answer `stanza`. That is the case for presence that enters
+/// the room, for vCard requests and for `disco#info` requests.
 pub fn needs_vcard(stanza: &Stanza) -> bool {
     let is_to_room = stanza.to.as_ref().is_some_and(|to| to.resource().is_none());
     match stanza.kind {
@@ -51,8 +51,8 @@ pub(super) fn avatar_hashes(vcard: &[u8]) -> Vec<String> {
     photos.filter_map(hash).collect()
 }
 
-/// Presence of the room itself, with the hash of its avatar or without one. Several clients learn
-/// of a room's avatar only from this presence.
+/// Builds presence from the room's own address that announces the avatar `hash`, or that the room
+/// has no avatar. Several clients learn of a room's avatar only from this presence.
 fn avatar_presence(room: &BareJid, hash: Option<&String>) -> Stanza {
     let photo = Element::new("photo", VCARD_UPDATE);
     let photo = hash.into_iter().fold(photo, |photo, hash| photo.text(hash.as_str()));
@@ -61,8 +61,8 @@ fn avatar_presence(room: &BareJid, hash: Option<&String>) -> Stanza {
     Stanza::new(kind, Some(room.clone().into()), None, payload)
 }
 
-/// Returns what a room sends after its vCard was changed: the answer to `request`, in which the
-/// owner has sent the vCard, and the hash of the new avatar to all occupants.
+/// Builds the stanzas that a room sends after its vCard has changed. The owner receives the result
+/// for `request`, and all occupants are notified of the new avatar hash.
 pub fn announce_vcard(state: &mut RoomState, request: &RoomInput, vcard: &Bytes) -> RoomStep {
     let owner = request.stanza.from.iter().cloned().collect();
     let result = request.stanza.result(Bytes::new());

@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Size limit of the cache of avatar hashes: the number of accounts plus the number of their
-/// hashes. A full cache takes about 20 MB (not measured).
+/// Capacity of the cache of avatar hashes. Each account counts as one entry, and its hash as
+/// another. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// Announces the conversion of avatars. The extensions for vCards and PEP carry it out, with the
@@ -79,9 +79,9 @@ impl Default for AvatarHashes {
 }
 
 impl AvatarHashes {
-    /// Returns `presence` with the hash of the account's avatar. `None`: the presence stays as it
-    /// is, for example because the client has put an empty hash into it, which means that the
-    /// client has no avatar.
+    /// Returns a copy of `presence` with the hash of the account's avatar added. Returns `None` if
+    /// the presence should be sent unchanged. For example, an empty hash from the client is left
+    /// alone, because it says that the client has no avatar.
     pub(super) fn add_to_presence(
         &self,
         modules: &Modules,
@@ -131,17 +131,19 @@ impl AvatarHashes {
     }
 }
 
-/// Puts an avatar hash into available presence. `None`: the presence contains this hash already, or
-/// is not available presence.
+/// Returns a copy of `presence` that contains the avatar `hash`. Returns `None` if the presence
+/// already contains this hash, or is not available presence.
 fn presence_with_hash(presence: &Stanza, hash: &str) -> Option<Stanza> {
     let is_available = presence.kind == Kind::Presence(PresenceType::Available);
     let payload = with_hash(&presence.payload, hash).filter(|_| is_available)?;
     (payload != presence.payload).then(|| Stanza { payload, ..presence.clone() })
 }
 
-/// The avatar hash to add to an account's presence; empty if the account has published that it has
-/// no avatar. `None`: the account has published no avatar that a vCard can contain, or not all its
-/// contacts may see the avatar.
+/// Returns the avatar hash to add to an account's presence. The hash is empty if the account has
+/// published that it has no avatar.
+///
+/// Returns `None` if the account has not published an avatar that a vCard can contain. Also returns
+/// `None` if the avatar's access model excludes some of the account's contacts.
 ///
 /// # Errors
 ///
@@ -176,8 +178,8 @@ fn hash_in_presence(payload: &Bytes) -> Option<String> {
     photo.map(text)
 }
 
-/// Replaces the avatar hash in the payload of a presence stanza; `None`: the payload is not valid
-/// XML.
+/// Replaces the avatar hash in the payload of a presence stanza. Returns `None` if the payload is
+/// not valid XML.
 fn with_hash(payload: &Bytes, hash: &str) -> Option<Bytes> {
     let pieces = pieces(payload).ok()?;
     let others = pieces.iter().filter(|piece| !piece.is("x", VCARD_UPDATE, CLIENT));
@@ -188,9 +190,9 @@ fn with_hash(payload: &Bytes, hash: &str) -> Option<Bytes> {
     Some(out.into())
 }
 
-/// The vCard that `reader` gets from an account: the stored `vcard`, with the picture that the
-/// account has published by PEP if `reader` may see it. `None`: there is neither a stored vCard nor
-/// such a picture.
+/// Returns the vCard of `account` as `reader` sees it. This is the stored `vcard` combined with the
+/// avatar that the account has published by PEP, provided that `reader` may see that avatar.
+/// Returns `None` if there is neither a stored vCard nor a visible avatar.
 ///
 /// # Errors
 ///
@@ -223,7 +225,7 @@ pub fn vcard_with_avatar(
     Ok(with_photo(vcard, photo))
 }
 
-/// SHA-1 hash of the picture in a vCard; `None`: it has no valid picture.
+/// SHA-1 hash of the picture in a vCard, or `None` if the vCard has no valid picture.
 fn photo_hash(vcard: &Bytes) -> Option<String> {
     let parts = children(&pieces(vcard).ok()?.pop()?).ok()?;
     let photo = parts.iter().find(|part| part.is("PHOTO", VCARD, VCARD))?;
@@ -262,8 +264,9 @@ pub async fn remove_from_vcard(cx: &IqContext<'_>, account: &BareJid) -> Result<
     Ok(())
 }
 
-/// Replaces the picture of a vCard; if `vcard` is `None`, creates one for the picture. `photo`:
-/// media type and Base64 data; `None` removes the picture.
+/// Returns `vcard` with its picture replaced by `photo`, which is a media type and Base64 data. If
+/// `photo` is `None`, the picture is removed. If `vcard` is `None`, a new vCard is created for the
+/// picture.
 fn with_photo(vcard: Option<Bytes>, photo: Option<(String, String)>) -> Option<Bytes> {
     let card = vcard.clone().unwrap_or_default();
     let whole = pieces(&card).ok().and_then(|mut whole| whole.pop());
@@ -286,9 +289,9 @@ fn with_photo(vcard: Option<Bytes>, photo: Option<(String, String)>) -> Option<B
     Some(out.into())
 }
 
-/// Publishes by PEP the picture of a vCard that a client has set. If the vCard has no picture,
-/// publishes that the account has no avatar any more. Returns the PEP notification to be sent;
-/// empty: there was nothing to publish.
+/// Publishes the picture in a client's new vCard as the account's PEP avatar. If the vCard has no
+/// picture, publishes that the account no longer has an avatar. Returns the PEP notification to
+/// send, or an empty list if nothing had to be published.
 ///
 /// # Errors
 ///

@@ -1,6 +1,7 @@
-//! Compatibility of bookmarks: older clients store them as one list (XEP-0048) in private XML or in
-//! one PEP item. The server converts this list from and to the items of XEP-0402, so all clients of
-//! an account see the same bookmarks. Bookmarks of web pages stay in private XML.
+//! Conversion between the two bookmark formats. Older clients store all bookmarks as one list
+//! (XEP-0048), in private XML or in one PEP item. Newer clients store one PEP item per room
+//! (XEP-0402). The server converts in both directions, so all clients of an account see the same
+//! bookmarks. Bookmarks of web pages stay in private XML.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -19,8 +20,8 @@ use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
-/// Maximum number of rooms in the list of an older client; a longer list is refused. Unmeasured
-/// default, small enough that the items for all rooms can be stored in one change.
+/// Maximum number of rooms in the list of an older client. A longer list is refused. This is an
+/// unmeasured default, small enough that the items for all rooms can be stored in one transaction.
 const ROOMS_MAX: usize = 500;
 
 /// Id of the single PEP item in which older clients store their list of bookmarks.
@@ -54,7 +55,7 @@ pub struct BookmarkChanges {
 }
 
 /// Default configuration of a PEP node for bookmarks, which only the account itself may read.
-/// `None`: `node` does not contain bookmarks.
+/// Returns `None` if `node` is not a bookmark node.
 pub fn default_options(node: &str) -> Option<PepNodeOptions> {
     let (items_max, last) = match node {
         BOOKMARKS => (None, SendLastItem::Never),
@@ -90,8 +91,8 @@ pub fn items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreError>
     Ok(items)
 }
 
-/// What clients find in the XEP-0048 node: one item with the list of all bookmarks, and its id.
-/// Empty if there are no bookmarks.
+/// Returns the items of the XEP-0048 node, as pairs of id and item. There is a single item, which
+/// lists all bookmarks. The result is empty if there are no bookmarks.
 ///
 /// # Errors
 ///
@@ -116,7 +117,8 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
 }
 
 /// Merges a stored XEP-0048 list, if there is one, into the XEP-0402 items. Must be called before
-/// the bookmarks are changed, at the account's home node, which makes all changes of the account.
+/// any change to the bookmarks. It must run on the account's home node, the cluster node that makes
+/// all changes to the account.
 ///
 /// # Errors
 ///
@@ -284,7 +286,7 @@ fn other_elements_key(account: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), format!("{OLD_BOOKMARKS}\0storage").as_bytes())
 }
 
-/// The address of the room in an XEP-0048 bookmark; `None`: it is missing or invalid.
+/// The address of the room in an XEP-0048 bookmark, or `None` if the address is missing or invalid.
 fn room_address(old: &Element) -> Option<String> {
     let room = old.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
     room.map(|room| room.to_string())

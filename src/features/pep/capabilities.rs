@@ -1,7 +1,7 @@
-//! Determines from a client's capabilities (XEP-0115) for which PEP nodes it wants events. The
-//! client's presence contains a hash of its features. If this cluster node does not know the
-//! features for the hash, it asks the client for them. This module handles the clients that are
-//! connected to this cluster node; `remote_clients` handles clients on other servers.
+//! Uses a client's capabilities (XEP-0115) to find the PEP nodes whose events the client wants. The
+//! client's presence contains a hash of its features. If the features for that hash are not cached,
+//! the server asks the client for them. This module handles the clients that are connected to this
+//! cluster node. `remote_clients` handles clients on other servers.
 //!
 //! The features in an answer are cached for other clients only if they match the hash. So a client
 //! cannot make other clients miss events by a wrong answer.
@@ -21,19 +21,21 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of capabilities hashes in the cache. With one more, the cache is cleared, and
-/// clients are asked for their features again. Unmeasured default: far more than there are kinds of
-/// clients. If an attacker invents hashes, the cache takes up to 80 MB.
+/// Maximum number of capabilities hashes in the cache. When a hash is added to a full cache, the
+/// cache is cleared first, and clients are asked for their features again. This is an unmeasured
+/// default, far above the number of different clients in use. An attacker who invents hashes can
+/// make the cache take up to 80 MB.
 const CACHED_HASHES_MAX: usize = 10_000;
 
 /// Prefix of the ids of requests for a client's features.
 const ID_PREFIX: &str = "caps-";
 
 impl PepNotifier {
-    /// Records the capabilities that a client has put into its broadcast presence, and asks the
-    /// client for its features if they are not cached. Returns the PEP nodes whose events the
-    /// client wants. `None`: the client has been asked and must answer first, or the presence
-    /// contains no new capabilities.
+    /// Records the capabilities in a client's broadcast presence, and returns the PEP nodes whose
+    /// events the client wants.
+    ///
+    /// If the features for these capabilities are not cached, asks the client for them and returns
+    /// `None`. Also returns `None` if the presence contains no new capabilities.
     pub(super) fn note_capabilities(
         &self,
         router: &dyn RouterHandle,
@@ -90,15 +92,18 @@ impl PepNotifier {
         true
     }
 
-    /// The PEP nodes whose events clients with these capabilities want. `name`: the hash algorithm
-    /// and the hash in their presence. `None`: the features of these clients are not cached.
+    /// Looks up in the cache which PEP nodes a client wants events for. `name` is the hash
+    /// algorithm and the capabilities hash from the client's presence. Returns `None` if the hash
+    /// is not cached.
     pub(super) fn known_capabilities(&self, name: &str) -> Option<PepNodeNames> {
         self.capabilities.get(name).map(|nodes| Arc::clone(&nodes))
     }
 
-    /// Reads from a client's answer the PEP nodes whose events the client wants. `None`: the answer
-    /// contains no features. The nodes are cached for other clients only if the answer matches
-    /// `name`, the hash from the client's presence (XEP-0115 §5.4).
+    /// Returns the PEP nodes whose events a client wants, according to its `disco#info` answer.
+    /// Returns `None` if `answer` contains no such result.
+    ///
+    /// `name` is the capabilities hash from the client's presence. If the answer matches this hash,
+    /// the nodes are also cached for other clients (XEP-0115 §5.4).
     pub(super) fn learn_capabilities(&self, name: &str, answer: &Stanza) -> Option<PepNodeNames> {
         let info = Element::parse(&answer.payload, CLIENT);
         let Some(info) = info.ok().filter(|info| info.is("query", DISCO_INFO)) else {
@@ -124,8 +129,8 @@ pub(super) fn capabilities_request(client_caps: &ClientCaps, from: Jid, client: 
     Stanza { id: Some(format!("{ID_PREFIX}{:016x}", rand::random::<u64>()).into()), ..request }
 }
 
-/// Whether a stanza may be an answer to a [`capabilities_request`]. Whether the request was sent is
-/// not checked: an answer without a request does no harm.
+/// Whether a stanza looks like an answer to a [`capabilities_request`], judging by its type and id.
+/// Does not check that such a request was sent, because an unsolicited answer is harmless.
 pub(super) fn is_capabilities_answer(stanza: &Stanza) -> bool {
     let has_prefix = || stanza.id.as_deref().is_some_and(|id| id.starts_with(ID_PREFIX));
     matches!(stanza.kind, Kind::Iq(IqType::Result | IqType::Error)) && has_prefix()

@@ -60,8 +60,9 @@ impl Pep {
         }
     }
 
-    /// Changes the XEP-0048 bookmark node. Only a publication has an effect: all clients of the
-    /// account share the list, so an older client can neither delete it nor let others read it.
+    /// Handles a request to change the XEP-0048 bookmark node. Only publish requests have an
+    /// effect. The node is a view of the bookmarks that all clients of the account share, so a
+    /// client may neither delete the node nor open it to other users.
     async fn change_old_bookmarks(
         &self,
         cx: &IqContext<'_>,
@@ -260,8 +261,8 @@ impl PepNodeChange<'_> {
     }
 }
 
-/// Removes the subscribers of a deleted node, before a new node with the same name is created.
-/// Subscribers of a bookmark node stay: clients can subscribe to it before it is created.
+/// Removes the subscribers left over from a deleted node, before a new node with the same name is
+/// created. Bookmark nodes are exempt, because clients can subscribe to them before they exist.
 async fn remove_former_subscribers(store: &PepStore<'_>, node: &str) -> Result<(), StanzaError> {
     match bookmarks::default_options(node) {
         Some(_) => Ok(()),
@@ -282,11 +283,14 @@ fn precondition_error() -> StanzaError {
         .with_application("precondition-not-met", PUBSUB_ERRORS)
 }
 
-/// Checks the publish options `form` with which an item is published (XEP-0060 §7.1.5), and returns
-/// the configuration of the PEP node. `existing`: the node's present configuration, which must
-/// match the options; `None`: the node does not exist yet, and gets the configuration `new`,
-/// changed by the options. `server_max`: the server's limit for the items of a node. A node with
-/// this limit matches even if the client asks for more.
+/// Checks the publish options in `form` (XEP-0060 §7.1.5), and returns the configuration that the
+/// PEP node has for this publication.
+///
+/// If the node exists, `existing` is its configuration, and the options must match it. Otherwise
+/// the result is the default configuration `new` with the options applied.
+///
+/// `server_max` is the server's limit on items per node. Item limits are capped at this value
+/// before they are compared.
 fn publish_options(
     existing: Option<&PepNodeOptions>,
     new: PepNodeOptions,
@@ -320,15 +324,16 @@ fn next_item_time(items: &[PepItemMetadata], node: &str, cx: &IqContext<'_>) -> 
     micros(cx.now).max(last.map_or(0, |last| last.saturating_add(1)))
 }
 
-/// The oldest items of a node, which must be removed when an item with this id is published, so
-/// that the node has at most `items_max` items. `items` must have the latest item first.
+/// Returns the ids of the oldest items of `node` that must be removed to make room for the item
+/// `id`, so that the node keeps at most `items_max` items. `items` must be sorted with the latest
+/// first.
 fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usize) -> Vec<String> {
     let others = items.iter().filter(|item| item.node == node && item.id != id);
     others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
 }
 
-/// Total size in bytes of the items that the account keeps when an item with this id is published:
-/// all except those in `removed` and the item that is replaced.
+/// Total size in bytes of the account's existing items that remain after the item `id` is published
+/// to `node`. Leaves out the items in `removed`, and the old item with the same id.
 fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
     let is_removed = |item: &&PepItemMetadata| {
         item.node == node && (item.id == id || removed.contains(&item.id))

@@ -1,7 +1,7 @@
-//! Message displayed synchronization (XEP-0490): a PEP node stores for all clients of an account up
-//! to which message each chat was read. With server assistance, a client puts this read marker into
-//! a message that it sends to the chat. The server removes the marker from the message, and
-//! publishes it in the PEP node.
+//! Message displayed synchronization (XEP-0490). A PEP node stores a read marker for each chat,
+//! which tells all clients of the account how far the chat has been read. With server assistance, a
+//! client puts the marker into a message that it sends to the chat. The server removes the marker
+//! from the message, and publishes it in the PEP node.
 
 use std::sync::{Arc, LazyLock};
 
@@ -48,9 +48,10 @@ impl MessageHooks for DisplayedSync {
     }
 }
 
-/// Default configuration of the PEP node for read markers. The node has one item for each chat, and
-/// only the account itself may read it. Clients that come online are not sent the last item,
-/// because they fetch all items (XEP-0490 §4.4). `None`: `node` is not the node for read markers.
+/// Default configuration of the PEP node for read markers, or `None` if `node` is another node.
+///
+/// The node has one item for each chat, and only the account itself may read it. The last item is
+/// not sent to clients that come online, because they fetch all items (XEP-0490 §4.4).
 pub fn default_options(node: &str) -> Option<PepNodeOptions> {
     (node == DISPLAYED).then(|| PepNodeOptions {
         access: AccessModel::Whitelist,
@@ -61,8 +62,8 @@ pub fn default_options(node: &str) -> Option<PepNodeOptions> {
 }
 
 /// Removes the read marker from a message of a local client. Returns the request that publishes the
-/// marker in the PEP node of the sender's account; `None`: the message has no marker or no
-/// recipient.
+/// marker in the PEP node of the sender's account. Returns `None` if the message has no marker or
+/// no recipient.
 fn take_marker(message: &mut Stanza) -> Option<Stanza> {
     if ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE)) {
         return None;
@@ -89,8 +90,8 @@ fn take_marker(message: &mut Stanza) -> Option<Stanza> {
     publish
 }
 
-/// The request that publishes a read marker. The item's id is the address of the chat, exactly as
-/// in the message. `None`: the message has no recipient.
+/// Builds the request that publishes a read marker. The item's id is the `to` address of `message`,
+/// unchanged. Returns `None` if the message has no recipient.
 fn publish_request(message: &Stanza, marker: &Element) -> Option<Stanza> {
     let account = message.from.as_ref().map(Jid::bare)?;
     let item = Element::new("item", PUBSUB).attr("id", message.to.as_ref()?.as_str());

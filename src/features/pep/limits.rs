@@ -21,10 +21,10 @@ pub struct PepLimits {
 
 impl Default for PepLimits {
     fn default() -> Self {
-        // Unmeasured defaults. An account can store several avatars besides other data. An item can
-        // be a picture of 100 kB in Base64, and is below the stanza limit of clients. A node can
-        // have read markers for 1,000 chats, and the nodes can have the OMEMO keys of more devices
-        // than users have.
+        // These are unmeasured defaults. `bytes_max` allows several avatars besides other data.
+        // `item_bytes_max` allows a picture of 100 kB in Base64, and is below the stanza limit for
+        // clients. `items_max` allows read markers for 1,000 chats. `nodes_max` allows OMEMO keys
+        // for more devices than users normally have.
         Self {
             bytes_max: Size::kibibytes(4096),
             item_bytes_max: Size::kibibytes(192),

@@ -215,7 +215,8 @@ impl Extension for Pep {
 }
 
 impl PresenceHooks for Pep {
-    /// Adds the hash of the account's avatar (XEP-0398 §4). `None`: the presence is sent unchanged.
+    /// Adds the hash of the account's avatar to `presence` (XEP-0398 §4). Returns `None` if the
+    /// presence should be sent unchanged.
     fn complete_presence(
         &self,
         modules: &Modules,
@@ -260,9 +261,9 @@ impl PresenceHooks for Pep {
         self.notifier.require_remote_probe(account);
     }
 
-    /// Deletes the records of clients on other servers, because some accounts have a new home node.
-    /// Only the home node of an account, which makes all changes of the account, needs such
-    /// records.
+    /// Clears this cluster node's records of which clients on other servers want PEP events. An
+    /// account's records are needed only on its home node (the cluster node that makes all changes
+    /// to the account), and some accounts have just moved to another one.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
     }
@@ -288,8 +289,8 @@ impl Pep {
     }
 }
 
-/// Answers a PubSub request to the server itself. Clients can only read items there, which
-/// extensions provide.
+/// Answers a PubSub request that is addressed to the server itself. Only requests to read items are
+/// supported. The items are supplied by other extensions.
 fn answer_for_server(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     let unavailable = StanzaCondition::ServiceUnavailable;
     let pubsub_request = PubsubRequest::read(request.kind, &super::child_of(request)?);
@@ -316,8 +317,8 @@ fn node_info(query: Element, options: &PepNodeOptions) -> Element {
     query.child(identity).child(Element::new("feature", DISCO_INFO).attr("var", PUBSUB))
 }
 
-/// Those items of a PEP node whose ids are in `ids`, each with its id, the latest first. If `ids`
-/// is empty, all items.
+/// Returns the items of a PEP node that have the given `ids`, as pairs of id and item, with the
+/// latest first. If `ids` is empty, returns all items.
 fn find_items(
     store: &PepStore<'_>,
     node: &str,

@@ -1,7 +1,7 @@
-//! Delivery of PEP events (XEP-0163 §4). The home node of the publishing account sends an event to
-//! all cluster nodes, and each node delivers it to those of its own clients that want it. So a
-//! client that is logging in gets the event too, although the home node does not know its session
-//! yet.
+//! Delivery of PEP events (XEP-0163 §4). Each account has a home node, the cluster node that makes
+//! all changes to it. The home node of the publishing account sends an event to all cluster nodes,
+//! and each of them delivers it to its own interested clients. This way the event also reaches a
+//! client that is just logging in, whose session the home node does not know yet.
 //!
 //! `session_manager/access_model` decides who may read a PEP node. `capabilities` finds out for
 //! which PEP nodes a client wants events. `remote_clients` sends events to contacts on other
@@ -31,8 +31,8 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
 use crate::xmpp::stanza::Stanza;
 
-/// Size limit of the cache of PEP nodes: the number of accounts plus the number of their PEP nodes.
-/// A full cache takes about 30 MB (not measured).
+/// Capacity of the cache of PEP nodes. Each account counts as one entry, and so does each of its
+/// PEP nodes. A full cache takes about 30 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// Delivers PEP events, and knows which clients want them.
@@ -55,8 +55,8 @@ pub(super) struct PepNotifier {
 /// Clients on other servers that get events from one account.
 #[derive(Debug, Default)]
 pub(super) struct RemotePepClients {
-    /// Whether the account's contacts were probed, so that all of their online clients are
-    /// recorded.
+    /// Whether presence probes have been sent to the account's contacts, to discover all of their
+    /// online clients.
     pub(super) is_complete: bool,
     /// The online clients, and the PEP nodes whose events they want.
     pub(super) clients: BTreeMap<FullJid, PepInterests>,
@@ -181,10 +181,11 @@ impl PepNotifier {
         Ok(())
     }
 
-    /// Returns those of the `wanted` PEP nodes of `account` whose last item must be sent to
-    /// `reader`. `when`: the occasion. `Online`: a client of the reader has come online;
-    /// `Subscribed`: the reader has subscribed to the account's presence. The result is empty if
-    /// `account` is not an account of this server.
+    /// Returns the PEP nodes of `account` whose last item must be sent to `reader`. Only nodes in
+    /// `wanted` are considered. The result is empty if `account` is not on this server.
+    ///
+    /// `when` names the trigger. It is `Online` if a client of the reader has come online, and
+    /// `Subscribed` if the reader has subscribed to the account's presence.
     pub(super) fn nodes_to_send(
         &self,
         modules: &Modules,
@@ -218,9 +219,11 @@ impl PepNotifier {
     }
 }
 
-/// The accounts that are notified of events of a PEP node with this access model: `account` itself,
-/// and those of its contacts that may read the node. Contacts that only a shared group provides can
-/// be thousands, so they are included only if `is_selected` returns `true` for them.
+/// Returns the accounts to notify of an event in a PEP node with this access model. These are
+/// `account` itself and its contacts that may read the node.
+///
+/// Shared roster groups can add thousands of contacts. A contact that comes only from a shared
+/// group is therefore included only if `is_selected` returns `true` for it.
 pub(super) fn notified_accounts(
     modules: &Modules,
     account: &BareJid,
@@ -267,8 +270,8 @@ pub(super) fn is_event_allowed(
     router.is_allowed(&Stanza { to: Some(reader.clone().into()), ..event.clone() })
 }
 
-/// The event for the last item of a PEP node. `None`: the PEP node has no item, or the account or
-/// the reader has blocked the other.
+/// Builds the event for the last item of a PEP node. Returns `None` if the node has no items, or if
+/// either `account` or `reader` has blocked the other.
 pub(super) fn last_event(
     router: &dyn RouterHandle,
     account: &BareJid,

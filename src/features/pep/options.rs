@@ -14,8 +14,9 @@ const NODE_CONFIG: &str = "http://jabber.org/protocol/pubsub#node_config";
 /// `FORM_TYPE` of publish options (XEP-0060 §7.1.5).
 pub const PUBLISH_OPTIONS: &str = "http://jabber.org/protocol/pubsub#publish-options";
 
-/// Maximum size in bytes of a PEP node's title, and of its payload type. Unmeasured default; small,
-/// because the configurations of all PEP nodes of a contact are read whenever a user comes online.
+/// Maximum size in bytes of a PEP node's title, and of its payload type. This is an unmeasured
+/// default. It is small because the node configurations of all contacts are read whenever a user
+/// comes online.
 const TEXT_BYTES_MAX: usize = 255;
 /// Maximum total size in bytes of the names of the roster groups that may read a PEP node.
 const GROUPS_BYTES_MAX: usize = 1_023;
@@ -33,7 +34,8 @@ const SEND_LAST_VALUES: [&str; 3] = ["never", "on_sub", "on_sub_and_presence"];
 pub struct PepNodeOptions {
     /// Who may read the node.
     pub access: AccessModel,
-    /// Maximum number of items, of which the latest are kept; `None`: the server's limit.
+    /// Maximum number of items. The oldest items are removed first. If it is `None`, the server's
+    /// limit applies.
     pub items_max: Option<u32>,
     /// Whether items are stored.
     pub is_persistent: bool,
@@ -83,9 +85,11 @@ impl Default for PepNodeOptions {
 }
 
 impl PepNodeOptions {
-    /// Returns this configuration with the changes in `form`. Options that the form does not
-    /// contain keep their value, and unknown fields are ignored. `form` can also contain publish
-    /// options: they match this configuration if the result is equal to it (XEP-0060 §7.1.5).
+    /// Returns a copy of this configuration with the values from `form` applied. Options that are
+    /// not in the form keep their value, and unknown fields are ignored.
+    ///
+    /// This method also serves to check publish options (XEP-0060 §7.1.5): they match a
+    /// configuration if applying them leaves it unchanged.
     ///
     /// # Errors
     ///

@@ -13,9 +13,9 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{PUBSUB, PUBSUB_EVENT, RESULT_SET};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum total size in bytes of the items in one answer; clients can request the rest (XEP-0060
-/// §6.5.4). Half of the default of `[c2s] outbox_bytes_max`. An answer contains at least one item,
-/// however large.
+/// Maximum total size in bytes of the items in one answer. Clients can request the remaining items
+/// separately (XEP-0060 §6.5.4). The first item is always included, whatever its size. The value is
+/// half the default of `[c2s] outbox_bytes_max`.
 const ANSWER_BYTES_MAX: usize = 512 << 10;
 
 /// A change of a PEP node that clients are notified of.
@@ -75,8 +75,8 @@ pub fn subscribe_result(node: &str, jid: &Jid) -> Bytes {
     Element::new("pubsub", PUBSUB).child(subscription(node, jid)).to_bytes("")
 }
 
-/// Answer to a request for subscriptions (§5.6). `all`: the names of the nodes, each with the
-/// subscribed address.
+/// Builds the answer to a request for subscriptions (§5.6). Each entry of `all` is the name of a
+/// node and the address that is subscribed to it.
 pub fn subscriptions(all: &[(String, Jid)]) -> Bytes {
     let all = all.iter().map(|(node, jid)| subscription(node, jid));
     let list = all.fold(Element::new("subscriptions", PUBSUB), Element::child);
@@ -88,15 +88,17 @@ fn subscription(node: &str, jid: &Jid) -> Element {
     element.attr("subscription", "subscribed")
 }
 
-/// Answer to a request for items (§6.5.3). `items`: all items of the node; `page`: which of them
-/// the client wants. If the wanted items exceed `items_max` or `ANSWER_BYTES_MAX`, the answer
-/// contains only the first of them, or the last ones if `page.before` is set. If the answer does
-/// not contain all items of the node, it states their total number.
+/// Builds the answer to a request for items (§6.5.3). `items` are all items of the node, and `page`
+/// selects the range that the client wants.
+///
+/// The range is truncated to at most `items_max` items and `ANSWER_BYTES_MAX` bytes. Normally the
+/// start of the range is kept. If `page.before` is set, the end is kept instead. An answer that
+/// omits any items includes the total count.
 ///
 /// # Errors
 ///
-/// `item-not-found` if `page` names an item that does not exist: it may have been removed since the
-/// client got the page next to it (XEP-0059 §2.4).
+/// Returns `item-not-found` if `page` refers to an item that does not exist, for example because it
+/// was removed after the client fetched the previous page (XEP-0059 §2.4).
 pub fn items(
     node: &str,
     items: &[(String, PepItem)],
@@ -137,7 +139,8 @@ pub fn items(
     Ok(out.into())
 }
 
-/// How many of these items, from the first on, fit into one answer: at least one, if there is any.
+/// Returns how many of the leading `items` fit into one answer. The first item always counts,
+/// whatever its size.
 fn fitting_count<'a>(items: impl Iterator<Item = &'a (String, PepItem)>) -> usize {
     let mut bytes = 0;
     let fits = |(_, item): &&(String, PepItem)| {

@@ -1,7 +1,8 @@
-//! Sends PEP events to contacts on other servers (XEP-0163 §4). The presence and the capabilities
-//! of such a contact tell which of its clients are online, and for which PEP nodes they want
-//! events. The account's home node records these clients. A new home node has no such records, so
-//! it probes the contacts when the account publishes something.
+//! Sends PEP events to contacts on other servers (XEP-0163 §4). A contact's presence and
+//! capabilities show which of its clients are online, and which events they want. These clients are
+//! recorded on the publishing account's home node, the cluster node that makes all changes to the
+//! account. A new home node starts without such records, so it sends presence probes to the
+//! contacts when the account next publishes something.
 
 use std::sync::Arc;
 
@@ -29,8 +30,8 @@ use crate::xmpp::stanza::Stanza;
 /// probed again when it next publishes something.
 const ACCOUNTS_MAX: usize = 20_000;
 
-/// Maximum number of recorded clients of one account's contacts. Further clients get no events.
-/// Unmeasured default: a large roster.
+/// Maximum number of remote clients recorded for one account. Further clients receive no events.
+/// This is an unmeasured default, enough for a large roster.
 const CLIENTS_MAX: usize = 1_000;
 
 /// Whether a stanza from a client on another server tells that the client is online or offline, or
@@ -115,8 +116,8 @@ impl PepNotifier {
         }
     }
 
-    /// The recorded clients of an account's contacts. If this node has no record for the account
-    /// yet, but has records for `ACCOUNTS_MAX` others, it deletes all of them first.
+    /// Returns the record of an account's remote clients, and creates it if necessary. If a new
+    /// record would exceed `ACCOUNTS_MAX`, the records of all other accounts are deleted first.
     fn remote_clients_of(&self, account: &BareJid) -> RefMut<'_, Box<str>, RemotePepClients> {
         if self.remote_clients.len() >= ACCOUNTS_MAX
             && !self.remote_clients.contains_key(account.as_str())
@@ -126,9 +127,9 @@ impl PepNotifier {
         self.remote_clients.entry(account.as_str().into()).or_default()
     }
 
-    /// Sends a client that has come online the last item of each PEP node whose events it wants.
-    /// This happens in the queue that runs the changes of the account one after the other, so
-    /// events of later items arrive after these items.
+    /// Sends the last item of each of the account's PEP `nodes` to a remote client that has come
+    /// online. The work runs in the same queue as changes to the account, so these items cannot
+    /// arrive after the events for newer items.
     fn queue_last_items_to_remote(
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,
@@ -212,9 +213,9 @@ impl PepNotifier {
         }
     }
 
-    /// Makes sure that the account's contacts are probed again when it next publishes something.
-    /// Called when a contact on another server has been allowed to see the account's presence,
-    /// because the contact's clients were not recorded before.
+    /// Arranges for the account's contacts to be probed again when the account next publishes
+    /// something. Called when a contact on another server is granted a presence subscription,
+    /// because that contact's clients have not been recorded yet.
     pub(super) fn require_remote_probe(&self, account: &BareJid) {
         if let Some(mut remote) = self.remote_clients.get_mut(account.as_str()) {
             remote.is_complete = false;

@@ -11,12 +11,12 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{DATA, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER, RESULT_SET};
 
-/// Maximum size of a PEP node's name in bytes; a longer one is refused. Unmeasured default: above
-/// what clients use, and far below the limit for keys of the storage.
+/// Maximum size of a PEP node's name in bytes. A longer name is refused. This is an unmeasured
+/// default, chosen to be above what clients use and far below the size limit for database keys.
 pub const NODE_BYTES_MAX: usize = 1_023;
 
-/// Maximum size of an item's id in bytes; a longer one is refused. Clients use JIDs as ids
-/// (XEP-0402, XEP-0490), and this is the maximum of a full JID (RFC 7622 §3.1).
+/// Maximum size of an item's id in bytes. A longer id is refused. The value is the maximum size of
+/// a full JID (RFC 7622 §3.1), because clients use JIDs as ids (XEP-0402, XEP-0490).
 pub const ID_BYTES_MAX: usize = 3_071;
 
 /// A PubSub request.
@@ -30,7 +30,7 @@ pub enum PubsubRequest {
         id: Option<String>,
         /// Payload of the item, unchanged.
         payload: Bytes,
-        /// Publish options (§7.1.5); `None`: the client has sent none.
+        /// Publish options (§7.1.5), if the client has sent any.
         options: Option<Element>,
     },
     /// Remove items (§7.2).
@@ -48,7 +48,7 @@ pub enum PubsubRequest {
         node: String,
         /// Only items with these ids; all if empty.
         ids: Vec<String>,
-        /// Maximum number of items in the answer; `None`: no limit.
+        /// Maximum number of items in the answer, if the client has set a limit.
         items_max: Option<usize>,
         /// Which page of the items (XEP-0059).
         page: ItemPage,
@@ -57,7 +57,7 @@ pub enum PubsubRequest {
     Create {
         /// Name of the new PEP node.
         node: String,
-        /// Form with those options of the node that differ from the defaults; `None`: all defaults
+        /// Form with the options that differ from the defaults. If it is `None`, all defaults
         /// apply.
         options: Option<Element>,
     },
@@ -70,7 +70,7 @@ pub enum PubsubRequest {
     Configure {
         /// Name of the PEP node whose configuration is changed.
         node: String,
-        /// Form with the new options; `None`: the configuration stays as it is.
+        /// Form with the new options. If it is `None`, the configuration stays as it is.
         options: Option<Element>,
     },
     /// Read the default configuration (§8.3).
@@ -87,33 +87,34 @@ pub enum PubsubRequest {
     },
     /// Subscribe to a node (§6.1), independently of the client's capabilities.
     Subscribe {
-        /// Name of the PEP node whose notifications the address will get.
+        /// Name of the PEP node to subscribe to.
         node: String,
         /// Address that gets the notifications.
         jid: Jid,
     },
     /// Unsubscribe from a node (§6.2).
     Unsubscribe {
-        /// Name of the PEP node whose notifications the address gets no more.
+        /// Name of the PEP node to unsubscribe from.
         node: String,
         /// Address whose subscription ends.
         jid: Jid,
     },
     /// List the subscriptions of the requesting user (§5.6).
     Subscriptions {
-        /// Only the subscriptions to this node; `None`: to all nodes of the account.
+        /// If set, only subscriptions to this node are listed. Otherwise all nodes of the account
+        /// are covered.
         node: Option<String>,
     },
 }
 
-/// The page of a list that a client requests, described by the ids of the items next to it
-/// (XEP-0059 §2). Without ids, the page is the whole list.
+/// The page of a list that a client requests (XEP-0059 §2). The page lies between the items whose
+/// ids are given. If no id is given, the page is the whole list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ItemPage {
     /// Only items after the one with this id.
     pub after: Option<String>,
-    /// Only items before the one with this id. If they do not all fit on the page, it contains the
-    /// last of them. An empty id stands for the end of the list.
+    /// Only items before the one with this id. If those items do not all fit, the page contains the
+    /// final ones. An empty id stands for the end of the list.
     pub before: Option<String>,
 }
 

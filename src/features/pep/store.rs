@@ -1,5 +1,5 @@
-//! Storage of PEP nodes and their items in a durable table, with a row for each item: if both sides
-//! of a network split publish different items, none is lost.
+//! Storage of PEP nodes and their items in a replicated database table. Each item has its own row,
+//! so no item is lost if both sides of a network split publish different items.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ const ITEMS: &str = "i";
 /// Marks the key of a row that contains a subscriber.
 const SUBSCRIBERS: &str = "s";
 
-/// Maximum number of rows that are removed in one change: their keys take less than 200 KiB, so the
-/// largest item fits into the same change.
+/// Maximum number of rows that are removed in one transaction. The keys of this many rows take less
+/// than 200 KiB, which leaves space to store an item of the maximum size in the same transaction.
 pub const BATCH_MAX: usize = 32;
 
 /// A published item.
@@ -82,7 +82,7 @@ impl<'a> PepStore<'a> {
         rows.into_iter().map(|(name, row)| Ok((text(name)?, decode(&row)?))).collect()
     }
 
-    /// The item with this id; `None`: the node has no such item.
+    /// The item with this id, or `None` if the node has no such item.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -152,10 +152,12 @@ impl<'a> PepStore<'a> {
         Ok(subscriptions)
     }
 
-    /// Stores `changes`, and removes the items with the ids `removed` from a node. One transaction
-    /// stores all changes and removes up to [`BATCH_MAX`] items; further transactions remove the
-    /// rest. Must be called at the account's home node, which makes all changes of the account, and
-    /// in the queue that runs them one after the other.
+    /// Stores `changes`, and deletes from `node` the items whose ids are in `removed`. The first
+    /// transaction contains all of `changes` and up to [`BATCH_MAX`] deletions. Further
+    /// transactions delete the remaining items.
+    ///
+    /// Must be called from the account's job queue on its home node, the cluster node that makes
+    /// all changes to the account. That queue runs the changes one at a time.
     ///
     /// # Errors
     ///
@@ -194,8 +196,8 @@ impl<'a> PepStore<'a> {
         DurableChange::put(Table::Pubsub, item_key(self.account, node, id), encode(item))
     }
 
-    /// Change that subscribes an address to a node. It replaces the address with which the same
-    /// user has subscribed before.
+    /// Returns the change that subscribes `jid` to a node. A user has at most one subscription per
+    /// node, so this replaces an earlier subscription with the same bare JID.
     pub fn put_subscriber(&self, node: &str, jid: &Jid) -> DurableChange {
         let key = subscriber_key(self.account, node, &jid.bare());
         DurableChange::put(Table::Pubsub, key, encode(jid))
@@ -212,9 +214,9 @@ impl<'a> PepStore<'a> {
     }
 }
 
-/// First part of the keys of an account's rows of the kind `what`, such as [`ITEMS`]: the account
-/// and the kind. In other tables, the first part is only the account. With the kind,
-/// `DurableTables::rows_of_owner` can list the rows of one kind.
+/// Returns the common prefix of the keys of one kind of rows of an account. `what` is the kind,
+/// such as [`ITEMS`]. Other tables use only the account as the prefix. Including the kind lets
+/// `DurableTables::rows_of_owner` list the rows of one kind.
 fn key_prefix(account: &BareJid, what: &str) -> String {
     format!("{account}\0{what}")
 }

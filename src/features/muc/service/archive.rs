@@ -1,6 +1,7 @@
-//! Archives of rooms. Each room has a home node, which makes all changes of the room and archives
-//! its messages while they are delivered. It also reads the archive for clients that may see the
-//! messages. Delivery waits for a disk only if too many messages are not stored yet.
+//! Message archives of chat rooms. Each room has a home node, which makes all changes to the room.
+//! The home node archives messages while it delivers them, and answers archive requests from
+//! clients that may see the messages. Delivery waits for disk writes only if too many messages are
+//! not stored yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,17 +25,18 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of archive requests that wait at a time. One more is refused, and its client may
-/// repeat it. Unmeasured default: enough if all occupants of a large room reconnect at once.
+/// Maximum number of pending archive requests. Further requests are refused, and their clients may
+/// retry. This is an unmeasured default, chosen so that all occupants of a large room can reconnect
+/// at once.
 const WAITING_MAX: usize = 1_000;
 
 /// Maximum number of archive requests that are answered at a time. The limit saves memory: each
 /// page may have about 256 KiB.
 const READING_MAX: usize = 32;
 
-/// How long a room waits for the disks if too many of its messages are not stored yet. After that,
-/// the room continues. If this node is then lost, messages are lost too: the backup node has only
-/// the latest of those that are not stored.
+/// How long a room waits for disk writes when too many of its messages are not stored yet. After
+/// this time, the room continues anyway. Messages can then be lost if this node fails, because the
+/// room's backup node keeps only the most recent unstored messages.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between attempts to delete an archive if the disks fail.
@@ -55,9 +57,9 @@ impl Default for ArchiveReadLimits {
 }
 
 impl MucService {
-    /// Lets a room on this node handle a stanza, and returns the changes of the room and the
-    /// stanzas to send. If the stanza is to be archived, it gets its position in the room's
-    /// archive. `None`: this node is not the room's home node.
+    /// Passes a stanza to the room's handler, and returns the resulting state changes and the
+    /// stanzas to send. A message that will be archived is assigned its position in the room's
+    /// archive. Returns `None` if this node is not the room's home node.
     pub(super) fn compute_room_step(
         &self,
         name: &BareJid,
@@ -75,11 +77,12 @@ impl MucService {
         step
     }
 
-    /// Turns the archive of a room on or off, as the owner asks in `request`. Returns what the room
-    /// then sends.
+    /// Turns the archive of a room on or off, as the owner asks in `request`. Returns the room's
+    /// resulting state changes and the stanzas to send.
     ///
     /// # Errors
-    /// The answer to the owner if the choice could not be stored. Then the request has no effect.
+    /// Returns the error for the owner if the choice could not be stored. The request then has no
+    /// effect.
     pub(super) async fn change_archive_choice(
         &self,
         name: &BareJid,
@@ -97,9 +100,9 @@ impl MucService {
         step.ok_or_else(|| StanzaCondition::ItemNotFound.into())
     }
 
-    /// The archived message that a moderator asks to retract; `None`: the stanza is no such
-    /// request, or the archive has no such message. For senders who are not moderators, the disk is
-    /// not read.
+    /// Looks up the archived message that a moderator asks to retract. Returns `None` if `stanza`
+    /// is not a retraction request from a moderator, or if the message is not found. The disk is
+    /// read only for moderators.
     pub(super) async fn find_retracted_message(
         &self,
         name: &BareJid,
@@ -109,7 +112,7 @@ impl MucService {
         if !self.is_from_moderator(name, stanza) {
             return None;
         }
-        // if the disk is slower, the message is retracted only in the history, not in the archive
+        // if the read times out, the message is retracted only in the history, not in the archive
         let found =
             timeout(DISK_TIME_MAX, self.router.archive().find_room_message(name, id)).await.ok()?;
         found.unwrap_or_else(|error| {
@@ -135,9 +138,9 @@ impl MucService {
         }
     }
 
-    /// Deletes the archive of a room that was removed, or of a former room with this name. A new
-    /// room cannot be entered before the archive is deleted, because its occupants must not see the
-    /// old messages.
+    /// Deletes the archive stored under a room's name, and retries until that succeeds. Called when
+    /// a room is removed, and before a new room is created, because the new occupants must not see
+    /// the messages of an earlier room with the same name.
     pub(super) async fn clear_archive(&self, name: &BareJid) {
         while let Err(error) = self.router.archive().clear_room(name).await {
             warn!(%error, room = %name, "cannot delete the archive of a room; trying again");
@@ -145,8 +148,9 @@ impl MucService {
         }
     }
 
-    /// Waits for the disks if too many of the room's messages are not stored yet: the backup node
-    /// keeps only a limited number of them.
+    /// Waits for pending archive writes if too many of the room's messages are not stored yet. This
+    /// is necessary because the room's backup node keeps only a limited number of unstored
+    /// messages.
     pub(super) async fn wait_for_disks(&self, name: &BareJid) {
         let is_behind = match self.replicas.get(name.as_str()).as_deref() {
             Some(RoomReplica::Home(home)) => home.is_behind(),
@@ -160,7 +164,7 @@ impl MucService {
         }
     }
 
-    /// Answers a request for a room's archive, in parallel to the room's own work.
+    /// Answers a request for a room's archive in a separate task, so that the room is not blocked.
     pub(super) fn answer_archive_request(
         &self,
         name: BareJid,

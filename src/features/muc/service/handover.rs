@@ -1,9 +1,10 @@
 //! Hand-over of a room to its new home node, the node that makes all changes of the room. A node's
 //! replica of a room is the room itself or a backup copy.
 //!
-//! A large room is sent in parts. The old home node keeps the room until the new home node has
-//! confirmed the hand-over. As confirmation, the new home node sends a backup copy of the room to
-//! the old one, or tells it to delete the room.
+//! A large room is encoded and transferred in parts: the old home node announces an id and the size
+//! (an offer), and the new home node fetches the bytes piece by piece. The old home node keeps the
+//! room until the new one confirms the hand-over, either by sending back a backup copy or by
+//! telling the old node to delete the room.
 
 use std::time::Duration;
 
@@ -24,44 +25,48 @@ use crate::features::muc::service::topic::{HAND_OVER, SNAPSHOT_PART};
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// How long a node may take to send a room, or a part of it. If the node is lost, that is noticed
-/// sooner. Unmeasured default.
+/// How long to wait for another node to send a room, or a part of it. The loss of that node is
+/// detected sooner than this. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of times that a visible node is asked for a room if it does not answer.
+/// Maximum number of attempts to request a room from a node that is still a cluster member but does
+/// not answer.
 const TRIES_MAX: usize = 3;
 
-/// Pause before a visible node that has not answered is asked again. Unmeasured default: a
-/// connection is restored by then.
+/// Pause before a request for a room is repeated to a node that has not answered. This is an
+/// unmeasured default, chosen to be long enough for a broken connection to be restored.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a new home node may take to confirm that it has the room. After that, the old home node
 /// reminds the new one to fetch the room.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of reminders to a new home node to fetch a room. The number is limited because
-/// nodes of some versions do not confirm a room that they already had.
+/// Maximum number of times that a new home node is reminded to fetch a room. A limit is needed
+/// because some server versions never confirm the hand-over of a room that they already had.
 const REMINDERS_MAX: usize = 5;
 
-/// How long the parts of a room can be fetched after this node has offered them. Unmeasured
-/// default, far longer than it takes to fetch a room.
+/// How long this node keeps an offered room available for fetching in parts. This is an unmeasured
+/// default, chosen to be far longer than a transfer takes.
 const OFFER_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Size of each part of a large room.
 const PART_BYTES: usize = 512 << 10;
 
-/// First byte of the answer to a [`HAND_OVER`] request if the replica is too large for one answer.
-/// This answer contains only an id and the size, and the requesting node fetches the replica in
-/// parts. Any other answer is an encoded `Option` and starts with 0 or 1. A node whose version
-/// cannot fetch parts fails to decode this answer, and treats it as no answer.
+/// Marker byte at the start of the answer to a [`HAND_OVER`] request, which says that the replica
+/// is too large for one answer and must be fetched in parts. The id of the offer and the size
+/// follow.
+///
+/// An ordinary answer is an encoded `Option`, so it starts with 0 or 1. Server versions that cannot
+/// fetch parts fail to decode the marker, and behave as if there was no answer.
 const IN_PARTS: u8 = 2;
 
 /// A node's replica of a room, as the node sends it to the room's new home node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// The room's home node, if the replica is only a backup copy. `None`: the replica counts as
-    /// the room itself, because no other node has confirmed yet that it has taken over the room.
+    /// If the replica is only a backup copy, this is the room's home node. It is `None` if the
+    /// replica counts as the room itself, which is the case until another node confirms that it has
+    /// taken over the room.
     pub(super) copy_of: Option<NodeId>,
 }
 
@@ -72,8 +77,8 @@ pub(super) struct SnapshotOffer {
     bytes: Bytes,
 }
 
-/// A request for the part of a room that begins at the byte `offset`. `id`: the id from the answer
-/// that has offered the room.
+/// A request for one part of an offered room. `id` identifies the offer, and `offset` is the byte
+/// position at which the part begins.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SnapshotPartRequest {
     pub(super) room: Box<str>,
@@ -174,8 +179,9 @@ impl MucService {
         node_request.answer(part.unwrap_or_default());
     }
 
-    /// Answers with this node's replica of a room, or with the size of the replica if it does not
-    /// fit into one answer.
+    /// Answers a hand-over request with this node's replica of a room. If the replica is too large
+    /// for one answer, sends only an id and the size, so that the requesting node can fetch it in
+    /// parts.
     pub(super) fn answer_with_replica(
         &self,
         name: &BareJid,
@@ -201,9 +207,11 @@ impl MucService {
         request.answer([&[IN_PARTS][..], &offer].concat().into());
     }
 
-    /// Hands a room over to its new home node, and returns the replica to send; `None`: this node
-    /// has none. This node keeps a copy of the room until the new home node has confirmed that it
-    /// has the room. Then this node becomes the backup node, or is told to delete the copy.
+    /// Hands a room over to its new home node `to`, and returns the replica to send there. Returns
+    /// `None` if this node has no replica.
+    ///
+    /// This node keeps a copy of the room until `to` confirms the hand-over. After that, this node
+    /// either serves as the backup node or is told to delete the copy.
     pub(super) fn hand_over_room(&self, name: &BareJid, to: NodeId) -> Option<HandedOverReplica> {
         let mut replica = self.replicas.get_mut(name.as_str())?;
         let (snapshot, backup_node) = match &*replica {

@@ -1,8 +1,10 @@
-//! Changes of a room's home node, the node that makes all changes of the room. A node's replica of
-//! a room is the room itself or a backup copy.
+//! Changes of a room's home node, the node that makes all changes to the room. A second node, the
+//! backup node, keeps a copy. A replica is either the room itself or such a copy. A node is
+//! "visible" while this node sees it as a cluster member, and "lost" once it no longer does.
 //!
-//! The backup node takes over from a lost home node; a node that joins fetches the rooms whose home
-//! node it has become; and rooms that existed on both sides of a network split are merged.
+//! When a home node is lost, the backup node takes over. A node that joins the cluster fetches the
+//! rooms for which it is now the home node. Rooms that existed on both sides of a network split are
+//! merged.
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,8 +34,8 @@ use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;
 
-/// If a room has occupants on a node that this node does not see yet, the room is checked again
-/// after this pause. Unmeasured default.
+/// Pause before a room is checked again if some of its occupants are connected to a node that is
+/// not visible yet. This is an unmeasured default.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause before a node that did not answer a request for a room is asked again.
@@ -42,8 +44,8 @@ const MERGE_RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// The replicas of a room on other nodes.
 #[derive(Debug, Default)]
 struct FoundReplicas {
-    /// The best replica first: the room itself before backup copies, and later states before
-    /// earlier ones.
+    /// The replicas, sorted with the best first: the room itself comes before backup copies, and
+    /// newer states come before older ones.
     replicas: Vec<HandedOverReplica>,
     /// Nodes that have sent a replica.
     senders: Vec<NodeId>,
@@ -51,7 +53,7 @@ struct FoundReplicas {
     may_exist_elsewhere: bool,
 }
 
-/// Whether a lost node may still have a replica of the room, which it had on the other side of a
+/// Status of a lost node that may have kept its own replica of a room on the other side of a
 /// network split.
 #[derive(Debug)]
 enum SeparatedNode {
@@ -61,13 +63,13 @@ enum SeparatedNode {
     StillLost,
     /// The node that was lost, and may have a replica of the room, is visible again.
     Visible(NodeId),
-    /// The lost node will not return: its name was removed from the cluster, or belongs to this
-    /// node now.
+    /// The lost node will not return: its name was removed from the cluster, or this node now runs
+    /// under that name.
     Gone,
 }
 
 impl MucService {
-    /// Checks all room replicas of this node after nodes have joined or gone.
+    /// Checks all room replicas of this node after nodes have joined or left the cluster.
     pub(super) fn check_rooms(&self, members: &Arc<ClusterMembers>) {
         self.record_forks();
         let previous = {
@@ -86,8 +88,8 @@ impl MucService {
         }
     }
 
-    /// Records for each room whether a lost node has a replica too: the room may still exist on
-    /// that node, on the other side of a network split.
+    /// Marks each room whose other replica is on a node that was just lost. The room may live on at
+    /// that node, on the other side of a network split, and must then be merged later.
     fn record_forks(&self) {
         for mut replica in self.replicas.iter_mut() {
             let (state, other) = match replica.value_mut() {
@@ -100,8 +102,8 @@ impl MucService {
         }
     }
 
-    /// Checks whether the node `other`, which has a replica of a room, was lost. If so, records the
-    /// loss in the room's `state`, because the replica may have to be merged after a network split.
+    /// If the node `other`, which holds a replica of the room, has been lost, records that in the
+    /// room's `state`. The record is needed to merge the two replicas after a network split.
     pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
         if self.modules.cluster.members().contains(other) {
             return;
@@ -112,10 +114,11 @@ impl MucService {
         }
     }
 
-    /// For each room that has lost its home node, asks the new home node whether sessions of this
-    /// node are still occupants. If the room's backup node was lost as well, the sessions are no
-    /// longer occupants, and get an answer that says so. `before` and `now`: the visible nodes
-    /// before and after the loss.
+    /// Makes this node's sessions check whether they are still occupants of the rooms whose home
+    /// node was lost. Each session sends a presence probe to the room's new home node. If the
+    /// backup node was lost too, the answer tells the client that it is no longer in the room.
+    ///
+    /// `before` and `now` are the cluster members before and after the loss.
     fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
         let Some(service) = self.this.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
@@ -126,8 +129,8 @@ impl MucService {
         });
     }
 
-    /// Sends a probe from a session to each room that it has entered and that `is_selected`
-    /// accepts.
+    /// Sends a presence probe on behalf of `session` to the rooms that it has entered. Skips rooms
+    /// for whose address `is_selected` returns `false`.
     pub(super) fn probe_rooms(&self, session: &BoundSession, is_selected: impl Fn(&str) -> bool) {
         let directed: Vec<Jid> = {
             let sent_presence = session.sent_presence();
@@ -155,10 +158,12 @@ impl MucService {
         }
     }
 
-    /// Adapts this node's replica of a room to the current nodes of the cluster. If another node is
-    /// the room's home node, that node is told about the replica. Otherwise this node takes over
-    /// the room if necessary, merges it with other replicas, and removes lost sessions.
-    /// `replica_node`: another node that has reported a replica of the room.
+    /// Brings this node's replica of a room in line with the current cluster membership.
+    ///
+    /// If another node is the room's home node, tells that node about the replica where necessary.
+    /// If this node is the home node, it takes over the room, merges other replicas into it, and
+    /// removes the sessions of lost nodes. `replica_node` is set if another node has reported that
+    /// it has a replica too.
     async fn check_room(&self, name: &BareJid, replica_node: Option<NodeId>) {
         let members = self.modules.cluster.members();
         let (home, me) = (members.home_node(name.as_str().as_bytes()), self.router.me());
@@ -213,8 +218,9 @@ impl MucService {
         self.replicate_room(name, None).await;
     }
 
-    /// Checks this node's replica of a room again after a pause. `replica_node` is another node
-    /// that may have a replica. If that node is not visible after the pause, nothing is done.
+    /// Schedules another check of this node's replica of a room after `pause`. `replica_node` names
+    /// another node that may have a replica too. The check is skipped if that node has been lost by
+    /// then.
     pub(super) fn check_room_later(
         &self,
         name: &BareJid,
@@ -290,9 +296,9 @@ impl MucService {
         self.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
     }
 
-    /// Requests a room's replica from all other nodes, and sorts the results together with `own`,
-    /// the replica of this node. A backup copy is used only if the home node of the room has not
-    /// answered.
+    /// Asks all other nodes for their replicas of a room. Returns these replicas and this node's
+    /// replica `own`, sorted with the best first. A backup copy is left out if the home node that
+    /// it was copied from has answered.
     async fn find_room_replicas(
         &self,
         name: &BareJid,
@@ -335,8 +341,9 @@ impl MucService {
         FoundReplicas { replicas, senders, may_exist_elsewhere }
     }
 
-    /// Continues a room from a snapshot. Recent changes that may not have reached all occupants are
-    /// delivered again before anything new; occupants who have got them do not get them twice.
+    /// Restores a room from a snapshot, with this node as its home node. First delivers again the
+    /// recent changes that may not have reached all occupants. Deduplication ensures that no
+    /// occupant receives a change twice.
     fn resume_room(&self, name: &BareJid, snapshot: RoomSnapshot) {
         self.router.archive().take_over_room(name);
         let mut home = HomeReplica::new(snapshot.state.rebuild_indexes(), snapshot.epoch + 1);
@@ -423,8 +430,8 @@ impl MucService {
         self.carry_out_step(name, step, DeliveryToken::default()).await;
     }
 
-    /// Finds the lost node whose replica of the room must still be merged, and whether that node is
-    /// visible again. If several such nodes were lost, the first one counts.
+    /// Returns the status of the lost node whose replica of the room still has to be merged. If
+    /// several such nodes were lost, only the first is tracked.
     fn separated_node(&self, name: &BareJid, members: &ClusterMembers) -> SeparatedNode {
         let lost: NodeName = {
             let replica = self.replicas.get(name.as_str());

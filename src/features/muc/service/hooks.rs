@@ -91,8 +91,8 @@ impl DomainService for MucService {
         self.check_rooms(members);
     }
 
-    /// Announces a session that has resumed an earlier one to its chat rooms, which know only the
-    /// earlier session.
+    /// Tells the chat rooms that a client has joined about its new session after a stream
+    /// resumption. Until then, the rooms know only the previous session.
     fn session_resumed(&self, session: &BoundSession) {
         self.probe_rooms(session, |_| true);
     }

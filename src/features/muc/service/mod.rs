@@ -1,7 +1,8 @@
-//! Chat rooms on several nodes (XEP-0045). A stanza for a room is sent to the room's home node, and
-//! handled there in the room's queue. The result is copied to the backup node before any occupant
-//! gets it (`replication`). So if the home node dies, the backup node has the room with all its
-//! occupants (`home_change`). `features/muc` decides what happens in a room.
+//! Chat rooms in a cluster (XEP-0045). Each room has a home node, which handles the room's stanzas
+//! one at a time in the room's queue. The result of each stanza is copied to a backup node before
+//! any occupant receives it (`replication`). If the home node fails, the backup node therefore has
+//! the room with all its occupants (`home_change`). A replica is either the room itself or its
+//! backup copy. `features/muc` decides what happens inside a room.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
@@ -63,7 +64,7 @@ use crate::xmpp::jid::{BareJid, Domain, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// The numbers by which nodes recognise requests about chat rooms.
+/// Topic numbers that identify the kinds of node-to-node requests about chat rooms.
 mod topic {
     /// Request for the receiving node's replica of a room. The room's new home node sends it.
     pub(super) const HAND_OVER: u8 = 40;
@@ -77,13 +78,14 @@ mod topic {
     pub(super) const ADMIN_COMMAND: u8 = crate::features::muc::actions::TOPIC;
 }
 
-/// Maximum number of times that a stanza is sent from node to node in search of the room's home
-/// node. The last node handles it itself. Unmeasured default: while nodes join and leave, they may
-/// disagree about a room's home node.
+/// Maximum number of times that a stanza is forwarded between nodes to reach the room's home node.
+/// The node at which the limit is reached handles the stanza itself. Several hops can be needed
+/// because nodes may disagree about the home node while the membership changes. This is an
+/// unmeasured default.
 const HOPS_MAX: u8 = 6;
 
-/// Pause before unavailable presence is sent again to a room whose queue was full. Unmeasured
-/// default.
+/// Pause before unavailable presence is sent again to a room whose queue was full. This is an
+/// unmeasured default.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
@@ -98,13 +100,13 @@ pub struct MucService {
     admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
     replicas: DashMap<Box<str>, RoomReplica>,
-    /// For each room, the node to which stanzas are on their way. Later ones are sent to the same
-    /// node, even if the room has got another home node. So they arrive in order.
+    /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
+    /// the same node even if the room's home node has changed, so that they arrive in order.
     routes: Arc<FlowOrder<BareJid, NodeId>>,
-    /// The nodes that were visible when `check_rooms` last ran; `None`: it has not run yet.
+    /// The cluster members at the time `check_rooms` last ran, or `None` before its first run.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     archive_read_limits: ArchiveReadLimits,
-    /// Messages of other nodes about rooms that have not arrived completely yet.
+    /// Partly received replication messages from other nodes.
     partial_messages: PartialReplicaMessages,
     /// Rooms that other nodes are fetching in parts, by room address.
     snapshot_offers: DashMap<Box<str>, SnapshotOffer>,
@@ -113,8 +115,9 @@ pub struct MucService {
     rooms_max_warning: Mutex<LogRateLimiter>,
 }
 
-/// What this node keeps while a stanza is on its way to a room's home node: the stanza's delivery
-/// token, and its guard in [`MucService::routes`], if it has one.
+/// State that this node holds while a stanza is in transit to a room's home node. The first field
+/// is the stanza's delivery token. The second is an optional guard from [`MucService::routes`],
+/// which makes later stanzas take the same route.
 #[derive(Debug)]
 struct RoomEnvelopeToken(
     DeliveryToken,
@@ -134,7 +137,7 @@ impl EnvelopeObserver for RoomEnvelopeToken {
 }
 
 impl MucService {
-    /// Sets the metric of the rooms whose home node is this one.
+    /// Updates the metric that counts the rooms for which this node is the home node.
     pub fn update_metrics(&self) {
         let replicas = self.replicas.iter();
         let rooms = replicas.filter(|replica| matches!(replica.value(), RoomReplica::Home(_)));
@@ -187,8 +190,9 @@ impl MucService {
         self.route_to_muc(presence, Some(session_ref), RouteContext::default());
     }
 
-    /// Handles a stanza for a room, an occupant or the service itself. `session_ref` is the session
-    /// that has sent the stanza, if it is directed presence from a client of this server.
+    /// Routes a stanza that is addressed to a room, an occupant or the service itself. If the
+    /// stanza is directed presence from a client of this server, `session_ref` identifies that
+    /// client's session.
     pub(super) fn route_to_muc(
         &self,
         stanza: Stanza,
@@ -255,8 +259,8 @@ impl MucService {
         );
     }
 
-    /// Sends a stanza for a room again, because another node has not accepted it. It goes to the
-    /// room's current home node.
+    /// Resends a stanza that another node did not accept, this time to the room's current home
+    /// node.
     pub(super) fn handle_returned_room_stanza(
         &self,
         header: &EnvelopeHeader,
@@ -280,9 +284,9 @@ impl MucService {
         self.route_to_muc(stanza, session_ref, context);
     }
 
-    /// Adds a stanza to the room's queue, in which it is handled after earlier ones. If the queue
-    /// is full, the stanza is returned to its sender. Only unavailable presence is queued again
-    /// later, because the client would not repeat it.
+    /// Appends a stanza to the room's queue. If the queue is full, the stanza is returned to its
+    /// sender with an error. The exception is unavailable presence, which is retried later because
+    /// the client would not send it again.
     fn queue_in_room(
         &self,
         room: &BareJid,
@@ -329,8 +333,9 @@ impl MucService {
         }
     }
 
-    /// Sends unavailable presence to a room again after a pause, because the room's queue was full
-    /// and the client will not repeat it. There are never more such repetitions than occupants.
+    /// Resends unavailable presence to a room after a pause. Used when the room's queue was full,
+    /// because the client will not send the presence again. The number of pending retries is
+    /// bounded by the number of occupants.
     fn retry_leave(&self, stanza: Stanza, session_ref: Option<SessionRef>, dedup_id: DedupId) {
         let Some(service) = self.this.upgrade() else { return };
         spawn(async move {
@@ -412,8 +417,8 @@ impl MucService {
         }
     }
 
-    /// Carries out a step, which is what one event changes in a room: stores it, copies it to the
-    /// backup node, and notifies the occupants.
+    /// Carries out `step`, the result of one event in a room. Stores its changes, copies them to
+    /// the backup node, and then notifies the occupants.
     async fn carry_out_step(&self, name: &BareJid, step: RoomStep, token: DeliveryToken) {
         self.store_room_row(name, &step).await;
         if let Some((id, tombstone)) = &step.tombstone {
@@ -449,7 +454,8 @@ impl MucService {
         }
     }
 
-    /// Why the sender of `stanza` may not create the room `name`; `None`: the sender may.
+    /// Returns the error to send if the sender of `stanza` may not create the room `name`, or
+    /// `None` if creation is allowed.
     fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
         let config = &self.config;
@@ -481,10 +487,13 @@ impl MucService {
         (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
     }
 
-    /// Counts the rooms in memory whose home node is this one, and the rooms that `account` owns.
-    /// The latter include persistent rooms that are only on disk. A room that a whole domain owns
-    /// counts for none of its accounts. Otherwise the owner of one room could prevent all accounts
-    /// of a domain from creating rooms.
+    /// Returns two counts for the limits on room creation. `total` is the number of rooms that this
+    /// node has in memory as their home node. `owned` is the number of this node's rooms that
+    /// `account` owns, including persistent rooms that are only on disk.
+    ///
+    /// A room that lists a whole domain as an owner is not counted for the accounts of that domain.
+    /// Otherwise a room owner could use such entries to stop all those accounts from creating
+    /// rooms.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
@@ -527,8 +536,8 @@ impl MucService {
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.is_idle())
     }
 
-    /// Whether another node may have the room, because it did not answer when this node took over
-    /// the room.
+    /// Whether the room may exist on another node. This is the case if some node did not answer the
+    /// request for its replica when this node became the room's home node.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
         let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.may_exist_elsewhere)
@@ -539,8 +548,8 @@ impl MucService {
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.exists())
     }
 
-    /// Number of rooms on this node whose home node is another one by now. They must be handed over
-    /// before this node may stop.
+    /// Number of rooms that this node still runs although another node has become their home node.
+    /// These rooms must be handed over before this node may stop.
     pub(super) fn rooms_to_hand_over(&self) -> usize {
         let (members, me) = (self.modules.cluster.members(), self.router.me());
         let is_elsewhere = |name: &str| members.home_node(name.as_bytes()) != me;

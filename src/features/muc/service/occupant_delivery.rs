@@ -1,6 +1,7 @@
-//! Delivery of the stanzas that a room sends. A node gets all stanzas for its sessions in one
-//! envelope, if they fit. Recipients without a session in this cluster are reached by normal
-//! routing.
+//! Delivery of the stanzas that a room sends. The stanzas that one event in a room causes (a step)
+//! are grouped by the node on which each recipient has its session. Each node receives them in as
+//! few envelopes (messages between nodes) as possible. Recipients without a session in this cluster
+//! are reached by normal routing.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
@@ -35,8 +36,9 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Approximate maximum size of an envelope; further stanzas go into the next envelope. Only a
-/// single larger stanza exceeds it, up to 1 MiB. Nodes can send each other up to 2 MiB at once.
+/// Target size of an envelope in bytes. A stanza that does not fit starts the next envelope. An
+/// envelope is larger only if it holds a single oversized stanza, which can have up to 1 MiB. That
+/// is within the limit of 2 MiB for messages between nodes.
 const ENVELOPE_BYTES: usize = 256 << 10;
 
 /// Maximum number of recipients that an envelope lists for one stanza. If there are more, the
@@ -45,12 +47,12 @@ const ENVELOPE_BYTES: usize = 256 << 10;
 const RECIPIENTS_MAX: usize = 4_096;
 const RECIPIENT_BYTES: usize = 10;
 
-/// When the stanzas that one event causes exceed this size, the full envelopes are sent before
-/// further stanzas are collected. This limits the memory for large rooms. Unmeasured default: the
-/// size of eight envelopes.
+/// Limits the memory used while collecting the stanzas of one event in a large room. Once this many
+/// bytes are collected, the full envelopes are sent before collection continues. This is an
+/// unmeasured default, equal to the size of eight envelopes.
 const COLLECTED_BYTES_MAX: usize = 2 << 20;
 
-/// A stanza without `to`, and the sessions of one node that get it.
+/// A serialised stanza without a `to` attribute, and its recipient sessions on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OccupantStanza {
     pub(super) recipients: Vec<SessionNumber>,
@@ -80,16 +82,17 @@ struct OccupantDeliveries {
     bytes: usize,
 }
 
-/// The stanzas of one event for one node, divided into envelopes. Each home node of the room must
-/// divide them in the same way: a new home node sends recent envelopes again, and these must have
-/// the same deduplication ids.
+/// The stanzas that one event sends to one node, split into envelopes.
+///
+/// The split must be deterministic. After a failover, the room's new home node resends recent
+/// envelopes, and each must have the same deduplication id as before.
 #[derive(Default)]
 struct NodeEnvelopes {
     full: Vec<Vec<OccupantStanza>>,
     filling: Vec<OccupantStanza>,
     filling_bytes: usize,
-    /// Number of envelopes with stanzas of this event that were already sent to the node. It is
-    /// added to the event's deduplication id to get that of the next envelope.
+    /// Number of envelopes already sent to the node for this event. The deduplication id of the
+    /// next envelope is the event's id plus this count.
     sent_count: u64,
 }
 
@@ -145,9 +148,9 @@ impl MucService {
         self.deliver_numbered_room_step(name, (number, step), delivery_token);
     }
 
-    /// Delivers the stanzas that an event (`step`) has caused. The event need not be the latest: a
-    /// new home node delivers recent ones again. `number` is the number by which the room's
-    /// replicas identify the event.
+    /// Delivers the stanzas of `step`, which need not be the room's latest step: a node that takes
+    /// over a room uses this to deliver recent steps again. `number` is the step's sequence number
+    /// in the room.
     pub(super) fn deliver_numbered_room_step(
         &self,
         name: &BareJid,
@@ -203,7 +206,8 @@ impl MucService {
         self.send_to_occupants(&mut deliveries, true, rand::random(), &DeliveryToken::default());
     }
 
-    /// Sends the full envelopes; if `is_last` is set, also those that are not full.
+    /// Sends the collected envelopes that are full. If `is_last` is set, also sends the partly
+    /// filled ones.
     fn send_to_occupants(
         &self,
         deliveries: &mut OccupantDeliveries,
@@ -284,11 +288,14 @@ impl MucService {
         deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
     }
 
-    /// Adds a stanza to the envelopes of the nodes where its recipients have sessions, and to
-    /// `elsewhere` for recipients without a session in this cluster. Each recipient comes with the
-    /// session that the room knows, if any. It is used if this node sees no session: when a client
-    /// resumes its session at another node, this node may learn of the end of the old session
-    /// before it learns of the new one. The old session's node then forwards the stanza.
+    /// Adds a stanza to the envelope of each node on which one of its recipients has a session.
+    /// Recipients without a session in this cluster are added to `deliveries.elsewhere`.
+    ///
+    /// Each item of `recipients` is an address and, optionally, the session that the room has
+    /// recorded for it. The recorded session is a fallback for when this node finds no current
+    /// session. That can happen while a client resumes its stream on another node: this node may
+    /// learn that the old session has ended before it learns of the new one. The old session's node
+    /// then forwards the stanza.
     fn add_recipients<'a>(
         &self,
         recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,
@@ -338,9 +345,11 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
-    /// Handles an envelope with a room's stanzas that the node `by` has not accepted. If the queue
-    /// to that node was full, or the envelope is too large, the envelope is dropped, and the node's
-    /// sessions miss the stanzas. Otherwise it is sent again if the node is still visible.
+    /// Handles an envelope of room stanzas that could not be delivered to the node `by`.
+    ///
+    /// If the queue to that node was full or the envelope is too large, the envelope is dropped,
+    /// and the recipients miss its stanzas. In all other cases it is resent, provided that the node
+    /// is still a cluster member.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
@@ -366,9 +375,9 @@ impl MucService {
         }
     }
 
-    /// Writes stanzas from a room to sessions of this node, or forwards them if the sessions were
-    /// resumed. Skips sessions that have got the stanzas before, which they recognise by
-    /// `dedup_id`.
+    /// Writes stanzas from a room to sessions of this node. If a client has resumed its stream in a
+    /// new session, its stanzas are forwarded there. Skips sessions that have already received the
+    /// envelope with this `dedup_id`.
     fn write_to_occupants(&self, stanzas: &[OccupantStanza], dedup_id: DedupId) {
         let mut sessions: HashMap<SessionNumber, Option<Arc<BoundSession>>> = HashMap::new();
         for OccupantStanza { recipients, stanza } in stanzas {
@@ -401,9 +410,9 @@ impl MucService {
         });
     }
 
-    /// Writes a stanza from a room to a session of this node. If the session has ended because its
-    /// client has resumed it, here or on another node, the new session gets the stanza: the room's
-    /// home node did not know of that session yet.
+    /// Writes a stanza from a room to a session of this node. If the client has meanwhile resumed
+    /// its stream in a new session, on any node, the stanza is forwarded to the new session. This
+    /// covers the time until the room learns of the new session.
     fn write_to_occupant(&self, session: &BoundSession, bytes: Bytes, dedup_id: DedupId) {
         let number = session.number;
         match self.modules.sessions.write(number, bytes, DeliveryToken::default(), 0) {
@@ -412,8 +421,8 @@ impl MucService {
                 self.router.report_messages_of_session(session, &[message]);
             }
             Err(SessionWriteError::SessionEnded(OutboxItem { bytes, token })) => {
-                // by this id, the new session recognises the stanza if the room has got another
-                // home node, which sends it again
+                // the id lets the new session detect a duplicate if a new home node of the room
+                // sends the stanza again
                 let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
                 match self.router.forward_to_successor(number, item) {
                     Ok(()) => {}
@@ -429,8 +438,8 @@ impl MucService {
     }
 }
 
-/// Records that a session has entered or left a room, if `stanza` is the room's presence that says
-/// so. The session must leave its rooms when it ends.
+/// Updates the session's record of the rooms that it is in, if `stanza` is presence that confirms
+/// entering or leaving a room. The record is needed to leave those rooms when the session ends.
 fn update_joined_rooms(session: &BoundSession, stanza: &Stanza) {
     let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
     let is_own = || memchr::memmem::find(&stanza.payload, b"code='110'").is_some();

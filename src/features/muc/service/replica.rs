@@ -1,5 +1,7 @@
-//! The replica of a chat room on one node: the room itself on its home node, a copy on its backup
-//! node.
+//! The replica of a chat room on one node. The room's home node runs the room itself, and its
+//! backup node keeps a copy. Both remember the room's recent changes (steps), so that a node that
+//! takes over can deliver them to the occupants again. A persistent room also has a row in a
+//! database table, which every node stores on its disk.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,18 +15,18 @@ use crate::features::muc::step::RoomStep;
 use crate::session_manager::delivery_token::{DeliveryToken, TokenWatch};
 use crate::store::row::RowTimestamp;
 
-/// Maximum number of recent changes of a room ([`RoomStep`]) that are recorded because they may not
-/// have reached all occupants. If there are more, the oldest count as delivered. Unmeasured
-/// default: as many as a busy room has in some seconds.
+/// Maximum number of recent changes ([`RoomStep`]) that a replica remembers for redelivery to the
+/// occupants. Beyond this number, the oldest are treated as delivered. This is an unmeasured
+/// default, about what a busy room produces in a few seconds.
 const RECENT_STEPS_MAX: usize = 512;
 
 /// Maximum total size of the recent changes ([`RoomStep`]) that are handed over with a room. If
 /// they are larger, only the latest are included.
 const RECENT_STEPS_BYTES_MAX: usize = 4 << 20;
 
-/// Time after which the backup node assumes that a change of a room ([`RoomStep`]) has reached all
-/// occupants. A node that has not accepted it by then is lost, or will be soon. Unmeasured default,
-/// far longer than the delivery takes.
+/// Time after which the backup node assumes that a change ([`RoomStep`]) has reached all occupants.
+/// If an occupant's node has not accepted the change by then, that node has failed or is about to.
+/// This is an unmeasured default, far longer than delivery takes.
 const RECENT_STEP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The replica of a room on this node.
@@ -45,15 +47,16 @@ pub(super) struct HomeReplica {
     pub(super) epoch: u64,
     /// The backup node, which has a copy of the room.
     pub(super) backup_node: Option<NodeId>,
-    /// The backup copy has an earlier `epoch`, or an old record of a network split
-    /// (`features::muc::fork`). So the next update of the copy contains the whole room.
+    /// Set if the backup copy has an outdated `epoch` or an outdated record of a network split
+    /// (`features::muc::fork`). The next update then sends the whole room to the backup node.
     pub(super) is_backup_outdated: bool,
-    /// Another node may have the room, because it did not answer when this node took over the room.
+    /// Set if some node did not answer when this node took over the room. The room may then exist
+    /// on that node too.
     pub(super) may_exist_elsewhere: bool,
     /// The room's row on disk, as this node has last read or written it.
     pub(super) row: KnownRoomRow,
-    /// How often the room's row had been written when this node last read it; `None`: it has not
-    /// read the row. If the row has been written since, it is read again.
+    /// The value of the database's write counter for the room's row when this node last read the
+    /// row, or `None` if it has not read it. The row is read again when the counter changes.
     pub(super) row_changes: Option<u64>,
     /// Recent changes of the room that have not reached all occupants.
     recent_steps: VecDeque<UndeliveredStep>,
@@ -75,10 +78,9 @@ pub(super) struct BackupReplica {
 /// The content of a room's row when this node last read or wrote it.
 #[derive(Debug, Default)]
 pub(super) struct KnownRoomRow {
-    /// The content; `None`: this node has neither read nor written the row.
+    /// The content of the row, or `None` if this node has neither read nor written it.
     pub(super) content: Option<StoredRoom>,
-    /// Timestamp of the latest version of the row that has been applied to the room; `None`: none
-    /// has been applied.
+    /// Timestamp of the latest version of the row that has been applied to the room, if any.
     stamp: Option<RowTimestamp>,
 }
 
@@ -89,9 +91,11 @@ impl KnownRoomRow {
         self.stamp.is_some_and(|known| known >= stamp)
     }
 
-    /// Records the version of the row that this node has read from its disk. Returns `None` if this
-    /// version or a later one was applied already: an old version can reappear after a disk fault.
-    /// Otherwise returns `Some` with the content that this node knew before, if it knew any.
+    /// Records `room` as the version of the row that this node has just read from disk.
+    ///
+    /// Returns `None`, and records nothing, if this version or a later one was already applied. An
+    /// old version can reappear after a disk fault. Otherwise returns `Some(previous)`, where
+    /// `previous` is the content that was recorded before, if any.
     pub(super) fn update_from_disk(
         &mut self,
         stamp: RowTimestamp,
@@ -104,9 +108,9 @@ impl KnownRoomRow {
         Some(self.content.replace(room.clone()))
     }
 
-    /// Records that this node has written `room`. `stored` is the row that is on this node's disk
-    /// afterwards. It differs from `room` if the disk has failed, or if another node has written
-    /// the row too.
+    /// Records that this node has written `room` to the row. `stored` is the row as read back from
+    /// disk after the write. Its timestamp is recorded only if its content equals `room`. The two
+    /// can differ after a disk failure, or if another node has also written the row.
     pub(super) fn record_written(
         &mut self,
         room: StoredRoom,
@@ -152,9 +156,8 @@ impl HomeReplica {
         }
     }
 
-    /// Records a change of the room (`step`) that is being delivered to the occupants. All
-    /// envelopes with this change share `delivery_token`: when it has ended, all occupants have got
-    /// the change.
+    /// Remembers a change of the room (`step`) while it is being delivered to the occupants.
+    /// `delivery_token` tracks that delivery: it ends once all occupants have received the change.
     pub(super) fn record_step(
         &mut self,
         (number, step): (u64, &RoomStep),
@@ -172,13 +175,14 @@ impl HomeReplica {
         });
     }
 
-    /// Whether the room should wait for the disks before it handles further stanzas: at least half
-    /// of [`RECENT_STEPS_MAX`] changes have not reached the occupants or the disks yet.
+    /// Whether the room should wait for disk writes before it handles more stanzas. This is the
+    /// case when the backlog of changes that are not yet delivered or stored reaches half of
+    /// [`RECENT_STEPS_MAX`].
     pub(super) fn is_behind(&self) -> bool {
         self.recent_steps.len() >= RECENT_STEPS_MAX / 2
     }
 
-    /// The number up to which all changes of the room have reached all occupants.
+    /// The highest step number such that this step and all earlier ones have reached all occupants.
     pub(super) fn delivered_up_to(&self) -> u64 {
         self.recent_steps
             .front()
@@ -192,8 +196,7 @@ impl HomeReplica {
     }
 }
 
-/// The latest of a room's recent changes (`steps`), with a total size up to
-/// `RECENT_STEPS_BYTES_MAX`.
+/// Returns as many of the most recent `steps` as fit into `RECENT_STEPS_BYTES_MAX`.
 fn latest_that_fit<'a>(
     steps: impl DoubleEndedIterator<Item = (u64, &'a RoomStep)>,
 ) -> Vec<(u64, RoomStep)> {
@@ -215,8 +218,8 @@ impl BackupReplica {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }
 
-    /// The node that has the room itself. `None`: that is uncertain, because the new home node has
-    /// not confirmed the hand-over.
+    /// The home node that this replica is a copy of. Returns `None` if this node has handed the
+    /// room over and the new home node has not confirmed that yet.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }
@@ -229,9 +232,9 @@ impl BackupReplica {
         Self { state, epoch, home_node, is_unconfirmed: false, recent_steps }
     }
 
-    /// Applies the room's next change (`step`), which has the number `number`. Forgets the changes
-    /// up to `delivered_up_to`, which have reached all occupants. Returns `false`, and changes
-    /// nothing, if an earlier change is missing.
+    /// Applies the room's next change, `step`, whose sequence number is `number`. Also discards the
+    /// remembered changes up to number `delivered_up_to`, since they have reached all occupants. If
+    /// an earlier change is missing, does nothing and returns `false`.
     pub(super) fn apply_step(
         &mut self,
         (number, delivered_up_to): (u64, u64),

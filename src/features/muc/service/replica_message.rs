@@ -1,5 +1,6 @@
-//! Messages by which nodes replicate rooms. A long one is split into parts that fit into one
-//! envelope each, and assembled on the receiving node.
+//! Messages by which a room's home node, which runs the room, replicates it to a backup node.
+//! Messages travel between nodes in envelopes of limited size. A long message is split into parts,
+//! one per envelope, and reassembled on the receiving node.
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -23,14 +24,14 @@ const UNSPLIT_BYTES_MAX: usize = ENVELOPE_BYTES_MAX - HEADER_BYTES;
 /// [`UNSPLIT_BYTES_MAX`].
 const PART_BYTES: usize = 512 << 10;
 
-/// Size limit of a message. A room that exceeds it has no backup copy. A room may have 4 MiB, and
-/// its recent changes as much.
+/// Maximum size of a message in bytes. A room whose snapshot is larger has no backup copy. The
+/// limit leaves space for 4 MiB of room state plus 4 MiB of recent changes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Messages between nodes about a room. Wire format: new variants may only be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ReplicaMessage {
-    /// The whole room: keep a copy of it from now on.
+    /// A snapshot of the whole room. The receiving node keeps it as the backup copy.
     Snapshot(Box<RoomSnapshot>),
     /// The next change of the room.
     Step {
@@ -42,8 +43,8 @@ pub(super) enum ReplicaMessage {
     },
     /// Delete the copy of the room: another node has the backup copy now, or none is needed.
     DeleteCopy,
-    /// The sending node has a replica of the room. The receiving node is the room's home node, and
-    /// takes over the replica or merges it with its own.
+    /// Tells the room's home node that the sending node has a replica of the room. The home node
+    /// then takes over that replica or merges it with its own.
     HasReplica,
     /// A part of another message that does not fit into one envelope.
     Part {
@@ -59,9 +60,11 @@ pub(super) enum ReplicaMessage {
 #[derive(Debug, Default)]
 pub(super) struct PartialReplicaMessages(DashMap<(NodeId, Box<str>), Vec<u8>>);
 
-/// Encodes a message about the room `name`. A snapshot is followed by the room's fork record, if
-/// there is one: the state that the room had when a node was lost. Versions that do not know this
-/// record ignore it.
+/// Encodes a message about the room `name`.
+///
+/// If the message is a snapshot and the room has a fork record, the record is appended. A fork
+/// record holds the room's state at the time a node was lost, for a later merge. Server versions
+/// that do not know the record ignore it.
 pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     let fork = match message {
         ReplicaMessage::Snapshot(snapshot) => snapshot.state.fork.as_ref(),
@@ -70,8 +73,8 @@ pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     encode_with_fork(&(name, message), fork)
 }
 
-/// Encodes a value, followed by the room's fork record, if there is one: the state that the room
-/// had when a node was lost.
+/// Encodes `value` and appends `fork`, if given. A fork record holds a room's state at the time a
+/// node was lost, for a later merge.
 pub(super) fn encode_with_fork(value: &impl Serialize, fork: Option<&Fork>) -> Bytes {
     let mut bytes = postcard::to_stdvec(value).expect("it has only fields that postcard knows");
     bytes.extend(fork.map(Fork::encode).unwrap_or_default());
@@ -96,10 +99,11 @@ pub(super) fn split_into_envelopes(name: &str, message: &ReplicaMessage) -> Vec<
 }
 
 impl PartialReplicaMessages {
-    /// Adds the next part of a message, and returns the message when it is complete. `None`: more
-    /// parts must follow, or the message was dropped because a part is missing or it is too long.
-    /// The parts arrive in order, because envelopes between two nodes do, and a room sends one
-    /// message at a time.
+    /// Adds the next part of a message, and returns the whole message once it is complete.
+    ///
+    /// Returns `None` if more parts must follow. If a part is missing or the message is too long,
+    /// drops the message and also returns `None`. Parts always arrive in order, because delivery
+    /// between two nodes is ordered and a room sends one message at a time.
     pub(super) fn add_part(
         &self,
         (from, name): (NodeId, &str),

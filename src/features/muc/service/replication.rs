@@ -23,13 +23,13 @@ use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::jid::BareJid;
 
-/// How long the backup node may take to accept a change of a room. After that, the change is
-/// delivered to the occupants without a backup copy. If the backup node is lost, that is noticed
-/// sooner. Unmeasured default.
+/// How long to wait for the backup node to accept a step. After this time, the step is delivered to
+/// the occupants without a backup copy. The loss of the backup node is detected sooner than this.
+/// This is an unmeasured default.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Size limit of a change of a room ([`RoomStep`]) that is copied to the backup node without the
-/// rest of the room. If it is larger, the whole room is sent. Unmeasured default: enough for a step
+/// Maximum size of a [`RoomStep`] that is sent to the backup node as an incremental update. For a
+/// larger step, the whole room is sent instead. This is an unmeasured default, enough for a step
 /// that removes several thousand occupants.
 const STEP_BYTES_MAX: usize = 4 << 20;
 
@@ -37,9 +37,9 @@ const STEP_BYTES_MAX: usize = 4 << 20;
 /// the copy did not reach the node, for example because the node was lost.
 const TRIES_MAX: usize = 3;
 
-/// Tells a waiting task when the backup node has answered. The signal is attached to the envelopes
-/// of a replica message. It is dropped when the backup node has accepted them, or when they have
-/// been returned.
+/// Wakes the task that waits for the backup node's answer. The signal is attached to the outgoing
+/// replication message, and fires when it is dropped. That happens when the backup node has
+/// accepted the message, or when the message comes back as undeliverable.
 #[derive(Debug)]
 struct CopyAckSignal(
     #[expect(dead_code, reason = "dropping it wakes the waiting task")] oneshot::Sender<()>,
@@ -65,9 +65,11 @@ impl MucService {
     }
 
     /// Brings the backup node's copy of the room up to date, and waits until the backup node has
-    /// accepted the update. `step` is the last change of the room: if the copy lacks nothing else,
-    /// only this change is sent. If `step` is `None`, the room has not changed, and is sent only if
-    /// the backup node has no current copy.
+    /// accepted the update.
+    ///
+    /// `step` is the room's latest change, or `None` if the room has not changed. If the copy is
+    /// otherwise current, only `step` is sent. If the copy is missing or outdated, the whole room
+    /// is sent.
     pub(super) async fn replicate_room(&self, name: &BareJid, step: Option<&RoomStep>) {
         for _ in 0..TRIES_MAX {
             let members = self.modules.cluster.members();
@@ -116,10 +118,12 @@ impl MucService {
         }
     }
 
-    /// Makes `next` the room's backup node. Returns the message that brings the copy on `next` up
-    /// to date, if there is such a node, and the former backup node, if it must delete its copy.
-    /// Returns `None` if there is nothing to send. `step`: the last change of the room, if the copy
-    /// lacks it.
+    /// Makes `next` the room's backup node, and works out what must be sent. `step` is the room's
+    /// latest change, if it has not been replicated yet.
+    ///
+    /// Returns `None` if there is nothing to send. Otherwise returns a pair. The first element is
+    /// the update for `next`, absent if `next` is `None`. The second is the previous backup node,
+    /// if it must be told to delete its copy.
     fn next_replica_message(
         &self,
         name: &BareJid,

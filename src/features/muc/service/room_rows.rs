@@ -17,8 +17,9 @@ use crate::store::fields::{with_field_times_of, without_field_times};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::BareJid;
 
-/// Decodes a room's row: either the record that the room was closed, or the persistent room. Both
-/// are `None` if the row has only an expired record.
+/// Decodes a room's row, which holds either a record that the room was closed or a persistent room.
+/// At most one element of the returned pair is `Some`. Both are `None` if the row holds only a
+/// closing record that has expired.
 pub(super) fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
     let row = without_field_times(row);
     let closed = ClosedRoom::decode(row, now_seconds());
@@ -68,9 +69,11 @@ impl MucService {
         }
     }
 
-    /// Writes or removes a room's row. `known` is the row's former content: only the fields that
-    /// differ from it are written, because another node may have changed the others. `None`: the
-    /// whole row is written.
+    /// Writes or removes a room's row.
+    ///
+    /// `known` is the previous content of the row, as this node knows it. Only fields that differ
+    /// from `known` are written, so that another node's changes to the remaining fields are kept.
+    /// If `known` is `None`, the whole row is written.
     async fn write_room_row(
         &self,
         name: &BareJid,
@@ -90,10 +93,11 @@ impl MucService {
         durable.change([change]).await.map(drop)
     }
 
-    /// Applies changes that another node has made to the room's row, and informs the occupants. An
-    /// import may have stored a persistent room while a temporary room of the same name is in use.
-    /// Then the temporary room becomes the persistent one. Otherwise, the archive of the persistent
-    /// room would be deleted when the temporary one ends.
+    /// Applies changes that another node has made to the room's row, and informs the occupants.
+    ///
+    /// A data import can store a persistent room while a temporary room with the same name is in
+    /// use. In that case the temporary room is turned into the persistent one. This prevents the
+    /// imported archive from being deleted when the temporary room ends.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
         let changes = self.modules.durable.write_count_of_owner(Table::Rooms, name.as_str());
         match self.replicas.get_mut(name.as_str()).as_deref_mut() {

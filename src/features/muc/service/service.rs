@@ -28,19 +28,20 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS, PING};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of rooms in the list that a client gets; further rooms are left out. Unmeasured
-/// default: more than a user reads.
+/// Maximum number of rooms in the list that a client receives. Further rooms are left out. This is
+/// an unmeasured default, chosen to be more than a user would read.
 const LISTED_MAX: usize = 1_000;
 
-/// Maximum size, as XML, of the list of rooms that a client gets. The list must fit into an answer
-/// between nodes, and into a stanza. Unmeasured default: enough for 1,000 rooms with long names.
+/// Maximum size in bytes of the XML list of rooms that a client receives. The list must fit both
+/// into a response between nodes and into a stanza. This is an unmeasured default, enough for 1,000
+/// rooms with long names.
 const LISTED_BYTES_MAX: usize = 512 << 10;
 
 /// Number of rows that are read from the disk at a time.
 const READ_ROWS: usize = 256;
 
-/// How long another node may take to list its rooms. After that, the client gets the list without
-/// them. Unmeasured default.
+/// How long to wait for another node's list of rooms. After this time, the client receives a list
+/// without that node's rooms. This is an unmeasured default.
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Addresses and names of rooms.
@@ -98,8 +99,8 @@ impl MucService {
         });
     }
 
-    /// Answers another node with the public rooms that are in this node's memory and whose home
-    /// node is this one.
+    /// Answers another node's request for the public rooms that this node currently hosts in
+    /// memory. Backup copies of other nodes' rooms are not included.
     pub(super) fn answer_public_rooms_request(&self, request: NodeRequest) {
         let names = self.public_rooms_here(&String::from_utf8_lossy(&request.body));
         let answer = postcard::to_stdvec(&names).expect("names can be written");
@@ -148,14 +149,15 @@ impl MucService {
         names
     }
 
-    /// Deletes the rows of rooms that were closed long ago, each in its room's queue, because the
-    /// room may be created again at this moment.
+    /// Deletes the expired records of closed rooms from the database. `keys` are the addresses of
+    /// the rooms. Each deletion runs in the room's queue, so that it cannot race with the creation
+    /// of a new room at the same address.
     fn remove_expired_closed_rooms(&self, keys: Vec<Vec<u8>>) {
         let (members, me) = (self.modules.cluster.members(), self.router.me());
         for key in keys.into_iter().filter(|key| members.home_node(key) == me) {
             let (durable, room) =
                 (Arc::clone(&self.modules.durable), String::from_utf8_lossy(&key).into_owned());
-            // if the queue is full, the row is deleted with the next list
+            // if the queue is full, the row is deleted the next time that rooms are listed
             let _ = self.router.account_queues.push(&room, async move {
                 let row = durable.get(Table::Rooms, &key).ok().flatten();
                 let now = now_seconds();

@@ -1,5 +1,7 @@
-//! Counts the persistent rooms whose home node is this one, by owner. The home node of a room makes
-//! all changes of the room. A room that has neither occupants nor a history is only on disk.
+//! Counts, per owner, the persistent rooms for which this node is the home node (the node that
+//! makes all changes to a room). A room without occupants or history exists only as a row on disk,
+//! so the numbers come from a full scan of the rows, called a count. Between counts, they are
+//! updated whenever this node writes a row.
 
 use std::collections::HashMap;
 use std::collections::hash_map::{Entry, RandomState};
@@ -18,8 +20,8 @@ use crate::store::fields::without_field_times;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// How long the result of a count is used. If it is older when a room is created, all rows are
-/// counted again, because operators may have imported or restored rooms. Unmeasured default.
+/// How long the result of a count stays valid. After this time, the next room creation starts a new
+/// count, because operators may have imported or restored rooms. This is an unmeasured default.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Rows that are read at a time.
@@ -44,11 +46,11 @@ pub(super) struct StoredRoomCounts {
 #[derive(Debug, Default)]
 struct CountState {
     owners: RoomOwners,
-    /// When the last count of all rows began, and the nodes of the cluster at that time, which
-    /// determine the home node of each room.
+    /// Start time of the last count, and the cluster members at that time. The members matter
+    /// because they determine each room's home node.
     counted: Option<(Instant, Arc<ClusterMembers>)>,
-    /// Changes of rooms' owners since the running count began. The result of the count may lack
-    /// them. `None`: no count is running.
+    /// Ownership changes made while a count is running. They are applied to its result, because the
+    /// scan may have missed them. `None` if no count is running.
     changes: Option<Vec<OwnersChange>>,
 }
 
@@ -59,8 +61,8 @@ struct RoomOwners {
     room_counts: HashMap<u64, usize>,
 }
 
-/// The new owners of a room, as hashes of the addresses; `None`: the room is not persistent any
-/// more.
+/// The new owners of a room. The room and its owners are given as hashes of their addresses.
+/// `owners` is `None` if the room is no longer persistent.
 #[derive(Debug, Clone)]
 struct OwnersChange {
     room: u64,
@@ -96,8 +98,8 @@ impl StoredRoomCounts {
         RoomCount { total: state.owners.by_room.len(), owned }
     }
 
-    /// Records the present content of a room's row; `None`: the room is not persistent any more.
-    /// Must be called after the row was written.
+    /// Updates the numbers after a room's row was written. `stored` is the new content of the row,
+    /// or `None` if the room is no longer persistent.
     pub(super) fn record(&self, room: &BareJid, stored: Option<&StoredRoom>) {
         let change = self.owners_change(room.as_str().as_bytes(), stored);
         let mut state = self.lock();
@@ -107,8 +109,9 @@ impl StoredRoomCounts {
         state.owners.apply(change);
     }
 
-    /// Begins a count of all rows, if the last one is old or the nodes have changed. The caller
-    /// must call [`Self::finish_count`]. `false`: no count is due, or one has not ended yet.
+    /// Marks a new count as started if the last one has expired or the cluster members have
+    /// changed. If this returns `true`, the caller must scan the rows and then call
+    /// [`Self::finish_count`]. Returns `false` if no count is due, or if one is still running.
     fn begin_count(&self, members: &Arc<ClusterMembers>) -> bool {
         let mut state = self.lock();
         let is_valid = state.counted.as_ref().is_some_and(|(begin, counted)| {
@@ -122,7 +125,8 @@ impl StoredRoomCounts {
         true
     }
 
-    /// Replaces the numbers by the result of a count; `None`: it has failed.
+    /// Ends the running count, and replaces the numbers with its result `counted`. If the count has
+    /// failed, `counted` is `None` and the old numbers are kept.
     fn finish_count(&self, counted: Option<RoomOwners>) {
         let mut state = self.lock();
         let changes = state.changes.take().unwrap_or_default();
@@ -165,8 +169,8 @@ impl MucService {
         });
     }
 
-    /// Reads the owners of all persistent rooms whose home node is this one. `None`: the rows
-    /// cannot be read.
+    /// Reads the owners of all persistent rooms for which this node is the home node. Returns
+    /// `None` if the rows cannot be read.
     fn read_room_owners(&self, members: &ClusterMembers) -> Option<RoomOwners> {
         let (mut owners, mut from) = (RoomOwners::default(), Vec::new());
         loop {

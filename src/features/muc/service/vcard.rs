@@ -32,10 +32,11 @@ impl MucService {
     }
 
     /// Stores the vCard that a room's owner has sent in `request`, or removes the old one if
-    /// `vcard` is empty. Returns what the room then sends.
+    /// `vcard` is empty. Returns the stanzas to send: the reply to the owner, and the notifications
+    /// for the occupants.
     ///
     /// # Errors
-    /// The answer to the owner if the vCard could not be stored.
+    /// Returns the error for the owner if the vCard could not be stored.
     pub(super) async fn change_vcard(
         &self,
         name: &BareJid,
@@ -60,8 +61,8 @@ impl MucService {
             .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
     }
 
-    /// Deletes the archive and the vCard of a room that was removed, or of a former room with this
-    /// name. The row in the table of rooms stays.
+    /// Deletes the archive and the vCard stored under a room's name. Called when a room is removed,
+    /// and before a new room is created. The room's entry in the table of rooms is kept.
     pub(super) async fn clear_room_data(&self, name: &BareJid) {
         self.clear_archive(name).await;
         if self.read_vcard(name).is_some() {

@@ -105,7 +105,7 @@ proptest! {
 }
 
 /// Creates a room with the occupants `people`, and returns its two copies on the two sides of a
-/// network split. `configuration`: fields of the configuration form, for example `membersonly=1`.
+/// network split. `configuration` lists fields of the configuration form, such as `membersonly=1`.
 fn split(configuration: &str, people: &[&str]) -> (RoomScenario, RoomScenario) {
     let mut local = RoomScenario::with_occupants(configuration, people);
     local.state.begin_fork("there");
@@ -167,7 +167,7 @@ fn unreplicated_ban_survives_the_merge() {
 fn thousands_of_bans_survive_the_merge() {
     let account = |name: String| BareJid::parse(&format!("{name}@im")).expect("an address");
     let accounts: Vec<BareJid> = (0..4_200).map(|number| account(number.to_string())).collect();
-    // with these, more previous affiliations than a room remembers
+    // changing these accounts produces more previous affiliations than a room remembers
     let long = "x".repeat(1_000);
     let others: Vec<BareJid> = (0..600).map(|number| account(format!("{long}{number}"))).collect();
     for is_split_noticed_before in [false, true] {

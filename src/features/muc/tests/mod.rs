@@ -1,6 +1,6 @@
 //! Tests of a room against XEP-0045, written as short lines: who sends what, and who receives what
-//! in which order. Every test also checks that the steps alone are enough to reproduce the room's
-//! state.
+//! in which order. The room turns each stanza into a step, which lists state changes and stanzas to
+//! send. Every test also checks that the steps alone are enough to reproduce the room's state.
 
 mod archive;
 mod entry;
@@ -88,8 +88,8 @@ impl RoomScenario {
         }
     }
 
-    /// A room with the occupants `people`; the first one owns it. `configuration`: fields of the
-    /// configuration form, for example `membersonly=1`.
+    /// Creates a room with the occupants `people`, the first of whom owns it. `configuration` lists
+    /// fields of the configuration form, such as `membersonly=1`.
     fn with_occupants(configuration: &str, people: &[&str]) -> Self {
         let mut scenario = Self::new();
         let (owner, others) = people.split_first().expect("an owner");
@@ -209,7 +209,8 @@ impl RoomScenario {
         self.send(who, &format!("<iq to='hall@conference.im' type='{kind}' id='i'>{query}</iq>"))
     }
 
-    /// Submits the configuration form. `words`: its fields, for example `membersonly=1`.
+    /// Submits the configuration form as the user `who`. `words` lists the fields, separated by
+    /// spaces, such as `membersonly=1`.
     fn configure(&mut self, who: &str, words: &str) -> Vec<String> {
         let field = |word: &str| {
             let (name, value) = word.split_once('=').expect("name=value");
