@@ -1,5 +1,5 @@
-//! Entity capabilities (XEP-0115): a hash of the server's features, so that clients need not
-//! request them again; and evaluation of the hashes that clients send.
+//! Entity capabilities (XEP-0115). The server announces a hash of its features, so that clients
+//! need not request them again. This module also evaluates the hashes that clients send.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +19,13 @@ use crate::xmpp::stanza::Stanza;
 /// URI that identifies this software (§4).
 const NODE: &str = "urn:jabiru:server";
 
-/// Maximum size, in bytes, of a capabilities hash with the name of its algorithm
-/// (`ClientCaps::name`). Capabilities with a longer one are ignored; real ones are far shorter.
+/// Maximum combined length, in bytes, of a capabilities hash and the name of its algorithm
+/// (`ClientCaps::name`). Capabilities that exceed it are ignored. Real values are far shorter.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Maximum total size, in bytes, of the names of all PEP nodes of which one client wants
-/// notifications. Further names are ignored. Unmeasured default: several times what clients need.
+/// Maximum total length, in bytes, of the PEP node names for which one client can request
+/// notifications. Names beyond the limit are ignored. This is an unmeasured default, chosen to be
+/// several times what clients need.
 const NOTIFIED_BYTES_MAX: usize = 8 << 10;
 
 /// Suffix of a feature by which a client requests notifications of a PEP node (XEP-0060 §9.2).
@@ -65,9 +66,9 @@ impl ClientCaps {
     }
 }
 
-/// Whether `text`, the result of [`hash_input`], has the hash in `name`; `false` also if the hash
-/// algorithm is unknown. `name` contains the algorithm and the hash, as [`ClientCaps::name()`]
-/// returns them.
+/// Verifies a client's capabilities hash: returns whether hashing `text` gives the hash in `name`.
+/// `text` is the result of [`hash_input`]. `name` is the algorithm and the hash, as returned by
+/// [`ClientCaps::name()`]. Returns `false` if the algorithm is unknown.
 pub fn has_hash(text: &str, name: &str) -> bool {
     match name.split_once(' ') {
         Some(("sha-1", hash)) => STANDARD.encode(Sha1::digest(text)) == hash,
@@ -76,9 +77,11 @@ pub fn has_hash(text: &str, name: &str) -> bool {
     }
 }
 
-/// PEP nodes of which a client wants notifications. `text`: the result of [`hash_input`] for the
-/// client's answer to disco#info. The answer itself is not used: a forged one can have the same
-/// text, and so the same hash, but other features.
+/// Returns the PEP nodes for which a client wants notifications. `text` is the result of
+/// [`hash_input`] for the client's disco#info answer.
+///
+/// The nodes are read from `text` rather than from the answer, because a forged answer could list
+/// different features and still produce the same text and hash.
 pub fn notified_nodes(text: &str) -> BTreeSet<Box<str>> {
     let mut bytes_left = NOTIFIED_BYTES_MAX;
     let nodes = text.split('<').filter_map(|part| part.strip_suffix(NOTIFY));
@@ -104,9 +107,8 @@ impl Extension for Caps {
         }
     }
 
-    /// Answers clients that ask for the features behind the server's announced hash. They query a
-    /// service discovery node whose name contains the hash, and get the same answer as without a
-    /// node (§6.2).
+    /// Answers a disco#info query for the server's capabilities node, whose name contains the
+    /// announced hash. The answer is the same as for a query without a node (§6.2).
     fn answer_disco_node(
         &self,
         cx: &IqContext<'_>,

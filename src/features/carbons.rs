@@ -89,7 +89,7 @@ impl StanzaHooks for Carbons {
 
     fn filter_arriving(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return HookVerdict::Pass };
-        // `filter_sent` has inspected what other accounts of this server send
+        // stanzas from other local accounts have already passed `filter_sent`
         let is_inspected = from.bare_str() != to.bare_str() && modules.serves(from.domain());
         if is_inspected || !contains_copy(stanza) {
             return HookVerdict::Pass;
@@ -194,8 +194,8 @@ fn is_copy_element(element: &Element) -> bool {
     element.is("sent", CARBONS) || element.is("received", CARBONS)
 }
 
-/// Whether other sessions of the sender or of the recipient, as `side` says, get a copy of a
-/// message (XEP-0280 §6.1, §8, §9).
+/// Whether a message is eligible for carbon copies (XEP-0280 §6.1, §8, §9). `side` says whether the
+/// copies are for the sender's or the recipient's other sessions.
 fn is_eligible(message: &Stanza, side: CopySide<'_>) -> bool {
     let Ok(elements) = message.elements() else { return false };
     let has = |name: &str, ns: &str| elements.iter().any(|element| element.is(name, ns));

@@ -16,8 +16,8 @@ pub trait Setting: Default {
         Vec::new()
     }
 
-    /// The secrets in this value, each with the name of what it is for. Secrets are never
-    /// serialised, so a reload compares them separately.
+    /// The secrets in this value, each with a label that says what it is for. Secrets are never
+    /// serialised, so a configuration reload uses this list to detect whether they have changed.
     fn secrets(&self) -> Vec<(&str, Option<&SecretText>)> {
         Vec::new()
     }
@@ -45,7 +45,8 @@ impl Amount for Size {
     }
 }
 
-/// Defines the type of a key whose value is one limit: `Name(type), key, default, range`.
+/// Defines a newtype for a configuration key that holds a single numeric limit. The arguments are
+/// `Name(type), key, default, range`.
 macro_rules! limit {
     ($(#[$doc:meta])* $name:ident($value:ty), $key:literal, $default:expr, $range:expr) => {
         $(#[$doc])*

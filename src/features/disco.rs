@@ -99,8 +99,8 @@ pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
     forms.into_iter().fold(info, Element::child)
 }
 
-/// Service discovery information of an extension at its subdomain. It does not contain the identity
-/// of the server, because some clients read only the first identity of an answer.
+/// The disco#info answer for a subdomain that an extension serves. It omits the server's own
+/// identity, because some clients read only the first identity of an answer.
 fn subdomain_info(extensions: &[Box<dyn Extension>]) -> Element {
     let mut info = Element::new("query", DISCO_INFO);
     for about in extensions.iter().map(|extension| extension.about()) {
@@ -122,9 +122,11 @@ fn form_type(form: &Element) -> Option<&Element> {
 }
 
 /// Adds to `info` the features of the components to which this server delegates namespaces
-/// (XEP-0355 §7.2). `prefix` selects them: `h` for the features of the server, `a` for those of
-/// accounts. The capabilities hash does not include these features, so it does not depend on
-/// connected components.
+/// (XEP-0355 §7.2). `prefix` is `h` to add the features announced for the server, or `a` to add
+/// those announced for accounts.
+///
+/// These features are left out of the capabilities hash, so that the hash does not depend on which
+/// components are connected.
 fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> Element {
     let mut lines: BTreeSet<String> = BTreeSet::new();
     cx.modules.cluster.tables().components.for_each(|entry| {
@@ -148,9 +150,10 @@ fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> E
     })
 }
 
-/// The items of the server: components of all nodes, chat room domains, and subdomains of
-/// extensions. Clients look for the upload service among them. If another service has the address
-/// of an extension's subdomain, the extension is listed with the server's own address.
+/// The server's disco#items answer, in which clients look for the upload service. It lists the
+/// components connected to any node, the chat room domains, and the subdomains that extensions
+/// serve. If an extension's subdomain is already taken by another service, the extension is listed
+/// under the server's own domain instead.
 fn host_items(cx: &IqContext<'_>) -> Element {
     let mut names: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
     cx.modules.cluster.tables().components.for_each(|entry| {

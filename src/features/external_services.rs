@@ -37,9 +37,9 @@ pub struct ExternalService {
     /// `udp` or `tcp`; by default the standard transport of the type.
     #[serde(default)]
     pub transport: Option<String>,
-    /// Secret shared with the service, if clients need credentials for the service. The server
-    /// derives credentials from the secret for each client, valid for a day. coturn calls the
-    /// secret `static-auth-secret`.
+    /// Secret shared with the service, if the service requires credentials. The server uses it to
+    /// derive credentials for each client, which are valid for a day. coturn calls this secret
+    /// `static-auth-secret`.
     #[serde(default)]
     pub secret: Option<SecretText>,
 }
@@ -50,8 +50,8 @@ impl Setting for Vec<ExternalService> {
     }
 }
 
-/// Lifetime of credentials for a TURN server. Some clients keep them for later calls, and a running
-/// call uses them again from time to time. Unmeasured default.
+/// Lifetime of credentials for a TURN server. It is long because some clients keep credentials for
+/// later calls, and a running call reuses them periodically. This is an unmeasured default.
 const CREDENTIALS_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Answers queries for external services.
@@ -117,8 +117,8 @@ impl ExternalServices {
         Self { services: services.to_vec() }
     }
 
-    /// Returns an element with the name `name` and the services whose type, host and port match the
-    /// attributes of `query`. An attribute that is missing there matches all services.
+    /// Builds an element called `name` that lists the services matching the `type`, `host` and
+    /// `port` attributes of `query`. If `query` lacks one of these attributes, any value matches.
     fn matching_services(&self, name: &str, query: &Element, now: SystemTime) -> Element {
         let matches = |service: &&ExternalService| {
             let is = |name, value: &str| query.attribute(name).is_none_or(|wanted| wanted == value);
@@ -134,9 +134,9 @@ impl ExternalServices {
     }
 }
 
-/// Standard port and transport of a type of service (RFC 8489 §18.6). Every service in an answer
-/// has a port and a transport, because clients ignore services without them. `None`: the type is
-/// neither STUN nor TURN.
+/// The standard port and transport for a type of service (RFC 8489 §18.6), or `None` if the type is
+/// neither STUN nor TURN. They are announced if the configuration gives none, because clients
+/// ignore services without a port and a transport.
 fn standard_transport(kind: &str) -> Option<(u16, &'static str)> {
     match kind {
         "stun" | "turn" => Some((3_478, "udp")),

@@ -1,5 +1,5 @@
-//! Protocol features. Each has a file or folder, an entry in [`all`], and a line for each of its
-//! keys in the section `[xep]`.
+//! Protocol features. Each feature has its own file or folder and an entry in [`all`]. Its
+//! configuration keys, if any, are listed in this file and form the section `[xep]`.
 
 pub mod abuse;
 pub mod announcements;
@@ -51,8 +51,9 @@ config::section! {
     external_services: Vec<external_services::ExternalService>,
 }
 
-/// The extensions that need no other settings than the sections `[xep]` and `[archive]`, in the
-/// order in which they are called. `server/operator_settings` creates the others.
+/// Creates the extensions that are configured only by the sections `[xep]` and `[archive]`, in the
+/// order in which they are called. Extensions that need other settings are created in
+/// `server/operator_settings`.
 pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Extension>> {
     let pep = pep::Pep::new(config.pep.clone());
     let mut extensions: Vec<Box<dyn Extension>> = vec![

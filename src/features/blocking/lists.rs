@@ -28,9 +28,10 @@ pub(super) struct AccountBlockList(Arc<[Box<str>]>);
 #[derive(Debug)]
 pub(super) struct AccountBlockLists {
     cache: AccountRowCache<Box<str>>,
-    /// The result of the last check whether the table of blocked addresses is empty. The lowest bit
-    /// is 1 if it was. The other bits are the table's write count at that time: if it has changed,
-    /// the result is outdated. `u64::MAX`: not checked yet.
+    /// Caches whether the table of blocked addresses is empty. The lowest bit is 1 if the table was
+    /// empty at the last check. The other bits hold the table's write count at that check, and the
+    /// cached result is valid only while the count stays the same. The value is `u64::MAX` before
+    /// the first check.
     last_search: AtomicU64,
 }
 
@@ -51,8 +52,8 @@ pub(super) enum BlockListChange {
 }
 
 impl AccountBlockList {
-    /// Whether this list, which is that of `account`, blocks the address `other`: by its full JID,
-    /// its bare JID or its domain (XEP-0191 §6). An account cannot block itself or its own server.
+    /// Whether this list blocks `other` by its full JID, its bare JID or its domain (XEP-0191 §6).
+    /// `account` is the owner of the list. An account cannot block itself or its own server.
     pub(super) fn covers(&self, account: &str, other: &Jid) -> bool {
         if self.0.is_empty() || is_self_or_server(account, other) {
             return false;
@@ -102,8 +103,8 @@ impl AccountBlockLists {
         AccountBlockList(self.cache.get_or_read(account, changes, || read(durable, account)))
     }
 
-    /// Blocks or unblocks addresses. Must be called at the account's home node, which makes all
-    /// changes of the account, and in the queue that runs them one after the other.
+    /// Blocks or unblocks addresses. Must be called on the account's home node (the node that makes
+    /// all changes to the account), from the account's job queue, which runs changes one at a time.
     ///
     /// # Errors
     /// [`ChangeError`]. Some of the addresses may have been blocked or unblocked before the error.

@@ -30,8 +30,8 @@ use crate::xmpp::namespaces::{BLOCKING, BLOCKING_ERRORS, CLIENT, MUC_USER};
 use crate::xmpp::stanza::{ChildName, Stanza};
 
 limit!(
-    /// Maximum number of addresses in an account's block list. Unmeasured default: more than users
-    /// block.
+    /// Maximum number of addresses in an account's block list. This is an unmeasured default,
+    /// chosen to be higher than users normally need.
     BlockedMax(usize),
     "xep.blocked_max",
     1_000,
@@ -122,7 +122,7 @@ impl StanzaHooks for Blocking {
     }
 
     /// Refuses or drops stanzas from blocked addresses, so that the account seems not to exist
-    /// (§3.3). Also drops invitations that a chat room sends for a blocked user.
+    /// (§3.3). Also drops invitations that a chat room sends on behalf of a blocked user.
     fn filter_arriving(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
         if self.block_lists.are_all_empty(&modules.durable) {
             return HookVerdict::Pass;
@@ -230,8 +230,7 @@ fn is_of_room(message: &Stanza) -> bool {
     elements.iter().any(|element| element.is("x", MUC_USER))
 }
 
-/// The inviting user, if this message is an invitation that a chat room sends for a user (XEP-0045
-/// §7.8.2).
+/// Returns the inviter if the stanza is a mediated invitation to a chat room (XEP-0045 §7.8.2).
 fn inviter(stanza: &Stanza) -> Option<Jid> {
     let is_message = matches!(stanza.kind, Kind::Message(MessageType::Normal));
     if !is_message || memchr::memmem::find(&stanza.payload, b"invite").is_none() {
@@ -259,8 +258,8 @@ fn item_list<'a>(name: &str, addresses: impl IntoIterator<Item = &'a str>) -> El
         .fold(Element::new(name, BLOCKING), |list, address| list.child(item(address)))
 }
 
-/// The requests that report a change of the block list to every session that has requested the list
-/// (§3.3).
+/// Builds the IQ pushes that announce a change of the block list, one for each session that has
+/// requested the list (§3.3).
 fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect> {
     let entries = modules.sessions.of(account.as_str());
     let interested = entries.iter().filter(|entry| entry.row.flags & session::BLOCKING != 0);
@@ -275,10 +274,11 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
     interested.filter_map(push).collect()
 }
 
-/// Returns the contacts that a change of the block list has blocked or unblocked, each with the
-/// affected address: the contact's bare JID, or the full JID of one of the contact's sessions.
-/// `changed`: the addresses that were blocked or unblocked. `more`: the block list with these
-/// addresses; `less`: the block list without them.
+/// Returns the contacts that a change of the block list has blocked or unblocked. Each contact
+/// comes with the affected address, which is either its bare JID or one of its full JIDs.
+///
+/// `changed` holds the addresses that were blocked or unblocked. `more` is the block list with
+/// these addresses, and `less` is the block list without them.
 fn newly_covered(
     modules: &Modules,
     account: &BareJid,
@@ -308,8 +308,8 @@ fn newly_covered(
     Ok(covered)
 }
 
-/// The contacts that may be affected if these addresses are blocked or unblocked: all contacts if
-/// one of the addresses is a domain.
+/// The contacts that may be affected by blocking or unblocking the addresses in `changed`. If one
+/// of the addresses is a domain, all contacts are returned.
 fn affected_contacts(
     modules: &Modules,
     account: &BareJid,

@@ -19,8 +19,8 @@ use crate::xmpp::jid::BareJid;
 /// First part of a registration's key in the settings table; the account's bare JID follows.
 const NAME: &str = "registrations";
 
-/// Maximum number of registrations that wait for approval; further ones are refused. Unmeasured
-/// default: more than an administrator will read.
+/// Maximum number of registrations that wait for approval; further ones are refused. This is an
+/// unmeasured default, chosen to be more than an administrator would review.
 const PENDING_MAX: usize = 1_000;
 
 /// How long a registration is kept after the user has requested the account, whether or not an
@@ -36,8 +36,8 @@ enum Decision {
     Refused,
 }
 
-/// A registration as it is stored. This struct cannot get new fields: [`Self::encode`] appends the
-/// keys for SCRAM-SHA-512 to it, and new data can only follow these keys.
+/// A registration as it is stored. Do not add fields to this struct: [`Self::encode`] writes the
+/// SCRAM-SHA-512 keys directly after it, so any new data must go after those keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RegistrationRow {
     decision: Decision,
@@ -148,8 +148,8 @@ impl Invites {
         }
     }
 
-    /// The credentials with which a login to an account that waits for approval is checked. `None`:
-    /// no such account waits.
+    /// Returns the credentials of an account that is waiting for approval, so that a login attempt
+    /// can be checked against them. Returns `None` if the account is not waiting for approval.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -1,5 +1,5 @@
-//! The apps that the web page of an invitation recommends: few, and maintained. Each link leads to
-//! the web page of the app's developers.
+//! The apps that the web page of an invitation recommends. The list is short and has only
+//! maintained apps. Each link leads to the web page of the app's developers.
 
 /// Operating system of a browser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl System {
         self.apps().iter().any(|app| app.takes_invitations)
     }
 
-    /// The apps for this system, the first choice first.
+    /// The apps for this system, in order of preference.
     pub fn apps(self) -> &'static [App] {
         const CONVERSATIONS: App = app("Conversations", "https://conversations.im/", true);
         const CHEOGRAM: App = app("Cheogram", "https://cheogram.com/", true);

@@ -19,8 +19,8 @@ pub struct Config {
     /// Maximum number of invitations that one user may have at a time. Used ones count until they
     /// expire.
     pub per_user_max: usize,
-    /// Base URL of the invitations' web pages; by default the address for web clients
-    /// (`[c2s.websocket]`).
+    /// Base URL of the invitations' web pages. The default is the address at which web clients
+    /// connect (`[c2s.websocket]`).
     pub url: Option<HttpsBaseUrl>,
 }
 

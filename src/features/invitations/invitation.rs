@@ -15,12 +15,13 @@ use crate::util::unix_time::system_time;
 /// Characters of a token: no two look the same in most fonts, and none needs an escape in a URL.
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
-/// Number of characters of a token: 120 random bits. XEP-0379 suggests at least 80. A token cannot
-/// be guessed from its hash, so the hash needs no salt and no iterations.
+/// Length of a token in characters, which gives 120 random bits. XEP-0379 suggests at least 80
+/// bits. That is too many to find a token from its stored hash by brute force, so the hash needs no
+/// salt and no iterations.
 const TOKEN_CHARACTERS: usize = 24;
 
-/// Length of an invitation's id before it is written in hexadecimal. The id consists of the first
-/// bytes of the token's hash.
+/// Length of an invitation's id in bytes, before hex encoding. The id is a prefix of the token's
+/// hash.
 const ID_BYTES: usize = 6;
 
 /// The secret of an invitation. It is shown once and never stored or logged.
@@ -46,13 +47,13 @@ pub struct Invitation {
     pub purpose: LinkPurpose,
     /// The domain on which an account can be created.
     pub domain: String,
-    /// Bare JID of the account that invites; empty: an operator.
+    /// Bare JID of the inviting account. Empty if an operator created the invitation.
     pub inviter: String,
     /// Whether the invitation allows the creation of an account.
     pub allows_registration: bool,
-    /// Username of the account that can be created; empty: any.
+    /// The username that the new account must have. Empty if any username is allowed.
     pub username: String,
-    /// Whether the inviter and the user of the invitation become contacts.
+    /// Whether the inviter and the invited person become contacts.
     pub adds_contact: bool,
     /// Whether the invitation can be used several times.
     pub is_reusable: bool,
@@ -114,8 +115,8 @@ impl fmt::Debug for Invitation {
 }
 
 impl Invitation {
-    /// Creates an invitation for a new token. The caller sets the other fields, which are still
-    /// empty.
+    /// Creates an invitation with the given token, purpose and domain. All other fields are left
+    /// empty for the caller to fill in.
     pub(super) fn with_token(token: &InvitationToken, purpose: LinkPurpose, domain: &str) -> Self {
         Self {
             token_hash: token.hash(),

@@ -10,8 +10,9 @@
 //! | `approval` | registrations that wait for an administrator |
 //! | `page`, `apps` | the page that the link leads to |
 //!
-//! All rows of this module are in the settings table, because nodes of older versions keep unknown
-//! rows there, and can even be their home node.
+//! This module stores all its rows in the settings table, for compatibility with older server
+//! versions: their nodes preserve unknown rows in that table, and can even coordinate the writes to
+//! them.
 
 pub mod approval;
 pub mod apps;
@@ -43,24 +44,26 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// If the cluster has this many invitations, users cannot create more. Operators can, up to twice
-/// this number. All invitations are cached in memory, which takes about 3 MB (not measured).
+/// Limit for the number of invitations in the cluster. At this limit, users cannot create more,
+/// while operators can go up to twice the limit. All invitations are cached in memory, which takes
+/// about 3 MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(366 * 86_400);
 
-/// How long an invitation is kept after it has expired, so that its page can say what has happened.
-/// Unmeasured default.
+/// How long an expired invitation is kept, so that its web page can explain why it no longer works.
+/// This is an unmeasured default.
 const EXPIRED_RETENTION_SECONDS: u64 = 7 * 86_400;
 
-/// For this time after an invitation was used, the same client can use it again to repeat the
-/// registration. Clients do so if they have not received the result, because their node was killed.
-/// Unmeasured default.
+/// How long after using an invitation a client may repeat the same registration with it. A client
+/// does so if it never received the result, because the node it was connected to was killed. This
+/// is an unmeasured default.
 const REPEATABLE_SECONDS: u64 = 3_600;
 
-/// By how many seconds the clocks of two nodes may differ. Used when the times of an invitation and
-/// an account are compared. Equal to `AHEAD_MAX`, the limit for the timestamps of durable rows.
+/// Maximum clock difference between two nodes, in seconds. It is the tolerance when the creation
+/// times of an invitation and of an account are compared. It equals `AHEAD_MAX`, which limits how
+/// far in the future the timestamp of a stored row may be.
 const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
 
 /// Rules for registration; the same on all nodes.
@@ -78,8 +81,8 @@ pub struct RegistrationPolicy {
     pub administrators: Vec<BareJid>,
     /// Domains whose accounts this server hosts (`[server] domains`).
     pub domains: BTreeSet<String>,
-    /// Base URL of the invitations' web pages, for each domain. Domains whose pages browsers cannot
-    /// reach are missing.
+    /// Base URL of the invitations' web pages, by domain. A domain has no entry if browsers cannot
+    /// reach its pages.
     pub pages: BTreeMap<String, String>,
 }
 
@@ -99,8 +102,8 @@ pub type InvitationsById = BTreeMap<String, Invitation>;
 #[derive(Debug, Clone, Default)]
 struct InvitationCache {
     all: Arc<InvitationsById>,
-    /// Until this time, in seconds since 1970, there is an invitation with which an account can be
-    /// created. 0: there is none.
+    /// The latest expiry time among the invitations that allow creating an account, in seconds
+    /// since 1970. It is 0 if there is no such invitation.
     registers_until: u64,
 }
 
@@ -110,17 +113,17 @@ pub struct InviteOptions {
     /// Whether an operator or administrator creates the invitation. Then the limits for users do
     /// not apply, and the username may be a reserved one.
     pub is_by_operator: bool,
-    /// The domain on which an account can be created. Empty: the domain of the inviter; without an
-    /// inviter, the only served domain.
+    /// The domain on which an account can be created. If it is empty, the inviter's domain is used.
+    /// If there is no inviter either, the server must have exactly one domain, which is then used.
     pub domain: String,
-    /// The account that invites; `None`: an operator.
+    /// The inviting account, or `None` if an operator creates the invitation.
     pub inviter: Option<BareJid>,
     /// Whether the main purpose of the link is to become a contact of the inviter, and not to
     /// create an account.
     pub is_for_contact: bool,
     /// Whether the invitation allows the creation of an account.
     pub allows_registration: bool,
-    /// Username of the account that can be created; `None`: any.
+    /// The username that the new account must have, or `None` to allow any username.
     pub username: Option<String>,
     /// Whether the inviter and the new account become contacts.
     pub adds_contact: bool,
@@ -130,7 +133,8 @@ pub struct InviteOptions {
     pub lifetime: Option<Duration>,
 }
 
-/// A new invitation with its links, which cannot be shown again.
+/// A newly created invitation with its links. The links contain the secret token, which is not
+/// stored, so they cannot be shown again later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreatedInvitation {
     /// The invitation's id, by which operators name it.
@@ -183,7 +187,7 @@ pub enum InviteError {
     /// The lifetime is out of range.
     #[error("an invitation is valid for 1 minute to 366 days")]
     Lifetime,
-    /// Too many invitations exist: of the inviting user, or in the whole cluster.
+    /// The inviting user, or the cluster as a whole, has too many invitations.
     #[error("there are too many invitations: revoke some, or wait until they expire")]
     Full,
     /// There is no such invitation.
@@ -231,16 +235,15 @@ impl Preapprovals for Invites {
 }
 
 impl Invites {
-    /// The invitations of this server.
+    /// Returns the server's shared `Invites` instance.
     ///
     /// # Panics
-    /// If they are not in [`Modules::shared`].
+    /// If the instance was not added to [`Modules::shared`].
     pub fn of(modules: &Modules) -> &Arc<Self> {
         modules.shared.get().expect("the server adds the invitations when it starts")
     }
 
-    /// Creates the interface to the invitations that are stored in `durable`. `policy`: the rules
-    /// for registration.
+    /// Creates the service that manages the invitations stored in `durable`.
     pub fn new(
         policy: RegistrationPolicy,
         durable: Arc<DurableTables>,
@@ -254,8 +257,9 @@ impl Invites {
         &self.policy
     }
 
-    /// Whether a client can, or must, present an invitation to register. `Off`: no valid invitation
-    /// allows registration, so clients can register only if they need no invitation.
+    /// Whether an invitation is optional or required for registration. Returns `Off` if no valid
+    /// invitation allows creating an account. Clients can then register only if registration is
+    /// open to everyone.
     pub fn registration_mode(&self) -> InvitationRequirement {
         let registers = self.policy.config.accounts != Inviters::Nobody
             && self.cached().registers_until > now_seconds();
@@ -266,8 +270,8 @@ impl Invites {
         }
     }
 
-    /// The rules for the names and passwords of new accounts. `None`: registration is not possible.
-    /// `invitations`: the result of [`Self::registration_mode`].
+    /// Returns the rules for the names and passwords of new accounts, or `None` if registration is
+    /// not possible. `invitations` is the result of [`Self::registration_mode`].
     pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
         let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
         is_possible.then(|| self.policy.rules.clone())
@@ -283,8 +287,8 @@ impl Invites {
         self.policy.config.accounts == Inviters::Users
     }
 
-    /// All invitations, including expired ones. If the store cannot be read, the invitations that
-    /// were read last.
+    /// Returns all invitations, including expired ones. If the store cannot be read, returns the
+    /// result of the last successful read.
     pub fn all(&self) -> Arc<InvitationsById> {
         self.cached().all
     }
@@ -399,9 +403,9 @@ impl Invites {
 
     /// Checks the username that an invitation reserves, and returns it in normalised form.
     ///
-    /// Operators may choose any name that no account has. Users may not choose names that only
-    /// operators may assign. If an account has the name, users get no error, so that they cannot
-    /// find out which accounts exist.
+    /// An operator may choose any name that is not taken. A user may not choose a name that the
+    /// configuration reserves. If a user chooses the name of an existing account, no error is
+    /// returned, so that users cannot find out which accounts exist.
     fn check_username(
         &self,
         name: &str,
@@ -418,8 +422,8 @@ impl Invites {
         Ok(account.local().unwrap_or_default().to_owned())
     }
 
-    /// Whether an external service (`[[auth]]`), and not this server, manages the account with the
-    /// username `account`. `None`: whether it manages any accounts of the domain.
+    /// Whether an external service (`[[auth]]`) manages the account with the username `account`. If
+    /// `account` is `None`, returns whether such a service manages any accounts of `domain`.
     fn is_external(&self, domain: &Domain, account: Option<&str>) -> bool {
         match account.and_then(|name| BareJid::of_account(name, domain).ok()) {
             Some(account) => self.accounts.auth_service(&account).is_some(),
@@ -471,11 +475,11 @@ impl Invites {
         Ok(invitation.filter(|invitation| invitation.matches(token)))
     }
 
-    /// Whether the inviter still exists and is not banned. Always `true` if an operator has
-    /// invited.
+    /// Whether the inviter still exists and is not banned. Always `true` for an operator's
+    /// invitation.
     ///
-    /// If the inviter's account is newer than the invitation, it is another account with the same
-    /// name, and the result is `false`.
+    /// Returns `false` if the inviter's account was created after the invitation, because it is
+    /// then a different account with the same name.
     fn is_inviter_valid(&self, invitation: &Invitation) -> Result<bool, StoreError> {
         let Ok(inviter) = BareJid::parse(&invitation.inviter) else { return Ok(true) };
         if !self.accounts.may_be_used(&inviter)? {

@@ -26,7 +26,8 @@ pub const PASSWORD: &str = "password";
 /// Name of the form field in which the password is repeated.
 pub const REPEATED: &str = "repeated";
 
-/// Width of the empty border around a QR code, in modules, the squares of the code (ISO/IEC 18004).
+/// Width of the empty border around a QR code, measured in modules (the code's small squares,
+/// ISO/IEC 18004).
 const QR_BORDER: i32 = 4;
 
 /// Style sheet of the pages. All text has a contrast of at least 4.5:1 to its background, in light
@@ -71,8 +72,8 @@ pub struct Visitor<'a> {
     pub error: &'a str,
 }
 
-/// The value of the header `Content-Security-Policy`: nothing but the style sheet `STYLE` is
-/// loaded, and the form goes to this server only.
+/// The value of the `Content-Security-Policy` header. The policy allows only the style sheet
+/// `STYLE`, and lets forms be submitted only to this server.
 pub fn content_security_policy() -> String {
     let hash = STANDARD.encode(HashFunction::Sha256.digest(STYLE.as_bytes()));
     format!(

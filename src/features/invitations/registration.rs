@@ -32,14 +32,14 @@ use crate::util::unix_time::now_seconds;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 
-/// How often one node looks for registrations that other nodes have not finished, and for expired
-/// invitations and registrations. Only the home node of the rows that say who has used an
-/// invitation does this.
+/// Interval of the maintenance task, which finishes abandoned registrations and removes expired
+/// invitations and registrations. Only one node does this work: the home node of the rows that
+/// record the uses of invitations.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// If a registration with an invitation is not finished after this many seconds, another node
-/// finishes it. The node that began it was killed, or could not reach the home node of the new
-/// account.
+/// A registration with an invitation counts as abandoned if it is unfinished after this many
+/// seconds, and the maintenance task then finishes it. This happens if the node that began it was
+/// killed, or could not reach the home node of the new account.
 const ABANDONED_SECONDS: u64 = 60;
 
 /// Maximum number of rows that are removed in one transaction; further ones follow in the next.
@@ -64,8 +64,9 @@ pub struct Applicant<'a> {
 pub enum RegistrationOutcome {
     /// The account exists.
     Created,
-    /// An administrator has to approve the account. `true`: the registration is new, so the caller
-    /// must notify the administrators. `false`: the client has repeated it.
+    /// An administrator has to approve the account. The value is `true` if the registration is new,
+    /// in which case the caller must notify the administrators. It is `false` if the client has
+    /// repeated an earlier registration.
     AwaitsApproval(bool),
 }
 
@@ -180,8 +181,8 @@ impl From<RegisterError> for StanzaError {
     }
 }
 
-/// The error that a client gets if its account has to be approved. The client Conversations then
-/// tells its user to wait, and tries again by itself.
+/// The error that a client gets if its account has to be approved. On this error, the Conversations
+/// app tells its user to wait, and retries automatically.
 pub fn needs_approval() -> StanzaError {
     StanzaError::from(StanzaCondition::ResourceConstraint)
         .with_type(ErrorType::Wait)
@@ -190,7 +191,7 @@ pub fn needs_approval() -> StanzaError {
 
 impl Invites {
     /// Checks an invitation that a client presents before it registers (XEP-0445 §4). Returns the
-    /// username that the invitation reserves; empty: none.
+    /// username that the invitation reserves, or an empty string if it reserves none.
     ///
     /// # Errors
     /// [`RegisterError::Invitation`], or `Unable`.
@@ -394,8 +395,8 @@ impl Invites {
         }
     }
 
-    /// Makes the inviter and a new account contacts of each other, if the invitation provides for
-    /// it.
+    /// Makes the inviter and the new account contacts of each other, if the invitation has
+    /// `adds_contact` set.
     async fn add_contacts(
         &self,
         invitation: &Invitation,
@@ -425,9 +426,10 @@ impl Invites {
         }
     }
 
-    /// Whether a subscription request from `contact` to `account` is approved without asking the
-    /// user, because it contains the token of an invitation from `account` (XEP-0379 §3.5). An
-    /// invitation for a contact then counts as used.
+    /// Whether a subscription request from `contact` to `account` is approved automatically. That
+    /// requires `token`, taken from the request, to belong to an invitation that `account` created
+    /// (XEP-0379 §3.5). If the invitation's purpose is to add a contact, this call also records it
+    /// as used.
     pub async fn approves_subscription(
         &self,
         token: &str,
@@ -478,8 +480,8 @@ impl Invites {
         })
     }
 
-    /// Finishes registrations that killed nodes have begun, and removes expired invitations and
-    /// registrations. Never returns.
+    /// Periodically finishes registrations that were interrupted because a node was killed, and
+    /// removes expired invitations and registrations. Never returns.
     pub async fn run_maintenance(self: Arc<Self>) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
@@ -529,9 +531,9 @@ impl Invites {
         Ok(())
     }
 
-    /// Finishes a registration that another node has begun, and for which an invitation was used.
-    /// If the account cannot be created, this is tried again as long as the client can repeat its
-    /// registration. After that, the invitation can be used again.
+    /// Finishes an abandoned registration that used an invitation. If the account cannot be
+    /// created, later maintenance runs retry for as long as the client may repeat its registration.
+    /// After that, the registration is given up and the invitation can be used again.
     async fn resume_registration(&self, invitation: &Invitation, stored_use: &StoredUse) {
         let used = &stored_use.content;
         let result = match self.has_new_password(used) {
@@ -562,9 +564,9 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether the user of a new account has already changed its password. The account then has
-    /// other credentials than its registration, and must not be taken for an account of another
-    /// person.
+    /// Whether the account created by the registration `used` has since changed its password. Its
+    /// credentials then differ from those in the registration, but it must not be mistaken for
+    /// another person's account.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

@@ -1,15 +1,16 @@
 //! Makes sure that an invitation is used only once, even if it is presented to several nodes at the
 //! same time, or if a node is killed.
 //!
-//! Each use begins with a new row. One node, the home node of these rows, makes all changes of
-//! them. If two clients use an invitation at the same time, it accepts only the first row. The row
-//! contains the credentials of the new account. The node that has stored the row creates the
-//! account; if that node is killed, the home node of the rows does (`Invites::run_maintenance`).
+//! Each use of an invitation is recorded in a new row, which contains the credentials of the new
+//! account. All these rows are written through one node, their home node. If two clients use an
+//! invitation at the same time, the home node accepts only the first row. The node that submitted
+//! the row then creates the account. If that node is killed, the home node creates the account
+//! instead (`Invites::run_maintenance`).
 //!
-//! If the account cannot be created, for example because the username was taken in the meantime,
-//! the row is marked as void. The invitation can then be used again, with a new row whose key has
-//! the next number. With an invitation for several accounts, a username can be registered again
-//! after its account was removed. The earlier use becomes void then.
+//! A void use is one that no longer counts. A use becomes void if its account cannot be created,
+//! for example because the username was taken in the meantime. The invitation can then be used
+//! again, with a new row whose key has the next number. The use of a reusable invitation also
+//! becomes void if its account was removed and the same username is registered again.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +29,9 @@ use crate::xmpp::jid::BareJid;
 /// function `key` adds the other parts.
 pub(super) const NAME: &str = "uses of invitations";
 
-/// An invitation is refused after this many uses that did not create an account, or whose account
-/// was removed ([`Progress::Void`]). If the invitation is for several accounts, the uses for each
-/// account are counted separately. Unmeasured default: far more than happen by accident.
+/// Maximum number of void uses ([`Progress::Void`]) of an invitation. At this limit, the invitation
+/// is refused. For a reusable invitation, the limit applies to each account separately. This is an
+/// unmeasured default, chosen to be far more than would happen by accident.
 const FAILED_USES_MAX: u8 = 16;
 
 /// Progress of one use of an invitation.
@@ -46,8 +47,8 @@ pub(super) enum Progress {
     Void,
 }
 
-/// One use of an invitation, as it is stored. This struct cannot get new fields: [`Self::encode`]
-/// appends the keys for SCRAM-SHA-512 to it, and new data can only follow these keys.
+/// One use of an invitation, as it is stored. Do not add fields to this struct: [`Self::encode`]
+/// writes the SCRAM-SHA-512 keys directly after it, so any new data must go after those keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationUse {
     /// Bare JID of the new account, or of the new contact.
@@ -98,9 +99,11 @@ impl InvitationUse {
 }
 
 impl Invites {
-    /// Records that `by` uses an invitation, unless another account has used it. `by` is a new
-    /// account, or a new contact of the inviter. `credentials`: those of the new account, which are
-    /// stored until it exists; `None` for a new contact.
+    /// Claims an invitation for the account `by`, unless another account has already used it.
+    ///
+    /// If `by` is an account that is being registered, `credentials` are its credentials, which are
+    /// stored until the account exists. If `by` only becomes a contact of the inviter,
+    /// `credentials` is `None`.
     ///
     /// # Errors
     /// [`ChangeError`]: it is unknown whether the invitation was used. The same account may try
@@ -146,8 +149,8 @@ impl Invites {
         Ok(InvitationClaim::Refused)
     }
 
-    /// Records the progress of a use. Also removes the credentials from the stored use, because the
-    /// account has its own copy by then, or cannot be created.
+    /// Records the progress of a use. Also removes the credentials from the stored use. They are no
+    /// longer needed, because by now the account either exists or cannot be created.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -161,9 +164,11 @@ impl Invites {
         self.durable.change([change]).await.map(drop)
     }
 
-    /// The use of the invitation `id` that counts; uses in the state [`Progress::Void`] do not.
-    /// `None`: the invitation can still be used. `slot`: the account, if the invitation is for
-    /// several accounts; otherwise empty.
+    /// Returns the recorded use of the invitation `id`, ignoring void uses ([`Progress::Void`]).
+    /// Returns `None` if there is no such use.
+    ///
+    /// For a reusable invitation, `slot` is the bare JID of the account whose use is wanted. For a
+    /// single-use invitation, `slot` is empty.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -189,8 +194,8 @@ impl Invites {
         Ok(None)
     }
 
-    /// If the account was removed, marks its use of an invitation for several accounts as void, so
-    /// that the username can be registered again.
+    /// Lets a username be registered again with the same reusable invitation. If `account` was
+    /// created with this invitation and has since been removed, its use is marked as void.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -240,14 +245,15 @@ impl Invites {
     }
 }
 
-/// The key under which one use of the invitation `id` is stored. `slot`: the account, if the
-/// invitation is for several accounts; otherwise empty. `number`: how many earlier uses with the
-/// same `slot` do not count ([`Progress::Void`]).
+/// The key under which one use of the invitation `id` is stored. `slot` is the account's bare JID
+/// if the invitation is reusable, and empty otherwise. `number` is the count of earlier, void uses
+/// ([`Progress::Void`]) with the same `slot`.
 fn key(id: &str, slot: &str, number: u8) -> Vec<u8> {
     key_of(NAME, &[id.as_bytes(), &[0], slot.as_bytes(), &[0, number]].concat())
 }
 
-/// Returns the id of the invitation from the key of a stored use. `rest`: the key without [`NAME`].
+/// Extracts the invitation's id from the key of a stored use. `rest` is the key without the prefix
+/// [`NAME`].
 pub(super) fn invitation_id(rest: &[u8]) -> &[u8] {
     rest.split(|byte| *byte == 0).next().unwrap_or_default()
 }

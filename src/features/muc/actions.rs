@@ -1,5 +1,6 @@
-//! Actions of operators on chat rooms: create, close, change affiliations. They are sent to the
-//! room's home node, which carries them out in the room's queue (`features::muc::service::admin`).
+//! Operator actions on chat rooms: creating a room, closing it, and changing affiliations. Each
+//! action is sent to the room's home node, the node that makes all changes to the room. That node
+//! runs it in the room's job queue (`features::muc::service::admin`).
 
 use std::time::Duration;
 
@@ -10,19 +11,19 @@ use crate::cluster::node_request::NodeRequestError;
 use crate::router::extension::Modules;
 use crate::xmpp::jid::BareJid;
 
-/// Topic number of the requests between nodes that contain a [`RoomAdminCommand`].
+/// The number that identifies a request between nodes as a [`RoomAdminCommand`].
 pub const TOPIC: u8 = 44;
 
 /// Maximum length in bytes of the reason for closing a room. The same limit applies when the owner
 /// closes the room.
 pub const REASON_BYTES_MAX: usize = 4_096;
 
-/// How long a room's home node may take to carry out an action. Unmeasured default, below the time
-/// limit of the `jabiru` command line.
+/// How long a room's home node may take to carry out an action. This is an unmeasured default,
+/// chosen to be shorter than the timeout of the `jabiru` command line.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of times that an action is sent. It is sent again if the home node cannot be
-/// reached, or if the room has got another home node because nodes joined or left.
+/// Maximum number of attempts to send an action. An action is sent again if the home node cannot be
+/// reached, or if the room has moved to another home node because nodes joined or left.
 const TRIES_MAX: u32 = 4;
 /// Pause before an action is sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -161,8 +162,8 @@ pub async fn close(modules: &Modules, room: &str, reason: &str) -> Result<(), Ro
     send(modules, room, RoomAdminAction::Close { reason: reason.to_owned() }).await
 }
 
-/// Changes the affiliation of an account with a room, for example to give a new owner to a room
-/// whose owner is gone.
+/// Changes the affiliation of an account with a room, for example to appoint a new owner when the
+/// previous owner is gone.
 ///
 /// # Errors
 /// [`RoomError`].

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::features::muc::actions::RoomAffiliation as Affiliation;
 
-/// Declares an enum whose variants are written in XML as words, ordered from the fewest rights to
-/// the most.
+/// Declares an enum in which each variant has a keyword that represents it in XML. List the
+/// variants from the fewest rights to the most, because the enum derives `Ord`.
 macro_rules! words {
     ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)* }) => {
         $(#[$about])*
@@ -51,9 +51,9 @@ impl Role {
         }
     }
 
-    /// The new role of an occupant who has this role, and whose affiliation changes from `from` to
-    /// `to`. A higher affiliation takes no rights away: an occupant who was made a moderator only
-    /// for this visit remains one.
+    /// Returns an occupant's new role after its affiliation changes from `from` to `to`. `self` is
+    /// the current role. A higher affiliation never lowers the role: for example, an occupant who
+    /// was made a moderator for this visit remains a moderator.
     pub fn after_affiliation_change(
         self,
         from: Affiliation,

@@ -1,5 +1,5 @@
-//! Access to a room's archive, for all who may enter the room at the time of the request (XEP-0313
-//! §6.1.2).
+//! Access control for a room's archive. A user may read the archive if that user is allowed to
+//! enter the room at the time of the request (XEP-0313 §6.1.2).
 
 use crate::features::muc::affiliation::{Affiliation, Role};
 use crate::features::muc::handler::RoomHandler;

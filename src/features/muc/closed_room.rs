@@ -1,7 +1,9 @@
-//! The record of a persistent room that was closed. Users who enter the room from a bookmark get an
-//! error with the address of the room's successor, instead of creating a new room. Only an
-//! administrator of the service can create the room again: the clients of former owners also enter
-//! from bookmarks, and would create it by accident.
+//! The record that remains after a persistent room is closed (destroyed). While it exists, a user
+//! who enters the room from a bookmark gets an error with the address of the replacement room, and
+//! does not create a new room.
+//!
+//! Only an administrator of the service can create the room again. Former owners cannot, because
+//! their clients also enter from bookmarks and would create the room by accident.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +19,7 @@ use crate::xmpp::stanza::Stanza;
 /// How long the record is kept, in seconds: 30 days, as on other servers.
 const RETENTION_SECONDS: u64 = 30 * 24 * 3_600;
 
-/// The record of a closed room. Extend this struct only at the end.
+/// The record of a closed room. Add new fields only at the end, because the struct is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedRoom {
     /// When the room was closed, in seconds since 1970.
@@ -40,8 +42,8 @@ impl ClosedRoom {
         Self { closed_at, reason: reason.unwrap_or_default().into(), successor }
     }
 
-    /// Encodes the record as a row of the table of rooms. Versions of this server that do not know
-    /// such records find no persistent room in the row.
+    /// Encodes the record as a row of the table of rooms. The row begins with an empty,
+    /// non-persistent room, so older server versions conclude that the room does not exist.
     pub fn encode(&self) -> Vec<u8> {
         let settings = RoomSettings { is_public: false, ..RoomSettings::default() };
         let empty_row = StoredRoom { settings, ..StoredRoom::default() }.encode();
@@ -57,8 +59,8 @@ impl ClosedRoom {
         (!room.settings.is_persistent && !closed.is_expired(now)).then_some(closed)
     }
 
-    /// Whether a row of the table of rooms can be removed, because it has neither a persistent room
-    /// nor a record that is still valid. `now` is in seconds since 1970.
+    /// Whether a row of the table of rooms can be removed. That is the case if it holds neither a
+    /// persistent room nor an unexpired record of a closed room. `now` is in seconds since 1970.
     pub fn is_expired_row(stored: &[u8], now: u64) -> bool {
         let decoded = postcard::take_from_bytes::<StoredRoom>(stored);
         decoded.is_ok_and(|(room, _)| !room.settings.is_persistent)

@@ -13,25 +13,25 @@ use crate::xmpp::jid::Domain;
 pub struct Config {
     /// Whether this server has chat rooms.
     pub enabled: bool,
-    /// The domains of rooms. If empty: `conference.` before each served domain, unless a component
-    /// is configured for that name.
+    /// The domains that host rooms. If the list is empty, `conference.DOMAIN` is used for each
+    /// served domain, unless a component is configured for that name.
     pub domains: Vec<Domain>,
     /// Whether users of other servers may create rooms. They may enter rooms in any case.
     pub creation_by_others: bool,
     /// The maximum number of occupants of a room; the room's owner may set a lower one. Only admins
     /// and owners may enter a full room: others get `service-unavailable`.
     pub occupants_max: u32,
-    /// The maximum number of rooms in the memory of each home node. Persistent rooms without
-    /// occupants and history do not count, because they are only on disk. At this limit, creating a
-    /// room fails with `resource-constraint`.
+    /// The maximum number of rooms that each home node holds in memory. A persistent room with no
+    /// occupants and no history is only on disk, and does not count. At this limit, creating a room
+    /// fails with `resource-constraint`.
     pub rooms_max: usize,
     /// The maximum number of rooms that one account may own on each home node, including persistent
     /// rooms without occupants. At this limit, creating a room fails with `resource-constraint`.
     pub rooms_per_account_max: usize,
-    /// The maximum number of messages in the history that entering users get; the oldest is dropped
-    /// first.
+    /// The maximum number of messages in a room's history, which users receive when they enter. The
+    /// oldest message is dropped first.
     pub history_max: usize,
-    /// The maximum total size of the messages in the history that entering users get.
+    /// The maximum total size of the messages in a room's history.
     pub history_bytes_max: Size,
 }
 
@@ -53,8 +53,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The numeric settings, which are checked at the start: the key, the configured value and the
-    /// permitted range of each.
+    /// Lists the numeric settings for validation at startup. Each entry has the key, the configured
+    /// value and the permitted range.
     pub fn bounds(&self) -> [(&'static str, u64, std::ops::RangeInclusive<u64>); 5] {
         let history = self.history_bytes_max.bytes() as u64;
         [

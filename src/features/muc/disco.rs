@@ -61,8 +61,8 @@ impl RoomState {
         }
     }
 
-    /// The disco#info answer of the room. `history`: the maximum number of messages in the history;
-    /// `vcard`: the room's vCard, for the hash of the avatar.
+    /// The disco#info answer of the room. `history` is the maximum number of messages in the
+    /// history. `vcard` is the room's vCard, from which the avatar hash is computed.
     pub(super) fn disco_info(
         &self,
         history: usize,

@@ -24,7 +24,8 @@ use crate::xmpp::namespaces::MUC;
 const SESSIONS_PER_OCCUPANT_MAX: usize = 10;
 
 /// How long a new room stays locked while its owner configures it. After that, the default
-/// configuration applies (§10.1.1). Unmeasured default: longer than filling in a form takes.
+/// configuration applies (§10.1.1). This is an unmeasured default, chosen to leave enough time to
+/// fill in the form.
 const LOCKED_SECONDS_MAX: u64 = 300;
 
 /// The length of an occupant id in hexadecimal digits: 128 bits.
@@ -202,8 +203,8 @@ impl RoomHandler<'_> {
         self.push_output(RoomOutput::Welcome { jid, codes, id, history });
     }
 
-    /// Returns `occupant` with `presence` as the new presence of the session that has sent it. If
-    /// the occupant has several sessions, other occupants see the presence that was sent last.
+    /// Returns `occupant` with the presence of the sending session set to `presence`. If the
+    /// occupant has several sessions, other occupants see the presence that was sent last.
     fn with_new_presence(&self, mut occupant: Occupant, presence: Bytes) -> Occupant {
         let index = occupant.sessions.iter().position(|session| session.jid == self.from);
         if let Some(index) = index {
@@ -279,10 +280,12 @@ impl RoomHandler<'_> {
 }
 
 impl RoomState {
-    /// Everything that the session `jid` receives after it has entered the room (§7.1): the
-    /// presence of the other occupants, its own presence, the history and the subject. `step`: the
-    /// number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which it has entered.
-    /// The other parameters are the fields of [`RoomOutput::Welcome`].
+    /// Returns everything that the session `jid` receives on entering the room (§7.1): the presence
+    /// of the other occupants, its own presence, the history and the subject.
+    ///
+    /// A room numbers the events that it processes. `step` is the number of the event
+    /// ([`RoomStep`](crate::features::muc::step::RoomStep)) in which the session entered. The other
+    /// parameters are the fields of [`RoomOutput::Welcome`].
     pub fn welcome_stanzas(
         &self,
         (jid, step): (&Jid, u64),
@@ -318,9 +321,9 @@ impl RoomState {
         output
     }
 
-    /// The part of the history that an entering session has requested, the oldest message first.
-    /// `step`: the number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the
-    /// session enters; messages of this step are not included.
+    /// Returns the history messages that an entering session has requested, oldest first. `step` is
+    /// the number of the room event ([`RoomStep`](crate::features::muc::step::RoomStep)) in which
+    /// the session entered. Only messages from earlier events are included.
     fn requested_history(&self, step: u64, request: HistoryRequest) -> Vec<Bytes> {
         let mut characters = request.characters_max.map(|max| max as usize);
         let since = request.since.unwrap_or(0);
@@ -342,8 +345,9 @@ impl RoomState {
     }
 }
 
-/// Checks a new nickname, the resource of `address`. The rules are those for resources of clients:
-/// no invisible characters, and none that make it look like another nickname.
+/// Validates a new nickname, which is the resource of `address`. The rules for client resources
+/// apply: they forbid invisible characters, and characters that could make one nickname look like
+/// another.
 fn check_nick(address: &FullJid) -> Result<(), StanzaError> {
     match address.bare().with_resource(address.resource()) {
         Ok(_) => Ok(()),
@@ -352,8 +356,8 @@ fn check_nick(address: &FullJid) -> Result<(), StanzaError> {
     }
 }
 
-/// Parses which part of the history a user requests in the element `<x/>` of the presence that
-/// enters the room (§7.2.14). `now`: in seconds since 1970.
+/// Parses the history request (§7.2.14) in `x`, the `<x/>` element of the presence with which a
+/// user enters the room. `now` is in seconds since 1970.
 fn parse_history_request(x: &Element, now: u64) -> HistoryRequest {
     let Some(history) = x.find("history", MUC) else { return HistoryRequest::default() };
     let number = |name: &str| history.attribute(name)?.parse::<u32>().ok();

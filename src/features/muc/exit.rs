@@ -13,9 +13,9 @@ use crate::session_manager::dedup::DedupId;
 use crate::session_manager::session::SessionRef;
 use crate::xmpp::namespaces::STANZA_ERRORS;
 
-/// Error conditions with which a client refuses a single message; its session stays in the room.
-/// Any other condition means that the session cannot be reached, which servers report in various
-/// ways (XEP-0045 §18.1.2).
+/// Error conditions that only mean that a client has refused one message, so its session stays in
+/// the room. Any other condition is taken to mean that the session is unreachable, because servers
+/// report that in many different ways (XEP-0045 §18.1.2).
 const MESSAGE_REFUSALS: [&str; 9] = [
     "bad-request",
     "conflict",
@@ -75,8 +75,8 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::Left(occupant.address.resource().into()));
     }
 
-    /// Handles a presence probe by which a node asks whether one of its sessions is still in the
-    /// room. If it is not, the room informs the session.
+    /// Handles a presence probe, which a cluster node sends to check that one of its sessions is
+    /// still in the room. If the session is not in the room, it is told so.
     pub(super) fn handle_probe(&mut self) {
         // senders without a session in this cluster get no answer: it would reveal who is in the
         // room
@@ -96,8 +96,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Handles an error stanza that answers a stanza from the room. Removes the session that has
-    /// sent it, if the error means that the session cannot be reached.
+    /// Handles an error that was returned for a stanza from the room. If the error means that the
+    /// occupant's session is unreachable, the session is removed from the room.
     pub(super) fn handle_delivery_error(&mut self) {
         let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else { return };
         let elements = self.input.stanza.elements().unwrap_or_default();
@@ -117,8 +117,8 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Removes the sessions for which `is_lost` returns true, because their nodes were lost, and
-/// notifies the other occupants.
+/// Removes from the room the sessions that were on lost cluster nodes, and notifies the other
+/// occupants. `is_lost` tells whether a session was on such a node.
 pub fn remove_lost_sessions(
     state: &mut RoomState,
     is_lost: impl Fn(SessionRef) -> bool,

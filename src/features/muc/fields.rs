@@ -20,13 +20,13 @@ const SUBJECT: &[u8] = b"subject";
 /// room, or fields that a newer version of this server has added.
 const UNKNOWN_FIELDS: &[u8] = b"more";
 
-/// Length of the field names of affiliations. Such a name is the beginning of a hash of the
-/// account's address, because whole addresses would take too much space. No other field name has
-/// this length.
+/// Length in bytes of the name of a field that holds an affiliation. The name is a truncated hash
+/// of the account's address, because the full address would take too much space. No other field
+/// name has this length.
 const AFFILIATION_FIELD_BYTES: usize = 6;
 
-/// Calls the macro `$what` with all fields of [`RoomSettings`] and the names under which they are
-/// stored. These names must never change.
+/// Invokes the macro `$what` with a list that pairs each field of [`RoomSettings`] with the name
+/// under which it is stored. These names must never change.
 macro_rules! with_settings {
     ($what:ident) => {
         $what! {

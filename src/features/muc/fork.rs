@@ -1,6 +1,8 @@
-//! Remembers the state that a room had when a node with a copy of it was lost. If that node still
-//! runs, on the other side of a network split, its copy changes independently. When the copies are
-//! merged, the remembered state shows what each side has changed.
+//! Remembers the base state for merging two copies of a room after a network split.
+//!
+//! When a node that has a copy of a room is lost, the room remembers its state at that moment as a
+//! fork. The lost node may still be running on the other side of a network split, and changing its
+//! own copy. When the copies are merged, the fork shows what each side has changed.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +16,23 @@ use crate::features::muc::sizes::{ENTRY_BYTES, affiliation_bytes};
 use crate::features::muc::step::RoomChange;
 use crate::xmpp::jid::BareJid;
 
-/// The maximum size in bytes of the former affiliations that a node remembers for a merge after a
-/// network split: enough for about as many as a room can have. If one side of the split has changed
-/// more, the merge uses what the other side remembers. If both sides have changed more, the room
-/// keeps the settings, affiliations and subject of its home node, the node that handles its
-/// stanzas. A persistent room also gets the changes that the other side has written to the stored
-/// row.
+/// The maximum total size, in bytes, of the former affiliations that a fork remembers. This is
+/// enough for about as many affiliations as a room can have.
+///
+/// If one side of a split exceeds the limit, the merge uses the other side's fork. If both sides
+/// exceed it, the room keeps the settings, affiliations and subject that it has on its home node
+/// (the node that handles its stanzas). A persistent room then still gets the changes that the
+/// other side has written to disk.
 const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 
-/// First byte of an encoded [`Fork`] whose former values are unknown. Older versions cannot decode
-/// it, and merge nothing. Every other encoded fork begins with the length of a node's name, which
-/// is at most 63.
+/// Marker byte at the start of an encoded [`Fork`] that no longer knows the room's former state,
+/// because too much has changed. Older server versions fail to decode such a fork, and merge
+/// nothing. The marker is unambiguous: any other encoded fork begins with the length of a node
+/// name, which is at most 63.
 const INCOMPLETE: u8 = 0xFF;
 
-/// The state that a room had when a node with a copy of it was lost. Extend this struct only at the
-/// end.
+/// The state that a room had at the moment when a node with a copy of the room was lost. Add new
+/// fields only at the end, because the struct is sent to other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// The name of the lost node.
@@ -44,7 +48,7 @@ impl Fork {
         mark.into_iter().chain(fork).collect()
     }
 
-    /// Decodes the fork that another node has sent; `None`: `bytes` has none.
+    /// Decodes a fork that another node has sent. Returns `None` if `bytes` is not a valid fork.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let rest = bytes.strip_prefix(&[INCOMPLETE]);
         let mut fork: Self = postcard::from_bytes(rest.unwrap_or(bytes)).ok()?;
@@ -56,9 +60,9 @@ impl Fork {
     }
 }
 
-/// Former values of a room's settings, affiliations and subject. Contains only those that have
-/// changed since another node had the same state of the room. An affiliation is `None` if the
-/// account had none at that time.
+/// The values that a room's settings, affiliations and subject had when the two copies of the room
+/// were last identical. Only values that have changed since then are included. An affiliation is
+/// `None` if the account had none at that time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PreviousValues {
     settings: Option<RoomSettings>,
@@ -72,14 +76,16 @@ pub(super) struct PreviousValues {
     is_incomplete: bool,
 }
 
-/// The approximate size of an account's previous affiliation; `None`: the account had none.
+/// The approximate number of bytes needed to remember an account's previous affiliation. `before`
+/// is `None` if the account had no affiliation.
 fn previous_bytes(account: &BareJid, before: Option<&AffiliationEntry>) -> usize {
     let without_entry = || account.as_str().len() + ENTRY_BYTES;
     before.map_or_else(without_entry, |before| affiliation_bytes(account, before))
 }
 
 impl PreviousValues {
-    /// Reconstructs the former state of a room from the current one; `None`: it is unknown.
+    /// Reconstructs the former state of a room from its `current` state. Returns `None` if too many
+    /// affiliations have changed for the former values to be remembered.
     pub(super) fn restore(&self, current: &StoredRoom) -> Option<StoredRoom> {
         if self.is_incomplete {
             return None;

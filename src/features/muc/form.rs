@@ -11,8 +11,8 @@ pub(super) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";
 const CONFIGURATION: &str = "http://jabber.org/protocol/muc#roomconfig";
 const INFO: &str = "http://jabber.org/protocol/muc#roominfo";
 
-/// The fields of the configuration form: the name without `muc#roomconfig_`, the type and the label
-/// of each.
+/// The fields of the configuration form, as `(name, type, label)`. The names omit the prefix
+/// `muc#roomconfig_`.
 const LABELS: [(&str, &str, &str); 12] = [
     ("roomname", "text-single", "Name"),
     ("roomdesc", "text-single", "Description"),
@@ -69,9 +69,9 @@ pub(super) fn values(form: &Element, var: &str) -> Vec<String> {
 /// defines it.
 const ARCHIVE: &str = "muc#roomconfig_enablearchiving";
 
-/// The configuration form with the present settings. `service_max`: the maximum number of occupants
-/// that the service permits in a room. `is_archived`: whether the room is archived; `None`: the
-/// form has no field for the archive.
+/// Builds the configuration form, filled in with the current settings. `service_max` is the
+/// service's limit for the number of occupants in a room. `is_archived` is the value of the field
+/// that turns the archive on or off. If it is `None`, that field is omitted.
 pub(super) fn configuration_form(
     settings: &RoomSettings,
     service_max: u32,
@@ -175,8 +175,8 @@ pub(super) fn parse_configuration(
     })
 }
 
-/// The room's form for service discovery (XEP-0045 §6.4). `occupants`: their number; `history`: the
-/// maximum number of messages in the history.
+/// The room's form for service discovery (XEP-0045 §6.4). `occupants` is the current number of
+/// occupants, and `history` is the maximum number of messages in the history.
 pub(super) fn info_form(
     settings: &RoomSettings,
     subject: &str,

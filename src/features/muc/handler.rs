@@ -1,5 +1,6 @@
-//! Handles a stanza for a room: dispatches it by its kind, and collects the resulting changes and
-//! stanzas in a [`RoomStep`].
+//! Handles a stanza for a room, by dispatching it according to its kind. The result is a step
+//! ([`RoomStep`]): the changes to the room's state, and the stanzas to send. The caller, the room
+//! service, does the I/O.
 
 use std::time::SystemTime;
 
@@ -32,14 +33,16 @@ pub struct RoomContext<'a> {
     pub secret: &'a [u8],
     /// The current time.
     pub now: SystemTime,
-    /// Set if the sender may not create a room: the error to answer with.
+    /// The error to return if the sender tries to create a room. `None` if the sender may create
+    /// rooms.
     pub creation_error: Option<StanzaError>,
     /// Whether the sender administers the service. Set only if the stanza is available presence.
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// Set when the room handles a stanza for the second time, after the room service has stored
-    /// the owner's choice to turn the archive on (`true`) or off (`false`): see
+    /// The owner's choice to turn the archive on (`true`) or off (`false`), once it is stored. A
+    /// stanza that makes this choice is handled twice: the first pass asks the room service to
+    /// store the choice, and this field is set only in the second pass. See
     /// [`RoomStep::archive_choice`].
     pub stored_archive_choice: Option<bool>,
     /// The archived message that the stanza asks to retract: see
@@ -55,7 +58,8 @@ pub struct RoomContext<'a> {
 pub struct RoomInput {
     /// The stanza. Its `from` is the sender's real address.
     pub stanza: Stanza,
-    /// The session that has sent the stanza; `None`: unknown, or a sender outside this cluster.
+    /// The session that sent the stanza. `None` if the session is unknown, or if the sender is
+    /// outside this cluster.
     pub session_ref: Option<SessionRef>,
     /// The deduplication id, by which a repeated stanza is recognised; never 0.
     pub dedup_id: DedupId,
@@ -143,9 +147,9 @@ pub fn handle_stanza(
     finish_step(state, step, was_persistent)
 }
 
-/// Completes a step whose changes were already applied to `state`: remembers its deduplication id,
-/// and decides whether the room's stored row must be written or removed. `was_persistent`: whether
-/// the room was persistent before the step.
+/// Completes a step whose changes were already applied to `state`. Records the step's deduplication
+/// id, so that a repeated stanza is recognised, and decides whether the room must be written to
+/// disk or removed from it. `was_persistent` says whether the room was persistent before the step.
 pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent: bool) -> RoomStep {
     if step.is_replicated() {
         state.record_step(step.dedup_id);
@@ -240,7 +244,7 @@ impl RoomHandler<'_> {
         self.outputs.push(stanza_output(recipients, stanza));
     }
 
-    /// Sends a stanza after all others that result from the handled stanza.
+    /// Queues a stanza to be sent at the end of the step, after the stanzas queued with `send`.
     pub(super) fn send_last(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
         self.last_outputs.push(stanza_output(recipients, stanza));
     }

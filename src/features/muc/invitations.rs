@@ -14,8 +14,8 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{CLIENT, CONFERENCE, DATA, MUC_USER};
 use crate::xmpp::stanza::Stanza;
 
-/// The maximum number of invitations in one message. If there are more, all are refused. Unmeasured
-/// default.
+/// The maximum number of invitations in one message. If a message has more, all of them are
+/// refused. This is an unmeasured default.
 const INVITED_MAX: usize = 50;
 
 impl RoomHandler<'_> {
@@ -196,8 +196,8 @@ impl RoomHandler<'_> {
 struct MediatedInvitation {
     to: Jid,
     reason: Option<String>,
-    /// Set if a one-to-one conversation continues in the room (§7.9): its thread id, or an empty
-    /// text if it has none.
+    /// Set if the invitation continues a one-to-one conversation in the room (§7.9). The value is
+    /// the conversation's thread id, or empty if it has none.
     thread: Option<String>,
 }
 

@@ -129,8 +129,9 @@ impl RoomHandler<'_> {
     }
 }
 
-/// The id for a request that the room forwards to an account. It contains the nickname to which the
-/// request is addressed, because the account may have several nicknames in the room.
+/// Builds the id for a request that the room forwards to an occupant's bare JID. The id includes
+/// the occupant's nickname, so that the room can tell which occupant the answer is from: one
+/// account may have several nicknames in the room.
 fn add_nick_to_id(nick: &str, id: &str) -> String {
     format!("{}:{nick}:{id}", nick.len())
 }

@@ -3,24 +3,26 @@
 use crate::store::change::CHANGE_BYTES_MAX;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 
-/// The maximum bytes of a room's state: occupants, affiliations, settings, subject and history.
-/// Changes that would exceed it are refused. Unmeasured default: enough for 5,000 occupants whose
-/// presences have 700 bytes each.
+/// The maximum size of a room's state, in bytes: occupants, affiliations, settings, subject and
+/// history. Changes that would exceed it are refused. This is an unmeasured default, chosen to fit
+/// 5,000 occupants with 700 bytes of presence each.
 pub(super) const ROOM_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum bytes of a persistent room's stored part: settings, affiliations and subject. They
-/// are stored as one row, so this must be less than the limit for a change of durable rows.
+/// The maximum size, in bytes, of what a persistent room stores on disk: settings, affiliations and
+/// subject. They are written as one database row, so this must be less than the size limit for one
+/// database write.
 pub(super) const ROW_BYTES_MAX: usize = 448 << 10;
 
-/// The maximum bytes of a persistent room's stored part after a merge. It is more than
-/// [`ROW_BYTES_MAX`], because users may have filled the room up to that limit on each side of a
-/// network split. The rest of [`CHANGE_BYTES_MAX`] is for the row's key, the address of the room,
-/// which has at most 2,047 bytes.
+/// The maximum size, in bytes, of a persistent room's database row after two copies of the room
+/// were merged at the end of a network split. It is higher than [`ROW_BYTES_MAX`], because each
+/// side of the split may have filled the room up to that limit. It is 2 KiB below
+/// [`CHANGE_BYTES_MAX`] to leave space for the row's key, the room's address, which has at most
+/// 2,047 bytes.
 pub(super) const MERGED_ROW_BYTES_MAX: usize = CHANGE_BYTES_MAX - (2 << 10);
 
-/// The maximum bytes, as XML, of a list of occupants or affiliations that a client requests. A
-/// request for a longer list fails with `resource-constraint`. The answer must also be small enough
-/// to be sent from one node to another.
+/// The maximum size, in bytes of XML, of a list of occupants or affiliations that a client
+/// requests. A request for a longer list fails with `resource-constraint`. The limit must keep the
+/// answer small enough to be sent between nodes.
 pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// The size limit for one kind of text, and the error message for longer texts.

@@ -1,6 +1,9 @@
 //! Merges the configuration, the affiliations and the subject of a room after a network split,
 //! field by field. If only one side has changed a field, the changed value wins. If both sides have
-//! changed it, a ban wins, or else the value on the node that merges.
+//! changed it, the value on the merging node wins, except that a ban always wins.
+//!
+//! A room's row is the database row that stores a persistent room. A step (`RoomStep`) is the
+//! result of one operation on a room: the changes to its state, and the stanzas to send.
 
 use std::collections::BTreeSet;
 
@@ -63,10 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Returns the [`RoomStep::row_before`] for writing the result of a merge. `ours` and `theirs` are
-/// the rows that the two sides of a network split have on disk, and `merged` must replace both. A
-/// write stores only the fields in which `merged` differs from `row_before`. Therefore the returned
-/// row differs from `merged` in each field in which `ours` or `theirs` does.
+/// Builds an artificial previous row ([`RoomStep::row_before`]) that makes the write of `merged`
+/// overwrite the rows on both sides of a network split. `ours` and `theirs` are the rows that the
+/// two sides have on disk.
+///
+/// A write stores only the fields that differ from the previous row. So wherever `ours` or `theirs`
+/// differs from `merged`, the returned row also differs from `merged`.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,
@@ -91,8 +96,8 @@ pub(super) fn row_to_overwrite(
     differing
 }
 
-/// Merges the settings. A setting that `ours` has changed since `base` has the value of `ours`, any
-/// other that of `theirs`.
+/// Three-way merge of the settings. If `ours` has changed a setting since `base`, the value from
+/// `ours` is used. Otherwise the value from `theirs` is used.
 fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSettings) -> RoomSettings {
     fn of<T: PartialEq + Clone>(base: &T, ours: &T, theirs: &T) -> T {
         if ours == base { theirs.clone() } else { ours.clone() }
@@ -133,8 +138,9 @@ pub fn merge_row(
     rewrite_if_different(state, step, row)
 }
 
-/// Turns a temporary room into the persistent room of the same name that was imported, or created
-/// on another node, while the temporary one was in use. `row` is the row of the persistent room.
+/// Turns a temporary room into the persistent room that is stored in `row`. This is needed if,
+/// while the temporary room was in use, a persistent room with the same address was imported or was
+/// created on another node.
 pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
@@ -152,8 +158,9 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
 }
 
-/// Lets `step` write the room's row if `row`, which is on disk, is outdated. Returns `step`
-/// unchanged if the room is not persistent, or if `step` writes or removes the row anyway.
+/// Marks `step` to write the room's row if `row`, the version on disk, differs from `state`.
+/// Returns `step` unchanged if the room is not persistent, or if `step` already writes or removes
+/// the row.
 pub(super) fn rewrite_if_different(
     state: &RoomState,
     step: RoomStep,
@@ -168,8 +175,8 @@ pub(super) fn rewrite_if_different(
     }
 }
 
-/// Closes a room that was closed on the other side of a network split or by an operator, and
-/// informs the occupants.
+/// Closes the room and informs the occupants. Called when an operator closes the room, or when the
+/// room was closed on the other side of a network split.
 pub fn close_room(state: &mut RoomState, closed: &ClosedRoom, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let (output, changes) = state.close(closed.destroy_element());
@@ -183,10 +190,12 @@ pub fn close_room(state: &mut RoomState, closed: &ClosedRoom, dedup_id: DedupId)
     RoomStep { closed: Some(closed.clone()), ..finish_step(state, step, was_persistent) }
 }
 
-/// Applies changes that were made on the other side of a network split or by an operator. Adds them
-/// to `step`, with the stanzas that inform the occupants. Occupants whose affiliation has changed
-/// get another role, or are removed from the room. If the room then has more affiliations than fit
-/// into its row, the least important are removed.
+/// Applies changes that come from the other side of a network split, or from an operator. The
+/// changes are added to `step`, together with the stanzas that inform the occupants.
+///
+/// An occupant whose affiliation has changed gets a matching role, or is removed from the room. If
+/// the room ends up with more affiliations than fit into its row, the least important affiliations
+/// are removed.
 pub(super) fn apply_merged_changes(
     state: &mut RoomState,
     mut changes: Vec<RoomChange>,
@@ -278,8 +287,8 @@ pub(super) fn apply_merged_changes(
     }
 }
 
-/// The role that `occupant` would get when entering the room now; [`Role::None`]: it would not be
-/// admitted.
+/// The role that `occupant` would get if it entered the room now. Returns [`Role::None`] if it
+/// would not be admitted.
 pub(super) fn entry_role(state: &RoomState, occupant: &Occupant) -> Role {
     let affiliation = state.affiliation(&occupant.account);
     let settings = &state.stored.settings;

@@ -169,8 +169,8 @@ fn message_effect(stanza: &Stanza) -> MessageEffect {
 }
 
 impl RoomState {
-    /// The message that has set the subject, or one with an empty subject if there is none
-    /// (§7.2.15).
+    /// Returns the message that set the room's subject. If no subject is set, returns a message
+    /// with an empty `<subject/>` (§7.2.15).
     pub(super) fn subject_message(&self) -> Bytes {
         if !self.stored.subject.is_empty() {
             return self.stored.subject.clone();

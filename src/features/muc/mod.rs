@@ -2,8 +2,9 @@
 //!
 //! The files in this folder are the logic of a room, without I/O. A room handles one stanza at a
 //! time and returns a [`RoomStep`](step::RoomStep): the changes of its state and the stanzas to
-//! send. Nodes that apply the same steps have the same state. `service` decides which nodes have a
-//! copy of a room, and forwards stanzas to them. `actions` sends it the commands of operators.
+//! send. Nodes that apply the same steps have the same state. The module `service` decides which
+//! nodes have a copy of a room, and forwards stanzas to those nodes. The module `actions` sends
+//! operators' commands to `service`.
 
 pub mod actions;
 pub mod config;

@@ -21,9 +21,10 @@ use crate::xmpp::namespaces::{CLIENT, DATA, MUC_OWNER, MUC_USER};
 
 impl RoomState {
     /// Closes the room: removes all occupants, and makes the room temporary. `destroy` is the
-    /// element that tells the occupants the reason and the successor. Returns what to send to the
-    /// occupants (`None`: there are no occupants), and the changes, which are already applied to
-    /// the state.
+    /// element that tells the occupants why the room is closed and which room replaces it.
+    ///
+    /// Returns the notification for the occupants, or `None` if the room was empty. Also returns
+    /// the list of changes, which have already been applied to `self`.
     pub(super) fn close(&mut self, destroy: Element) -> (Option<RoomOutput>, Vec<RoomChange>) {
         let occupants = self.occupants().map(|occupant| RemovedOccupant {
             address: occupant.address.clone(),

@@ -11,12 +11,15 @@ use crate::features::muc::step::{
 };
 use crate::session_manager::dedup::DedupId;
 
-/// Merges `other`, the copy of the room on the other side of a network split, into `state`. The
-/// occupants of `other` enter the room, and the occupants of each side receive the presence of the
-/// others. An occupant of `other` whose nickname is in use on this side is removed from the room,
-/// and may enter under another nickname. Settings, affiliations and the subject are merged only if
-/// their state before the split is known. Otherwise, for example because each side has created the
-/// room, those of `state` remain. The history of `other` is dropped.
+/// Merges `other`, the copy of the room from the other side of a network split, into `state`.
+///
+/// The occupants of `other` enter the room, and each side's occupants receive the presence of the
+/// other side's occupants. If an occupant of `other` has a nickname that another account uses in
+/// `state`, that occupant is removed, and may enter again under another nickname.
+///
+/// Settings, affiliations and the subject are merged only if their values before the split are
+/// known. If they are not known, for example because each side created the room independently,
+/// `state` keeps its own values. The history of `other` is dropped.
 pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };

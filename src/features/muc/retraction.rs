@@ -29,9 +29,9 @@ struct RetractionRequest {
 }
 
 impl RetractionRequest {
-    /// Parses the child element of an IQ; `None`: it does not ask to retract a message. Also
-    /// accepts the format of XEP-0425 before version 0.3, with `<apply-to/>`, because some clients
-    /// know no other.
+    /// Parses the child element of an IQ. Returns `None` if it is not a request to retract a
+    /// message. Also accepts the `<apply-to/>` format of XEP-0425 before version 0.3, because some
+    /// clients support only that format.
     fn read(query: &Element) -> Option<Self> {
         let (moderate, retraction) = match query.is("apply-to", FASTENING) {
             true => (query.find("moderate", OLD_MODERATION)?, OLD_RETRACTION),
@@ -56,9 +56,10 @@ pub fn requested_id(stanza: &Stanza) -> Option<String> {
     RetractionRequest::read(&query).map(|request| request.id)
 }
 
-/// Returns the tombstone that replaces a retracted message. It contains the element `retracted`,
-/// and from the message only the sender and what the room itself has added: ids and, in the
-/// history, the time. `None`: the message cannot be parsed.
+/// Builds the tombstone that replaces a retracted message, or returns `None` if `message` cannot be
+/// parsed. The tombstone keeps the stanza's attributes, such as the sender, and the elements that
+/// the room added: the occupant id, the stanza id and any `<delay/>`. All other content is replaced
+/// by the element `retracted`.
 fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Bytes> {
     let stanza = Stanza::parse_bytes(message.clone()).ok()?;
     let elements = stanza.elements().ok()?;
@@ -162,9 +163,11 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Replaces the message with this id in the history by its tombstone. `false`: the history does
-    /// not have the message. All messages are removed and added again in their order, because nodes
-    /// of older versions know no other change of the history.
+    /// Replaces the history message that has this id with its tombstone. Returns `false` if the
+    /// history has no such message.
+    ///
+    /// The replacement is made by removing each history message and appending it again, in order,
+    /// because nodes of older versions support no other kind of change to the history.
     fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);

@@ -1,5 +1,8 @@
 //! Data types of a room: occupants, affiliations, messages, and what is stored if the room is
 //! persistent.
+//!
+//! A room processes one event at a time, such as a stanza. The result of each event is called a
+//! step (`RoomStep`), and steps are numbered consecutively.
 
 use std::collections::BTreeMap;
 
@@ -32,11 +35,10 @@ pub struct AffiliationEntry {
 pub struct OccupantSession {
     /// The session's real address.
     pub jid: Jid,
-    /// The session reference; `None` for a session of another server.
+    /// Identifies the session within this cluster. `None` if the session is on another server.
     pub session_ref: Option<SessionRef>,
-    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) with which the session
-    /// has entered the room. Stanzas for all occupants are sent to the session only from the next
-    /// step on.
+    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) in which the session
+    /// entered the room. The session receives the room's broadcasts only from later steps.
     pub entry_step: u64,
     /// The payload of the session's presence, without the elements that only the room may add.
     pub presence: Bytes,
@@ -70,15 +72,15 @@ pub struct HistoryMessage {
     pub message: Bytes,
 }
 
-/// What is stored of a persistent room. Extend this struct only at the end.
+/// The data of a persistent room that is stored on disk. Add new fields only at the end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredRoom {
     /// The room's configuration.
     pub settings: RoomSettings,
     /// The affiliations, by account or domain.
     pub affiliations: BTreeMap<BareJid, AffiliationEntry>,
-    /// The message that has set the subject, as it is sent to entering occupants, without `to`;
-    /// empty if there is none.
+    /// The message that set the subject, in the form that is sent to entering occupants but without
+    /// `to`. Empty if no subject is set.
     pub subject: Bytes,
 }
 
@@ -89,9 +91,9 @@ impl StoredRoom {
         postcard::take_from_bytes(stored).ok().map(|(room, _)| room)
     }
 
-    /// Converts a persistent room that was exported by a server: the configuration form, the
-    /// affiliations and the subject. Also returns whether its owner has turned the archive on or
-    /// off; `None`: the form does not say so.
+    /// Parses a persistent room from a server's XML export, which contains the configuration form,
+    /// the affiliations and the subject. The second return value says whether the owner has turned
+    /// the archive on or off. It is `None` if the form has no such field.
     ///
     /// # Errors
     /// The error that an owner would get for the same form.
@@ -116,7 +118,7 @@ impl StoredRoom {
         }
         let subject = room.find("message", CLIENT).and_then(|message| {
             let message = Stanza::parse_bytes(message.to_bytes(CLIENT)).ok()?;
-            // a real address is not for all occupants
+            // a real address must not be revealed to all occupants
             let author = message.from.clone().filter(|from| from.bare() == *jid);
             let from = Some(author.unwrap_or_else(|| jid.clone().into()));
             Some(Stanza { from, to: None, ..message }.write())
@@ -131,17 +133,18 @@ impl StoredRoom {
         self.affiliations.iter().filter(move |(_, entry)| is_owner(entry)).map(|(owner, _)| owner)
     }
 
-    /// Whether the two rooms have a common owner, or neither has an owner. Only then may an import
-    /// treat a room on this server and an imported room with the same address as one room.
-    /// Otherwise, the owner of one could read the archive of the other.
+    /// Whether the two rooms share an owner, or both have no owner. An import may treat an existing
+    /// room and an imported room with the same address as one room only if this is true. Otherwise
+    /// the owner of one room could read the archive of the other.
     pub fn has_common_owner(&self, other: &Self) -> bool {
         let is_owner = |account: &BareJid| self.owners().any(|owner| owner == account);
         let is_without_owner = |room: &Self| room.owners().next().is_none();
         other.owners().any(is_owner) || is_without_owner(self) && is_without_owner(other)
     }
 
-    /// Converts the room to XML, from which [`Self::import`] can restore it. `archive_choice`:
-    /// whether the owner has turned the archive on or off; `None`: the owner has not chosen.
+    /// Converts the room to XML, from which [`Self::import`] can restore it. `archive_choice` says
+    /// whether the owner has turned the archive on or off. It is `None` if the owner has made no
+    /// choice.
     pub fn export(&self, archive_choice: Option<bool>) -> Element {
         let form = configuration_form(&self.settings, u32::MAX, archive_choice);
         let items = self.affiliations.iter().map(|(account, entry)| {

@@ -1,6 +1,9 @@
-//! An archived message, and how it is encoded in the durable table and in the log. An account that
-//! is created again after its removal has another incarnation, by which the old messages are told
-//! apart from its own.
+//! An archived message, and its encoding in the two places that store messages: the log
+//! (append-only files) and the durable table (rows that every node has on disk).
+//!
+//! The owner of an archive is an account or a chat room. An incarnation is one life of an account,
+//! from its creation to its removal. If a removed account is created again, the incarnation tells
+//! its messages apart from those of the old account.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -39,9 +42,9 @@ pub struct ArchiveEntry {
 /// A message as it is stored in the log, with the data that only the log needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedMessage {
-    /// A number that distinguishes the account from others that have the same name before or after
-    /// it (`AccountIncarnation::tag`). 0: the account had no such number, or the owner is a chat
-    /// room.
+    /// The tag of the account's incarnation (`AccountIncarnation::tag`), which distinguishes it
+    /// from earlier and later accounts of the same name. It is 0 if the account had no incarnation,
+    /// or if the owner is a chat room.
     pub incarnation: u32,
     /// Whether the message was imported from another server. An imported message keeps its place in
     /// the archive, even if another node sends it after newer ones.
@@ -50,12 +53,12 @@ pub struct LoggedMessage {
     pub record: ArchiveRecord,
 }
 
-/// The bit that marks an imported message. [`LoggedMessage::encode`] adds it to the number of the
-/// account's incarnation, which has 24 bits.
+/// The bit that marks an imported message. [`LoggedMessage::encode`] stores it in one integer with
+/// the tag of the account's incarnation, which uses only 24 bits.
 const IMPORTED: u32 = 1 << 31;
 
-/// Maximum number of bytes that a message in the log has in addition to its address and its stanza:
-/// the tag, the number, the time and two lengths.
+/// Maximum overhead of an encoded message in the log, in bytes, on top of its address and its
+/// stanza. It covers the incarnation tag, the sequence number, the time and two length prefixes.
 const ENCODING_BYTES: usize = 4 + 10 + 10 + 5 + 5;
 
 /// Converts the id of an archived message to the id of its record in the log.
@@ -68,9 +71,9 @@ pub fn archive_id(id: RecordId) -> ArchiveId {
     ArchiveId { micros: id.micros(), dedup_id: id.random() }
 }
 
-/// Encodes a message as the value of a record in the log. The value begins with `tag`, the number
-/// of the account's incarnation (u32, little endian). Then follows the message, encoded like a row
-/// of the durable table.
+/// Encodes a message as the value of a record in the log. The value begins with `tag`, which
+/// identifies the account's incarnation (u32, little endian). The message follows, encoded like a
+/// row of the durable table.
 pub fn encode_logged(tag: u32, record: &ArchiveRecord) -> Vec<u8> {
     let mut value = Vec::with_capacity(ENCODING_BYTES + record.with.len() + record.message.len());
     value.extend_from_slice(&tag.to_le_bytes());
@@ -92,14 +95,17 @@ impl LoggedMessage {
         Some(Self { incarnation, is_imported, record: ArchiveRecord::decode(row)? })
     }
 
-    /// Whether the message belongs to the present account of its owner's name, and not to a removed
-    /// one. `account`: the incarnation of the present account; `None`: it has none, or the owner is
-    /// a room, so every message belongs to it. `id`: the id of the message's record.
+    /// Whether the message belongs to the current account, rather than to a removed account of the
+    /// same name. `account` is the incarnation of the current account, and `id` is the id of the
+    /// message's record.
+    ///
+    /// `account` is `None` for a room, or for an account without an incarnation. The result is then
+    /// always `true`.
     pub fn belongs_to(&self, account: Option<AccountIncarnation>, id: RecordId) -> bool {
         account.is_none_or(|account| {
             self.incarnation == account.tag()
-                // An older version that changes an account drops its incarnation. It comes back
-                // with a copy of the account on another node.
+                // An older server version drops the incarnation when it changes an account. The
+                // incarnation is later restored from another node's copy of the account.
                 || self.incarnation == 0 && id.micros() / 1_000 > account.created_millis()
         })
     }

@@ -1,8 +1,13 @@
-//! Removes messages that are too old, and the oldest ones of archives with too many messages or
-//! bytes. The log deletes whole files after all messages in them have expired; a deletion mark
-//! hides messages that must disappear earlier. Rows of the durable table are removed in small
-//! batches, one archive after the other, to spread the load. The home node of an archive writes its
-//! deletion marks and removes its rows.
+//! Enforces the limits of archives: removes expired messages, and the oldest messages of archives
+//! that have too many messages or bytes.
+//!
+//! Messages are stored in the log (append-only files) or in the durable table (rows that every node
+//! has on disk). A file of the log is deleted once all its messages have expired. To remove
+//! messages from the log earlier, a deletion mark is written, which hides all messages of an
+//! archive before a given id. Rows of the durable table are removed in small batches, one archive
+//! at a time, to spread the load.
+//!
+//! Each archive has a home node, which writes its deletion marks and removes its rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,40 +31,44 @@ use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
-/// How often all archives are checked. Unmeasured default: messages that are too old are hidden
-/// from clients, so it does not matter when they are removed.
+/// How often all archives are checked against their limits. This is an unmeasured default. Expired
+/// messages are hidden from clients anyway, so it does not matter when they are removed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Number of archives in the log that are listed at once.
+/// Page size for listing the archives in the log.
 const OWNERS_PAGE: usize = 1_024;
 
-/// Number of messages that are read at once to measure an archive. Each may have half a mebibyte.
+/// Number of messages that are read at a time to compute the size of an archive. It is small
+/// because a single message can be half a mebibyte.
 const LARGE_BATCH: usize = 16;
 
-/// How often the oldest messages of archives in `ArchiveStore::oversized` are removed.
+/// How often the archives that were flagged as too large (`ArchiveStore::oversized`) are trimmed.
 const OVERSIZED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of messages that are removed at once.
 const BATCH_MAX: usize = 256;
-/// Pause after each change that removes messages: at most some 2,500 are removed in a second.
+/// Pause after each batch of removals. It limits the rate to about 2,500 messages per second.
 const BATCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// [`ArchiveStore::remove_before`] returns after it has removed this many messages, so that a call
 /// takes only seconds.
 const REMOVED_PER_CALL: usize = 4_096;
 
-/// Number of removed accounts that are read at once.
+/// Page size for listing removed accounts.
 const ACCOUNTS_PAGE: usize = 256;
 
-/// The error if a task that reads from the disk has panicked.
+/// Converts the failure of a task that panicked while reading from the disk to a `ChangeError`.
 fn failed(error: JoinError) -> ChangeError {
     ChangeError::Store(error.to_string())
 }
 
-/// Searches an archive for the first of its latest `messages_max` messages, and returns its
-/// position in microseconds since 1970; `None`: the archive has fewer messages. `number`: the
-/// sequence number that the wanted message should have. If the numbers turn out to be wrong, the
-/// messages are counted.
+/// Finds the oldest message to keep if an archive is trimmed to its newest `messages_max` messages.
+/// Returns the position of that message, in microseconds since 1970, or `None` if the archive has
+/// fewer messages.
+///
+/// `number` is the sequence number that the message is expected to have, and is used for a binary
+/// search. If the sequence numbers turn out to be unreliable, the function counts the messages
+/// instead.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -84,9 +93,9 @@ fn find_first_of_latest(
     if skipped <= messages_max / 10 {
         return Ok(Some(position));
     }
-    // The numbers are not in order, because a home node did not know the latest messages, or an
-    // archive was imported or restored. Far fewer messages than permitted could stay, so they are
-    // counted.
+    // The numbers are out of order: a home node did not know the latest messages, or the archive
+    // was imported or restored. Relying on the numbers could remove far too many messages, so count
+    // the messages instead.
     let (mut before, mut missing) = (None, usize::try_from(messages_max).unwrap_or(usize::MAX));
     while missing > 0 {
         let mut entries = messages.before(before, BATCH_MAX)?;
@@ -98,9 +107,8 @@ fn find_first_of_latest(
     Ok(before.map(|first_kept| first_kept.micros))
 }
 
-/// Searches an archive for the first of its latest messages that have at most `bytes_max` bytes
-/// together. The newest message counts as one of them, whatever its size. `None`: there are no
-/// messages.
+/// Finds the oldest message to keep if an archive is trimmed to `bytes_max` bytes. The newest
+/// message is always kept, whatever its size. Returns `None` if the archive is empty.
 fn find_first_within(
     messages: &impl ArchiveEntries,
     bytes_max: usize,
@@ -143,9 +151,9 @@ impl ArchiveStore {
         }
     }
 
-    /// Applies the limits for age, number and size to all archives whose home node is this one,
-    /// deletes the messages of removed accounts from the log, and reads all deletion marks into
-    /// memory.
+    /// Applies the limits for age, number and size to all archives whose home node is this node.
+    /// Also deletes the messages of removed accounts from the log, and loads all deletion marks
+    /// into memory.
     async fn shorten_all(self: &Arc<Self>) -> Result<(), ChangeError> {
         let (mut from, mut marks) = (Vec::new(), self.removed_accounts()?);
         let removed: Vec<(Box<str>, RecordId)> =
@@ -208,8 +216,8 @@ impl ArchiveStore {
         }
     }
 
-    /// The names of removed accounts, each with the lowest id that a message of a new account of
-    /// this name can have. Messages with lower ids are not needed any more.
+    /// Maps the name of each removed account to the record id that corresponds to the time of its
+    /// removal. Messages with lower ids belong to the removed account and are no longer needed.
     fn removed_accounts(&self) -> Result<HashMap<Box<str>, RecordId>, StoreError> {
         let (mut from, mut removed) = (Vec::new(), HashMap::new());
         loop {
@@ -228,14 +236,14 @@ impl ArchiveStore {
         }
     }
 
-    /// Deletes the messages that a removed account has in the log: those before `removed_at`. The
-    /// record of the account's removal hides them only until it expires. After that, they would
-    /// appear in backups, and in the archive of an account of the same name that an external
-    /// service manages.
+    /// Deletes a removed account's messages from the log, which are those with ids below
+    /// `removed_at`.
     ///
-    /// Returns `false` if another node is the account's home node and has to delete the messages.
-    /// Then this node must check again later, because it becomes the home node if the other one is
-    /// lost.
+    /// The account's tombstone hides these messages, but tombstones expire. The messages would then
+    /// reappear in backups, and in the archive of an externally managed account of the same name.
+    ///
+    /// Returns `false`, and deletes nothing, if another node is the account's home node. The caller
+    /// must then try again later, because this node may become the home node if that node is lost.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,
@@ -304,20 +312,20 @@ impl ArchiveStore {
         Ok(expired + count)
     }
 
-    /// Whether the log has messages of an archive that come before an id.
+    /// Whether the log has a message in the archive of `owner` whose id is lower than `id`.
     fn has_logged_before(&self, owner: &BareJid, id: RecordId) -> Result<bool, StoreError> {
         let Some(log) = &self.log else { return Ok(false) };
         let first = log.log().records_from(owner.as_str(), RecordId::MIN, 1)?.pop();
         Ok(first.is_some_and(|first| first.id < id))
     }
 
-    /// Searches an archive for the messages that exceed `archive.messages_max` or
-    /// [`Self::bytes_max`]. Returns the id before which all of them are, and their number; `None`:
-    /// there are none.
+    /// Finds the old messages that must be removed for an archive to stay within
+    /// `archive.messages_max` and [`Self::bytes_max`]. Returns the id from which messages are kept,
+    /// and the number of messages to remove. Returns `None` if the archive is within both limits.
     fn find_excess(&self, owner: &BareJid) -> Result<Option<(RecordId, usize)>, StoreError> {
         let reader = self.reader(owner, 0)?;
         let Some((first, last)) = reader.first_and_last()? else { return Ok(None) };
-        // copies of a message count several times here, so the messages themselves are measured too
+        // this sum counts duplicates too, so if it is too large, the messages are read and measured
         let logged_bytes = match &self.log {
             Some(log) => log.log().bytes_from(owner.as_str(), record_id(first.id))?,
             None => 0,
@@ -340,9 +348,9 @@ impl ArchiveStore {
         let messages_max = u64::try_from(self.config.messages_max).unwrap_or(u64::MAX);
         let number = (last.record.number + 1).saturating_sub(messages_max);
         let is_in_order = first.record.number <= last.record.number;
-        // otherwise the numbers have begun again
+        // if the numbers are out of order, the numbering has restarted at 1
         let first_number = if is_in_order { first.record.number } else { 1 };
-        // an archive without new messages needs no tail
+        // update the in-memory state of the archive, but do not create it for an idle archive
         if let Some(tail) = self.tails.get(owner.as_str()).map(|tail| Arc::clone(&tail)) {
             lock(&tail).first_number = number.max(first_number);
         }
@@ -354,7 +362,8 @@ impl ArchiveStore {
         Ok(position.map(|position| (RecordId::first_at(position), count)))
     }
 
-    /// Removes messages that were archived before a time: see `MessageArchive::remove_before`.
+    /// Removes the account's messages that were archived before the time `before`, in microseconds
+    /// since 1970, and returns how many were removed. Implements `MessageArchive::remove_before`.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -387,9 +396,9 @@ impl ArchiveStore {
         Ok(rows + usize::try_from(logged).unwrap_or(usize::MAX))
     }
 
-    /// Removes the account's messages in the durable table that were archived before `since`, in
-    /// microseconds since 1970. Stops when at least `enough` are removed. Returns the number of
-    /// removed messages.
+    /// Removes from the durable table the account's messages that are older than `since`
+    /// (microseconds since 1970). Stops early once it has removed at least `enough` messages.
+    /// Returns the number of removed messages.
     async fn remove_rows(
         &self,
         account: &BareJid,

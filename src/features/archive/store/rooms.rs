@@ -1,7 +1,13 @@
-//! Archives of chat rooms (XEP-0313 §6.1.2). They work like those of accounts, except that the home
-//! node of a room replicates the archive position of each message, which is its time and number,
-//! together with the room's state. So the room's backup node knows the position before any occupant
-//! gets the message. If it takes over the room, it archives the message at the same position.
+//! Archives of chat rooms (XEP-0313 §6.1.2). They work like the archives of accounts, except for
+//! how a message gets its position (its time and sequence number in the archive).
+//!
+//! A room runs on its home node, and a backup node has a copy of it. The home node replicates the
+//! position of each message together with the room's state, so the backup node knows the position
+//! before any occupant gets the message. If the backup node takes over the room, it archives the
+//! message at the same position.
+//!
+//! Messages are stored in the log (append-only files) or in the durable table (rows that every node
+//! has on disk).
 
 use bytes::Bytes;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -38,21 +44,23 @@ fn read_in_place<T>(read: impl FnOnce() -> T) -> T {
 }
 
 impl ArchiveStore {
-    /// Whether a room is archived: as its owner has chosen, or by the configured default.
+    /// Whether a room is archived. If the room's owner has made no choice, the configured default
+    /// applies.
     pub fn is_room_archived(&self, room: &BareJid) -> bool {
         self.room_choice(room).unwrap_or(self.config.rooms)
     }
 
-    /// Whether the owner of a room has turned its archive on or off: see
-    /// `MessageArchive::room_choice`.
+    /// Whether the room's owner has turned its archive on (`true`) or off (`false`). Returns `None`
+    /// if the owner has made no choice. Implements `MessageArchive::room_choice`.
     pub fn room_choice(&self, room: &BareJid) -> Option<bool> {
         let settings = self.settings(room);
         let preferences = settings.first()?.preferences.as_ref()?;
         Some(preferences.default != ArchivePolicy::Never)
     }
 
-    /// Calls `handle` to process a stanza that was sent to a room: see
-    /// `MessageArchive::with_room_archive`.
+    /// Calls `handle` once, to process a stanza that was sent to a room. If the room is archived,
+    /// `handle` is given the next free position in the archive. It returns that position if the
+    /// stanza is to be archived. Implements `MessageArchive::with_room_archive`.
     pub fn with_room_archive(
         &self,
         room: &BareJid,
@@ -183,9 +191,11 @@ impl ArchiveStore {
         }
     }
 
-    /// Removes the archive of a closed room, and the owner's setting whether the room is archived.
-    /// Also works while archives are turned off: otherwise a new room of the same name would get
-    /// the old messages when archives are turned on again.
+    /// Removes the archive of a closed room, together with the owner's choice to turn archiving on
+    /// or off.
+    ///
+    /// This also works while archiving is disabled on the server. Otherwise, once archiving is
+    /// enabled again, a new room of the same name would inherit the old messages.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -1,7 +1,10 @@
-//! The queue of messages to be written to archives, either to the log or to the durable table. It
-//! has the messages of all accounts and rooms whose home node is this one. Delivery does not wait
-//! for the write; the delivery token of a message, which stands for the responsibility for it, ends
-//! when the message is on disks.
+//! The queue of messages that wait to be written to archives. One queue serves all accounts and
+//! rooms whose home node (the node that makes their changes) is this node. Messages are written
+//! either to the log (append-only files) or to the durable table (rows that every node has on
+//! disk).
+//!
+//! Delivery does not wait for the write. Each queued message has a delivery token, which represents
+//! the responsibility for the message and is released once the message is on disk.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,22 +20,22 @@ use crate::store::change::DurableChange;
 use crate::store::{Table, key_of};
 use crate::xmpp::jid::BareJid;
 
-/// The maximum size of all waiting messages in bytes. Further messages are delivered without being
-/// archived, so that a failing disk does not stop conversations. Unmeasured default: what the
-/// busiest node archives in some seconds.
+/// The maximum total size of the waiting messages, in bytes. When the queue is full, messages are
+/// delivered without being archived, so that a failing disk does not stop conversations. This is an
+/// unmeasured default, chosen to hold a few seconds of the busiest node's messages.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum number of bytes that an encoded message has in addition to its addresses and its stanza:
-/// see [`ArchiveWrite::bytes`].
+/// Maximum overhead of an encoded message, in bytes, on top of its addresses and its stanza. See
+/// [`ArchiveWrite::bytes`].
 const ENCODING_BYTES: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct ArchiveWriteQueue {
     waiting: Mutex<WaitingWrites>,
     has_entries: Notify,
-    /// The number of messages queued since the process has started.
+    /// The number of messages queued since the process started.
     queued_count: AtomicU64,
-    /// How many messages are on disks, of those queued since the process has started.
+    /// The number of messages written to disk since the process started.
     stored_count: watch::Sender<u64>,
 }
 
@@ -52,23 +55,23 @@ pub(super) struct ArchiveWrite {
     /// The message. If its sequence number is 0, the number is assigned just before the message is
     /// written.
     pub(super) record: ArchiveRecord,
-    /// A number that distinguishes the account from former ones of the same name
-    /// (`AccountIncarnation::tag`); `None`: the number cannot be read. The message then goes to the
-    /// durable table, which determines the number itself when it writes the row.
+    /// A number that distinguishes the account from earlier accounts of the same name
+    /// (`AccountIncarnation::tag`). It is `None` if it could not be read. In that case the message
+    /// goes to the durable table, which looks up the number itself when it writes the row.
     pub(super) incarnation: Option<u32>,
     pub(super) token: DeliveryToken,
 }
 
 impl ArchiveWrite {
-    /// The greatest size that the message can have in the log, in the durable table and in a
-    /// message to another node, in bytes.
+    /// An upper bound, in bytes, for the size of the encoded message: in the log, in the durable
+    /// table, or when it is sent to another node.
     pub(super) fn bytes(&self) -> usize {
         let ArchiveRecord { with, message, .. } = &self.record;
         ENCODING_BYTES + self.owner.as_str().len() + with.len() + message.len()
     }
 
-    /// The message as a record of the log. `owner`: the name in [`Self::owner`], in memory that the
-    /// records of all messages of the archive share.
+    /// Converts the message to a record of the log. `owner` is the same address as [`Self::owner`].
+    /// It is passed as an `Arc` so that all records of one archive share one allocation.
     pub(super) fn to_logged(&self, owner: &Arc<str>) -> OwnedRecord {
         let value = encode_logged(self.incarnation.unwrap_or_default(), &self.record);
         let record = LogRecord { id: record_id(self.id), value: Some(value.into()) };
@@ -94,8 +97,8 @@ impl Default for ArchiveWriteQueue {
 }
 
 impl ArchiveWriteQueue {
-    /// Queues a message. Returns how many messages were queued since the process has started, for
-    /// [`Self::wait_until_stored`].
+    /// Queues a message. Returns the total number of messages queued since the process started.
+    /// Pass this number to [`Self::wait_until_stored`] to wait for the message.
     ///
     /// # Errors
     /// Returns the message if the queue is full.
@@ -112,8 +115,8 @@ impl ArchiveWriteQueue {
         Ok(queued_count)
     }
 
-    /// Waits for messages, and takes the first ones: at least one, and up to `bytes_max` bytes.
-    /// Call [`Self::finish`] when they are on disks.
+    /// Waits until the queue has messages, then takes up to `bytes_max` bytes of them from the
+    /// front, but always at least one message. Call [`Self::finish`] once they are on disk.
     pub(super) async fn take(&self, bytes_max: usize) -> Vec<ArchiveWrite> {
         loop {
             let writes = self.take_waiting(bytes_max);
@@ -136,8 +139,8 @@ impl ArchiveWriteQueue {
         first.into_iter().chain(further).collect()
     }
 
-    /// Records that `count` messages with a total size of `bytes` are on disks. Must be called in
-    /// the order in which they were taken.
+    /// Records that a batch of `count` messages with a total size of `bytes` is on disk. Batches
+    /// must be finished in the order in which they were taken.
     pub(super) fn finish(&self, count: usize, bytes: usize) {
         let mut waiting = self.lock();
         waiting.bytes = waiting.bytes.saturating_sub(bytes);
@@ -145,20 +148,20 @@ impl ArchiveWriteQueue {
         self.stored_count.send_modify(|stored| *stored += count as u64);
     }
 
-    /// The number of messages that are not on disks yet.
+    /// The number of messages that are not on disk yet.
     pub(super) fn waiting_count(&self) -> usize {
         let count =
             self.queued_count.load(Ordering::SeqCst).saturating_sub(*self.stored_count.borrow());
         usize::try_from(count).unwrap_or(usize::MAX)
     }
 
-    /// Waits until all messages queued so far are on disks.
+    /// Waits until all messages queued so far are on disk.
     pub(super) async fn flush(&self) {
         self.wait_until_stored(self.queued_count.load(Ordering::SeqCst)).await;
     }
 
-    /// Waits until a message and all earlier ones are on disks. `count`: the number that
-    /// [`Self::enqueue`] has returned for the message.
+    /// Waits until a message and all earlier ones are on disk. `count` is the number that
+    /// [`Self::enqueue`] returned for the message.
     pub(super) async fn wait_until_stored(&self, count: u64) {
         // cannot fail: `self` holds the sender
         let _ = self.stored_count.subscribe().wait_for(|stored| *stored >= count).await;

@@ -1,7 +1,9 @@
-//! Writes queued messages to the log, in batches. The next batch does not wait until the disks have
-//! the one before: if the nodes are far apart, that takes long. Messages go to the durable table
-//! instead if no node can write to its log, or while the cluster has a node of an older version,
-//! which has no log.
+//! Writes queued archive messages in batches to the log, the append-only files that are replicated
+//! between nodes. A batch starts without waiting for the previous batch to reach the disks, because
+//! that takes a long time if the nodes are far apart.
+//!
+//! The fallback is the durable table, whose rows every node has on disk. It is used if no node can
+//! write to its log, or while the cluster includes a node of an older version, which has no log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +25,15 @@ use crate::store::change::DurableChange;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// Maximum number of batches that are on their way to disks. At this limit, further messages wait
-/// and are written together. With more batches, each would have fewer messages, and the requests
-/// between distant nodes would take more of a slow network. Unmeasured default.
+/// Maximum number of batches that are being written at the same time. At this limit, new messages
+/// wait and are then written together. A higher limit would make batches smaller, so the requests
+/// between distant nodes would use more bandwidth on a slow network. This is an unmeasured default.
 const RUNNING_MAX: usize = 10;
 
-/// Minimum time between two batches. At some thousand messages a second, a batch for every few of
-/// them would take most of the processor time. A much longer time would delay the acknowledgements
-/// for clients, which may have to wait until two disks have the message. Unmeasured default.
+/// Minimum time between two batches. Without it, a load of a few thousand messages per second would
+/// produce many tiny batches, which would use most of the CPU time. A much longer interval would
+/// delay acknowledgements to clients, which may have to wait until the message is on two disks.
+/// This is an unmeasured default.
 const BATCH_INTERVAL: Duration = Duration::from_millis(8);
 
 /// Maximum size of one change of the durable table, in bytes. A larger message is written alone.
@@ -41,23 +44,24 @@ const BATCH_MAX: usize = 256;
 /// The pause before a failed write is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a node that has just started waits for other nodes to send it the last messages of
-/// archives before it writes new ones. If it did not know the last messages, it would assign
-/// numbers that exist already, and clients would see wrong counts.
+/// How long a newly started node waits for other nodes to send it the latest messages of an
+/// archive, before it writes new messages to that archive. Without the latest messages it would
+/// reuse sequence numbers, and clients would see wrong counts.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Messages in the order of archiving, by the owner of the archive.
 type WritesByOwner = HashMap<BareJid, Vec<ArchiveWrite>>;
 
-/// The rows that one change adds to the durable table, and the delivery tokens of their messages,
-/// which end when the change is confirmed.
+/// The rows of one write to the durable table, and the delivery tokens of their messages. A token
+/// represents the responsibility for a message, and is released when the write is confirmed.
 type RowBatch = (Vec<DurableChange>, Vec<DeliveryToken>);
 
 /// Messages that are being written.
 #[derive(Debug)]
 struct RunningBatch {
-    /// The task that writes the messages to the log, and returns those that the log has not taken,
-    /// by owner. `None`: all messages are in the durable table already.
+    /// The task that writes the messages to the log. It returns the messages that the log did not
+    /// accept, grouped by archive. The field is `None` if the whole batch was already written to
+    /// the durable table.
     logging: Option<JoinHandle<Vec<Vec<ArchiveWrite>>>>,
     /// The number of messages in the batch.
     count: usize,
@@ -67,7 +71,7 @@ struct RunningBatch {
 impl ArchiveStore {
     /// Writes queued messages; runs until the process ends.
     pub(super) async fn write_messages(self: Arc<Self>) {
-        // `end_batches` has taken one more from the channel
+        // minus one, because `end_batches` holds one more batch outside the channel
         let (begun, running) = mpsc::channel(RUNNING_MAX - 1);
         tokio::join!(self.begin_batches(begun), self.end_batches(running));
     }
@@ -99,9 +103,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Waits for the end of one batch after the other, in the order in which they were started.
-    /// Messages that the log has not taken go to the durable table in the same order. Otherwise a
-    /// client could read a later message first, and would never ask for the earlier one.
+    /// Waits for each running batch to finish, in the order in which the batches were started. If
+    /// the log did not accept a batch, its messages are written to the durable table, also in that
+    /// order. The order matters: a client that read a later message first would never ask for the
+    /// earlier one.
     async fn end_batches(&self, mut running: mpsc::Receiver<RunningBatch>) {
         while let Some(RunningBatch { logging, count, bytes }) = running.recv().await {
             if let Some(logging) = logging {
@@ -112,10 +117,11 @@ impl ArchiveStore {
         }
     }
 
-    /// Writes messages to the durable table, those of different archives at the same time. Must not
-    /// be called before all earlier messages are on disks. Otherwise another node could get a later
-    /// message first, and would move the earlier one to the end of the archive (see
-    /// `late_messages`).
+    /// Writes messages to the durable table. Different archives are written concurrently.
+    ///
+    /// Call this only after all earlier messages are on disk. Otherwise another node could receive
+    /// a later message first, and would then move the earlier message to the end of the archive
+    /// (see `late_messages`).
     async fn write_all_rows(&self, owners: Vec<Vec<ArchiveWrite>>) {
         let mut tasks = JoinSet::new();
         for writes in owners {
@@ -144,8 +150,9 @@ impl ArchiveStore {
         }
     }
 
-    /// Assigns sequence numbers to the messages of an archive. If the last message in the log is
-    /// not known yet, returns `false` and assigns none, unless `is_forced` is `true`.
+    /// Assigns sequence numbers to new messages of one archive, and returns whether it did so. If
+    /// the number of the archive's last message has not been read from the log yet, numbers are
+    /// assigned only if `is_forced` is `true`.
     fn assign_numbers(
         &self,
         owner: &BareJid,
@@ -175,8 +182,8 @@ impl ArchiveStore {
         is_oversized.is_some()
     }
 
-    /// Reads the number of the last message of each of these archives, so that the numbers of new
-    /// messages follow.
+    /// Reads the sequence number of the last message in each of these archives, so that new
+    /// messages continue the numbering.
     async fn read_log_ends(self: &Arc<Self>, owners: Vec<BareJid>) {
         if let Some(log) = self.log.as_ref().filter(|log| !log.was_caught_up()) {
             let mut completions = JoinSet::new();
@@ -214,8 +221,9 @@ fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
     owners
 }
 
-/// Sends messages to the log, and returns a future that waits until they are on disks. If the log
-/// does not take them, the future returns them, by owner.
+/// Sends messages to the log, and returns a future that waits until they are on disk. On success,
+/// the future yields an empty list. If the log does not accept the messages, the future yields
+/// them, grouped by archive.
 fn write_to_log(
     log: &ReplicatedLog,
     owners: WritesByOwner,

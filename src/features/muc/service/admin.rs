@@ -1,6 +1,6 @@
-//! Chat room commands of operators: lists all rooms, and carries out the actions of
-//! `features::muc::actions`. They are carried out at the room's home node, which makes all changes
-//! of the room, in the room's queue.
+//! Operator commands for chat rooms: lists all rooms, and carries out the actions of
+//! `features::muc::actions`. An action runs on the room's home node, the node that makes all
+//! changes to the room. There it waits in the room's queue, which runs jobs one at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,14 +36,14 @@ use crate::xmpp::jid::BareJid;
 /// Maximum number of rooms in a page.
 pub const PAGE_MAX: usize = 1_000;
 
-/// Maximum total size of the addresses and names in a page. The page must fit as JSON into an
-/// answer between nodes, which may have 1 MiB.
+/// Maximum total size, in bytes, of the addresses and names in a page of rooms. The page is sent
+/// between nodes as JSON, and such an answer is limited to 1 MiB.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Number of rows that are read from the disk at a time.
 const READ_ROWS: usize = 256;
 
-/// How long a node may take to list its rooms. Unmeasured default.
+/// How long a node may take to list its rooms. This is an unmeasured default.
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A chat room in a list.
@@ -68,7 +68,7 @@ pub struct RoomPage {
     pub rooms: Vec<RoomSummary>,
     /// Address at which the next page begins; `None`: this is the last page.
     pub next: Option<String>,
-    /// Nodes that did not answer. The page lacks those of their rooms that are not persistent.
+    /// Nodes that did not answer. Non-persistent rooms on these nodes are missing from the page.
     pub silent: Vec<String>,
 }
 
@@ -80,8 +80,8 @@ struct RoomPageRequest {
     limit: usize,
 }
 
-/// The rooms that one node contributes to a page, and the address of its first room that did not
-/// fit; `None`: all of them fitted.
+/// A partial page: the rooms from one source (a node's memory, or the disk), and the address of the
+/// first room that did not fit. The address is `None` if all rooms fit.
 type RoomPagePart = (Vec<RoomSummary>, Option<String>);
 
 impl MucService {
@@ -262,7 +262,7 @@ impl MucService {
         Some(entry.map_or(Affiliation::None, |entry| entry.affiliation))
     }
 
-    /// Rooms in memory whose home node is this one.
+    /// Lists the requested rooms that this node holds in memory as their home node.
     fn rooms_in_memory(&self, request: &RoomPageRequest) -> RoomPagePart {
         let mut rooms = BTreeMap::new();
         for replica in &self.replicas {
@@ -320,8 +320,8 @@ fn summary(state: &RoomState) -> RoomSummary {
     }
 }
 
-/// The first rooms, as many as fit into one page, and the address of the next room, if there is
-/// one.
+/// Takes as many rooms from the start of `rooms` as fit into one page. Also returns the address of
+/// the first room that did not fit, if any.
 fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePart {
     let (mut summaries, mut bytes) = (Vec::new(), 0);
     for (room, summary) in rooms {
@@ -334,10 +334,11 @@ fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePar
     (summaries, None)
 }
 
-/// Merges `parts` into one page. The first part has the rooms on this node's disk, and each of the
-/// others has the rooms in the memory of one home node. If a room is in both, the home node's entry
-/// is used, because only the home node knows the occupants. The merged page ends before the first
-/// room that did not fit into its part.
+/// Merges partial pages into one page. The first element of `parts` lists the rooms on this node's
+/// disk. Each further element lists the rooms in the memory of one home node.
+///
+/// If a room is listed twice, the home node's entry is used, because only the home node knows the
+/// occupants. If any partial page was cut short, the merged page ends at the earliest such cut.
 fn merge_pages(parts: Vec<RoomPagePart>, limit: usize) -> RoomPagePart {
     let end = parts.iter().filter_map(|(_, next)| next.clone()).min();
     let summaries = parts.into_iter().flat_map(|(summaries, _)| summaries);
