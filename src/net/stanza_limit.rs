@@ -17,8 +17,8 @@ pub fn write(stanza_bytes_max: usize) -> String {
     format!("<limits xmlns='{STREAM_LIMITS}'><max-bytes>{stanza_bytes_max}</max-bytes></limits>")
 }
 
-/// The limit in bytes that the peer announces in one of `elements`, but at least [`SMALLEST`].
-/// `None`: the peer announces no limit.
+/// Returns the limit in bytes that the peer announces in one of `elements`, or `None` if it
+/// announces no limit. A limit below [`SMALLEST`] is raised to that value.
 pub fn read<'a>(mut elements: impl Iterator<Item = &'a Element>) -> Option<usize> {
     let limits = elements.find(|element| element.is("limits", STREAM_LIMITS))?;
     let bytes: usize = limits.find("max-bytes", STREAM_LIMITS)?.own_text().trim().parse().ok()?;

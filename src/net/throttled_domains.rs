@@ -1,6 +1,7 @@
-//! Limits how fast other servers and components are read while the queues of their recipients are
-//! full. The limit applies to a domain, for all its streams together, and only for a short time,
-//! because such a stream carries messages of many users.
+//! Limits how fast stanzas are read from other servers and components while the queues of their
+//! recipients are full. A domain under this limit is called slowed. The limit applies to all
+//! streams of the domain together. It applies only for a short time, because such a stream carries
+//! the messages of many users.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,18 +14,20 @@ use tracing::info;
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use crate::units::{Size, Span};
 
-/// Interval at which a slowed stream checks whether it may continue. Unmeasured default: recipients
-/// need a few of these intervals to read half of a full queue.
+/// Interval at which a slowed stream checks whether it may continue. This is an unmeasured default,
+/// chosen so that recipients need a few intervals to read half of a full queue.
 pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Bytes per second that are still read from a slowed domain; the same as for a client
+/// The rate at which a slowed domain is read. It is the same as for a slowed client
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Maximum time for which a domain is slowed without a break. After that, it is read at full speed
-/// for as long as it was slowed. Other servers wait longer before they give up a connection (not
-/// measured). At [`BYTES_PER_SECOND`], 320 KiB arrive in this time; they fit into half of a
-/// recipient's queue.
+/// Maximum time for which a domain is slowed without a break. The domain is then read at full speed
+/// for an equally long time.
+///
+/// The limit is meant to be shorter than the time after which other servers give up a connection
+/// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive within the limit, which fits into half
+/// of a recipient's queue.
 const THROTTLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of tracked domains. Further ones are not slowed.
@@ -46,7 +49,8 @@ struct DomainThrottle {
     /// `since`.
     time_before: Duration,
     meter: TrafficMeter,
-    /// When the caller was last requested to tell the other nodes that the domain is slowed.
+    /// The last time that `ThrottledDomains::throttle` asked its caller to tell the other nodes
+    /// that the domain is slowed.
     last_notice_at: Option<Instant>,
     /// Whether the slowing has been logged.
     is_logged: bool,
@@ -70,9 +74,9 @@ impl DomainThrottle {
         }
     }
 
-    /// How much of [`THROTTLE_TIME_MAX`] the domain has used up: the time for which it was slowed,
-    /// less the time for which it has been read normally since then. To be called only while the
-    /// domain is not slowed.
+    /// Returns how much of [`THROTTLE_TIME_MAX`] the domain has used up. This amount grows while
+    /// the domain is slowed, and shrinks at the same rate while it is read at full speed. Must be
+    /// called only while the domain is not slowed.
     fn recent_throttle_time(&self, now: Instant) -> Duration {
         let slowed = self.time_before + self.until.duration_since(self.since);
         slowed.saturating_sub(now.duration_since(self.until))
@@ -90,9 +94,12 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Slows a domain for `time` from now on, within `THROTTLE_TIME_MAX`. Returns `true` if the
-    /// caller must tell the other nodes. Returns `false` if it need not: the domain may not be
-    /// slowed at present, or the caller was asked to tell the other nodes less than `interval` ago.
+    /// Slows a domain for the duration `time`, starting now, as far as `THROTTLE_TIME_MAX` allows.
+    /// Returns `true` if the caller must tell the other nodes that the domain is slowed.
+    ///
+    /// Returns `false` if the limits do not allow slowing the domain at present. Also returns
+    /// `false` if the domain is already slowed and an earlier call returned `true` less than
+    /// `interval` ago.
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {
         let (now, mut domains) = (Instant::now(), self.lock());
         if domains.len() >= DOMAINS_MAX {
@@ -144,8 +151,8 @@ impl ThrottledDomains {
         true
     }
 
-    /// When the caller has to call this function again, because the domain may not be read yet.
-    /// `None`: the domain may be read now.
+    /// Returns `None` if the domain may be read now. Otherwise returns the time at which the caller
+    /// must check again.
     pub fn next_read_at(&self, domain: &str) -> Option<Instant> {
         if self.domain_count.load(Ordering::Relaxed) == 0 {
             return None;

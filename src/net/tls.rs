@@ -1,7 +1,7 @@
 //! Chooses the certificate for a domain, and configures TLS 1.2 and 1.3 with it.
 //!
-//! The listeners decide which ports use TLS and when. Who has issued these certificates is not
-//! checked.
+//! The listeners decide which ports use TLS and when. This module does not check who issued the
+//! certificates.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -37,7 +37,7 @@ pub struct ClientTlsInfo {
     pub exporter: Option<[u8; 32]>,
     /// `tls-server-end-point` (RFC 5929 §4): the hash of the server's certificate.
     pub end_point: Vec<u8>,
-    /// The domain name that the client has requested (SNI); `None`: it has sent none.
+    /// The domain name that the client requested (SNI), or `None` if it sent no name.
     pub sni: Option<String>,
     /// `TLSv1.3` or `TLSv1.2`.
     pub version: &'static str,
@@ -58,8 +58,8 @@ pub struct Certificates {
     /// Certificate files that are no longer in the configuration. Their certificates stay in use,
     /// even if the files are deleted.
     removed: RwLock<Vec<CertificateConfig>>,
-    /// The folder of the certificates that the cluster has obtained by ACME: each file has a chain
-    /// and its key.
+    /// The folder with the certificates that the cluster has obtained by ACME. Each file contains a
+    /// certificate chain and its private key.
     acme_folder: Option<PathBuf>,
     loaded: RwLock<Arc<LoadedCertificates>>,
     /// Why the last [`Certificates::reload`] failed: the file with the fault, and the reason.
@@ -73,14 +73,14 @@ pub struct Certificates {
 struct LoadedCertificates {
     /// Each file with its certificate, in the configured order.
     files: Vec<(PathBuf, Arc<CertifiedKey>)>,
-    /// The certificates that are configured for particular domains, by domain in the form of
-    /// [`dns_name`].
+    /// The certificates that are configured for particular domains. The key is the domain in ASCII
+    /// form, as [`dns_name`] returns it.
     by_domain: HashMap<String, Arc<CertifiedKey>>,
-    /// The certificates that are configured without domains: used for all domains that have none of
-    /// their own.
+    /// The certificates whose configuration lists no domains. They are used for every domain that
+    /// has no certificate of its own.
     fallbacks: Vec<DatedCertificate>,
-    /// Certificates that the cluster has obtained by ACME. For the names that they contain, they
-    /// have priority over certificates that are configured without domains.
+    /// Certificates that the cluster has obtained by ACME. If one of them is valid for a domain, it
+    /// is preferred to those in `fallbacks`.
     acme: Vec<DatedCertificate>,
     modified_times: Vec<Option<SystemTime>>,
     /// Hash of the certificates, equal on all nodes that have the same ones. Session tickets are
@@ -88,7 +88,7 @@ struct LoadedCertificates {
     digest: [u8; 32],
 }
 
-/// A certificate, and the second since 1970 in which it expires.
+/// A certificate and its expiry time, in seconds since 1970.
 #[derive(Debug)]
 struct DatedCertificate {
     key: Arc<CertifiedKey>,
@@ -110,7 +110,8 @@ impl DatedCertificate {
     }
 }
 
-/// Parses a chain and its private key that are in one text. `path` is named in errors.
+/// Parses a text that contains both a certificate chain and its private key. `path` is used only in
+/// error messages.
 ///
 /// # Errors
 /// [`TlsError`].
@@ -181,9 +182,9 @@ impl Certificates {
         self.read_files(files, Vec::new())
     }
 
-    /// Like [`Self::replace`], but the previous certificates stay in use for domains that have none
-    /// in `files`. Used if the new configuration switches ACME on, because the node orders
-    /// certificates only after a restart. Returns all files in use.
+    /// Like [`Self::replace`], but the previous certificates stay in use for domains that have no
+    /// certificate in `files`. This is needed when a new configuration turns ACME on, because the
+    /// node does not order certificates until it is restarted. Returns all files in use.
     ///
     /// # Errors
     /// As [`Self::replace`]. It is no error if a previous file no longer exists.
@@ -229,7 +230,8 @@ impl Certificates {
         loaded.files.iter().map(|(path, key)| (path.clone(), key.cert.clone())).collect()
     }
 
-    /// The file and the certificate that are used for `domain`; `None`: there is none for it.
+    /// Returns the certificate that is used for `domain` and the path of its file, or `None` if the
+    /// domain has no certificate.
     pub fn certificate_for(&self, domain: &str) -> Option<(PathBuf, CertificateDer<'static>)> {
         let loaded = self.loaded();
         let certified_key = loaded.find(domain)?;
@@ -258,11 +260,12 @@ impl Certificates {
         self.loaded().modified_times != modified_times(self.files().iter().chain(&acme))
     }
 
-    /// TLS configuration for streams to `domain`; `None`: the stream has not named a domain yet.
-    /// The client gets the certificate for the name in its SNI, or if there is none, that of
-    /// `domain`. `alpn` lists the protocols that the server accepts. With an empty list, no
-    /// protocol is negotiated. Otherwise, the configuration also answers challenges of certificate
-    /// authorities (RFC 8737).
+    /// Creates the TLS configuration for an incoming stream to `domain`. Pass `None` if the stream
+    /// has not named a domain yet. The client gets the certificate for the name in its SNI. If
+    /// there is no such certificate, the client gets the one for `domain`.
+    ///
+    /// `alpn` lists the protocols that the server accepts. If the list is empty, no protocol is
+    /// negotiated. If it is not empty, the configuration also answers ACME challenges (RFC 8737).
     ///
     /// # Errors
     /// Only if the crypto provider lacks TLS 1.2 or 1.3.
@@ -302,10 +305,11 @@ impl Certificates {
         Ok(Arc::new(config))
     }
 
-    /// Channel binding data and properties of a TLS connection after its handshake. `domain`: as
-    /// passed to [`Certificates::server_config`]. `has_extended_secret`: whether the client has
-    /// offered the extended master secret. Without it, `tls-exporter` is not safe with TLS 1.2 and
-    /// left out (RFC 9266 §4).
+    /// Returns the channel binding data and the properties of a TLS connection after its handshake.
+    /// `domain` must be the value that was passed to [`Certificates::server_config`].
+    ///
+    /// `has_extended_secret` says whether the client offered the extended master secret. Without
+    /// that secret, `tls-exporter` is unsafe in TLS 1.2 and is left out (RFC 9266 §4).
     ///
     /// # Errors
     /// The handshake is not finished.
@@ -334,8 +338,8 @@ impl Certificates {
         Ok(ClientTlsInfo { exporter, end_point, sni, version, cipher })
     }
 
-    /// The certificate presented for a local domain on outgoing connections; `None`: there is none
-    /// for it.
+    /// Returns the certificate that a local domain presents on outgoing connections, or `None` if
+    /// the domain has no certificate.
     pub(super) fn certified_key(&self, domain: &str) -> Option<Arc<CertifiedKey>> {
         self.loaded().find(domain)
     }
@@ -357,9 +361,9 @@ impl Certificates {
 }
 
 impl LoadedCertificates {
-    /// Reads the certificates and keys in `files` and `acme_files`. `removed_keys`: the files that
-    /// are no longer configured, each with the certificate that was last read from it. This
-    /// certificate is used if the file cannot be read any more.
+    /// Reads the certificates and keys in `files` and `acme_files`. `removed_keys` lists the files
+    /// that are no longer configured, each with the certificate that was last read from it. If such
+    /// a file can no longer be read, that certificate is used instead.
     fn read(
         files: &[CertificateConfig],
         acme_files: &[CertificateConfig],
@@ -423,21 +427,22 @@ impl LoadedCertificates {
         self.find_own(domain).or_else(|| self.fallback()).cloned()
     }
 
-    /// The certificate that is configured for `domain`, or else one that contains it.
+    /// Returns the certificate that is configured for `domain`. If there is none, looks for a
+    /// certificate that is valid for the domain's name.
     fn find_own(&self, domain: &str) -> Option<&Arc<CertifiedKey>> {
         let name = dns_name(domain);
         self.by_domain.get(&name).or_else(|| self.find_valid(&name))
     }
 
-    /// The certificate for domains that no certificate contains; `None`: each certificate is
-    /// configured for particular domains.
+    /// Returns the default certificate, which is used when no certificate matches a domain. Returns
+    /// `None` if every certificate is configured for particular domains.
     fn fallback(&self) -> Option<&Arc<CertifiedKey>> {
         self.fallbacks.first().or(self.acme.first()).map(|certificate| &certificate.key)
     }
 
-    /// Finds a certificate that contains `name`, among those that are not configured for particular
-    /// domains. Certificates that have not expired have priority. `name` must be in the form of
-    /// [`dns_name`].
+    /// Finds a certificate that is valid for `name`, and prefers one that has not expired.
+    /// Certificates that are configured for particular domains are not searched. `name` must be in
+    /// ASCII form, as [`dns_name`] returns it.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {
@@ -491,9 +496,9 @@ impl ResolvesServerCert for ServerCertResolver {
     }
 }
 
-/// Encrypts and decrypts session tickets. They are valid only as long as the node has the same
-/// certificates, because the channel binding of a resumed TLS session refers to the certificate of
-/// its first connection (RFC 5929 §4).
+/// Encrypts and decrypts session tickets. A ticket becomes invalid when the node's certificates
+/// change, because the channel binding of a resumed TLS session refers to the certificate of the
+/// session's first connection (RFC 5929 §4).
 #[derive(Debug)]
 struct Ticketer(Arc<Certificates>);
 
@@ -532,8 +537,8 @@ fn modified_times<'a>(
     paths.map(|path| fs::metadata(path).and_then(|meta| meta.modified()).ok()).collect()
 }
 
-/// Hash of the certificate with the hash function of its own signature; MD5 and SHA-1 are replaced
-/// by SHA-256 (RFC 5929 §4.1).
+/// Hashes the certificate with the hash function that its signature uses. If that function is MD5
+/// or SHA-1, SHA-256 is used instead (RFC 5929 §4.1).
 fn end_point_hash(certificate: &[u8]) -> Vec<u8> {
     match signature_hash(certificate) {
         SignatureHash::Sha256 => Sha256::digest(certificate).to_vec(),

@@ -15,13 +15,13 @@ use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// Lifetime of a ticket: long enough for a phone that was off for a night. A longer one would help
-/// an attacker who reads a node's memory: the keys there decrypt recorded TLS 1.2 connections (not
-/// those of TLS 1.3).
+/// Lifetime of a ticket: long enough for a phone that was off for a night. A longer lifetime would
+/// help an attacker who reads a node's memory, because the ticket keys can decrypt recorded TLS 1.2
+/// connections. TLS 1.3 is not affected.
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 
 /// How long a key encrypts new tickets. The other nodes get each key this long before its first
-/// use. Unmeasured default.
+/// use. This is an unmeasured default.
 pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
 /// Time from the creation of a key until it no longer decrypts tickets. For the first
@@ -34,9 +34,9 @@ const KEY_LIFETIME: Duration =
 /// five valid keys at most.
 const SENT_KEYS_MAX: usize = 8;
 
-/// Maximum number of stored keys of other nodes: enough for 256 nodes, even if each has restarted a
-/// few times. Further keys are ignored, so clients with tickets of these keys need a full
-/// handshake.
+/// Maximum number of other nodes' keys that this node stores. It is enough for 256 nodes, even if
+/// each has restarted a few times. Further keys are ignored, so a client whose ticket was encrypted
+/// with such a key needs a full handshake.
 const PEER_KEYS_MAX: usize = 4_096;
 
 const NAME_BYTES: usize = 16;
@@ -111,8 +111,8 @@ impl TicketKeys {
         postcard::to_stdvec(&sent).unwrap_or_default()
     }
 
-    /// Stores the keys that another node has sent. `false`: the message is invalid, and no key was
-    /// stored.
+    /// Stores the keys that another node has sent. If the message is invalid, stores nothing and
+    /// returns `false`.
     pub fn import(&self, message: &[u8], now: Instant) -> bool {
         let Ok(sent) = postcard::from_bytes::<Vec<SentTicketKey>>(message) else { return false };
         if sent.len() > SENT_KEYS_MAX {
@@ -131,9 +131,9 @@ impl TicketKeys {
         true
     }
 
-    /// Encrypts the `state` of a TLS session into a ticket. [`Self::open`] decrypts it only with
-    /// the same `digest`, which identifies the certificates of the node. `None`: the encryption
-    /// failed.
+    /// Encrypts the `state` of a TLS session into a ticket. `digest` is a hash of the node's
+    /// certificates, and [`Self::open`] needs the same value to decrypt the ticket. Returns `None`
+    /// if the encryption fails.
     pub(super) fn seal(&self, state: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
         let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let key = keys.own.get(1)?;
@@ -143,8 +143,9 @@ impl TicketKeys {
         Some([&key.name[..], &nonce, &sealed.ok()?].concat())
     }
 
-    /// Decrypts a ticket of any node whose keys this node has. `None`: the key is missing or has
-    /// expired, or the ticket was issued with other certificates.
+    /// Decrypts a ticket of any node whose keys this node has. Returns `None` if the ticket's key
+    /// is unknown or has expired. Also returns `None` if the ticket was issued with a different
+    /// `digest`, which is a hash of the node's certificates.
     pub(super) fn open(&self, ticket: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
         let (name, rest) = ticket.split_at_checked(NAME_BYTES)?;
         let (nonce, sealed) = rest.split_at_checked(NONCE_BYTES)?;

@@ -1,4 +1,6 @@
-//! The rate meters of all servers or accounts on this node, and the rate limiter of one stream.
+//! Rate limits for remote domains and for accounts. A meter counts the traffic of one domain or
+//! account on this node, and says when its next stanza may pass. A stream's rate limiter checks the
+//! meters that apply to the stream.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,9 +10,9 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// With fewer meters than this, unused ones are not removed. With more, they are removed whenever
-/// the number of meters has doubled since the last time, so that the average cost of adding a meter
-/// does not grow. Unmeasured default.
+/// Unused meters are removed only if the table has at least this many meters. The table must also
+/// have doubled in size since the last removal, which keeps the average cost of adding a meter
+/// constant. This is an unmeasured default.
 const SWEEP_METERS_MIN: usize = 1_024;
 
 /// The meters for one direction of traffic: one for each remote domain or each account. All streams
@@ -31,8 +33,9 @@ struct TrafficMeterTable {
 #[derive(Debug)]
 pub struct SharedTrafficMeter(Mutex<TrafficMeter>);
 
-/// Rate limiter of one stream. For an incoming stream, it has the meters of all domains whose
-/// stanzas have arrived on the stream; for an outgoing stream, that of the remote domain.
+/// Rate limiter of one stream. For an incoming stream, it holds the meter of every domain whose
+/// stanzas have arrived on the stream. For an outgoing stream, it holds the meter of the remote
+/// domain.
 #[derive(Debug, Default)]
 pub struct StreamRateLimiter {
     meters: SmallVec<[DomainTrafficMeter; 1]>,
@@ -42,7 +45,7 @@ pub struct StreamRateLimiter {
 type DomainTrafficMeter = (Box<str>, Option<Arc<SharedTrafficMeter>>);
 
 impl TrafficMeters {
-    /// The meter of a domain or an account; `None`: `rate` sets no limit.
+    /// Returns the meter of a domain or an account, or `None` if `rate` is unlimited.
     pub fn meter(&self, domain: &str, rate: TrafficRateLimit) -> Option<Arc<SharedTrafficMeter>> {
         if rate.is_unlimited() {
             return None;

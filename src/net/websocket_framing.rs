@@ -22,7 +22,7 @@ use crate::xmpp::namespaces::{CLIENT, FRAMING, STREAM, STREAM_ERRORS};
 /// the message. The framer that reads the stream checks everything else, with its limits.
 ///
 /// # Errors
-/// [`XmlError`]: the message is no complete document, or one that the framing does not allow.
+/// [`XmlError`] if the message is not a complete XML document, or if the framing does not allow it.
 pub fn decode_message(message: Bytes) -> Result<Bytes, XmlError> {
     if message.first() != Some(&b'<') {
         return Err(XmlError::TextBetweenStanzas);
@@ -47,9 +47,11 @@ pub fn decode_message(message: Bytes) -> Result<Bytes, XmlError> {
     }
 }
 
-/// The stream header for an `<open/>` element. `ns`: the namespace to declare for the prefix
-/// `stream`. The header begins with an XML declaration, which the framer rejects within an open
-/// stream: a second `<open/>` is an error.
+/// Converts an `<open/>` element to an ordinary stream header. `ns` is the namespace to declare for
+/// the prefix `stream`.
+///
+/// The header begins with an XML declaration. The framer rejects such a declaration inside an open
+/// stream, so a second `<open/>` causes an error.
 fn stream_header(open: &Raw, ns: &str) -> Bytes {
     write_header(&[
         ("xmlns", Some(CLIENT)),
@@ -82,11 +84,11 @@ impl Default for WebSocketEncoder {
 }
 
 impl WebSocketEncoder {
-    /// Takes the next bytes of the stream, and passes each complete message to `send`, as a list of
-    /// consecutive parts.
+    /// Converts the next bytes of the stream, and calls `send` once for each complete WebSocket
+    /// message. `send` gets a list of byte slices that form the message when concatenated.
     ///
     /// # Errors
-    /// [`XmlError`]: the bytes are no valid stream.
+    /// [`XmlError`] if the bytes are not a valid stream.
     pub fn encode(&mut self, bytes: &[u8], mut send: impl FnMut(&[&[u8]])) -> Result<(), XmlError> {
         self.incomplete.extend_from_slice(bytes);
         loop {
@@ -107,10 +109,12 @@ impl WebSocketEncoder {
         Ok(())
     }
 
-    /// Sends an element as a message, with the declaration of the namespace that it inherits from
-    /// the stream. A stream error that redirects the client is not sent, because `<close/>`
-    /// redirects WebSocket clients. If the error has no URI for `<close/>`, the stream error
-    /// `<reset/>` is sent instead, and the client connects again.
+    /// Sends an element as a WebSocket message, and adds a declaration for the namespace that the
+    /// element inherits from the stream.
+    ///
+    /// A stream error that redirects the client is not sent, because WebSocket clients are
+    /// redirected by a URI in `<close/>`. If the error contains no such URI, the stream error
+    /// `<reset/>` is sent instead, which makes the client reconnect.
     fn send_element(&mut self, raw: &Raw, send: &mut impl FnMut(&[&[u8]])) {
         let declared = match raw.head.ns {
             Ns::Inherited => format!(" xmlns='{CLIENT}'"),

@@ -15,12 +15,13 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// Interval of the search for sessions whose accounts the external service no longer has.
-/// Unmeasured default.
+/// How often this node checks whether the accounts of its sessions still exist in the external
+/// service. This is an unmeasured default.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Name of the queue in which stanzas wait while their recipient's account is looked up. This is
-/// not the account queue, because the lookup needs that queue to create the account's row.
+/// Name of the queue in which stanzas wait while their recipient's account is looked up. It is
+/// separate from the queue that runs the changes of the account, because the lookup itself needs
+/// that queue to create the account's row.
 fn lookup_queue(account: &BareJid) -> String {
     format!("directory {account}")
 }
@@ -76,8 +77,8 @@ impl Router {
         }
     }
 
-    /// Closes sessions on this node whose accounts the external service no longer has. Runs for
-    /// ever, or returns at once if no external service is configured.
+    /// Periodically closes this node's sessions of accounts that no longer exist in the external
+    /// service. Runs forever, but returns at once if no external service is configured.
     pub async fn watch_directories(self: Arc<Self>) {
         while !self.modules.accounts.auth_services().is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -11,7 +11,8 @@ use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 
 /// Maximum number of jobs that wait for one account. Further ones are refused, and their senders
-/// are told to try again. Unmeasured default: more than the requests that a client sends at a time.
+/// are told to try again. This is an unmeasured default, chosen to be higher than the number of
+/// requests that a client sends at once.
 const WAITING_MAX: usize = 1_000;
 
 type AccountJob = Pin<Box<dyn Future<Output = ()> + Send>>;

@@ -1,6 +1,6 @@
-//! Removal of accounts with all their data. The account is marked first, on all nodes: from then on
-//! it does not exist for users. The mark is deleted last, so a removal that is interrupted at any
-//! point is continued later.
+//! Removes accounts with all their data. An account is first marked as being removed, on all nodes.
+//! From then on, it does not exist for users. The mark is deleted last, so that an interrupted
+//! removal can be continued later.
 //!
 //! Each account has a home node, which makes all changes of the account, one after the other in the
 //! account queue. An incarnation of an account is its life from creation to removal.
@@ -26,17 +26,19 @@ use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::BareJid;
 
-/// Maximum total size in bytes of the keys that are deleted in one transaction: half of the limit
-/// for a change. Large, because each transaction waits for the other nodes.
+/// Maximum total size in bytes of the keys that are deleted in one transaction. It is half the size
+/// limit of a transaction. The value is large because each transaction has to wait for the other
+/// nodes.
 const REMOVED_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
-/// Interval of the search for sessions of removed accounts. Unmeasured default: sessions are found
-/// soon after a network split has ended, and the search takes little processor time.
+/// How often this node searches for sessions of removed accounts. This is an unmeasured default,
+/// chosen so that such sessions are found soon after a network split ends, at little cost in
+/// processor time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long this node waits before it closes the sessions of a removed or disabled account by
-/// itself. In the meantime, the command that removes or disables the account tells the contacts
-/// that the user goes offline, and then closes the sessions.
+/// When the periodic check finds sessions of a removed or disabled account, it waits this long
+/// before closing them. This gives the command that removes or disables the account time to send
+/// unavailable presence to the contacts, and to close the sessions itself.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which a node checks whether it has copied the durable rows of nodes that have
@@ -44,8 +46,9 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(2);
 const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum difference between the clocks of two nodes, in milliseconds. It matters only for
-/// accounts that an older version has created. Such an account has no incarnation id, so only the
-/// time tells its sessions from those of a former account with the same name.
+/// accounts that were created by an older version of the server and therefore have no incarnation
+/// id. For their sessions, timestamps are compared to decide whether a session belongs to a former
+/// account with the same name.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
 /// Whether a session belongs to a former account of the same name. `session_incarnation` is the
@@ -139,14 +142,14 @@ impl Router {
         }
     }
 
-    /// Whether this node has received the rows of all connected nodes. Before that, an account that
-    /// is removed according to this node's rows may have been created again on another node.
+    /// Whether this node has received the database rows of all connected nodes. Until it has, an
+    /// account that appears removed here may already have been created again on another node.
     fn is_synced_with_all(&self) -> bool {
         self.modules.durable.has_caught_up()
     }
 
-    /// Queues the deletion of leftover data of a removed account: the other side of a network split
-    /// may have continued to use the account.
+    /// Queues the deletion of data that still exists for a removed account. Such data appears if
+    /// the account was removed on one side of a network split and still used on the other side.
     fn queue_leftover_deletion(&self, account: BareJid) {
         let Some(router) = self.this.upgrade() else { return };
         let name = account.clone();
@@ -171,7 +174,8 @@ impl Router {
     }
 
     /// Continues interrupted removals of accounts whose home node is this one. Called when this
-    /// node starts, whenever nodes join or leave, and when the rows of new nodes have arrived.
+    /// node starts and whenever nodes join or leave. If the database rows of new nodes have not
+    /// arrived yet, the search for such accounts is repeated when they have.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {
@@ -198,9 +202,9 @@ impl Router {
         });
     }
 
-    /// Closes sessions of accounts that were removed or disabled, because the command to close them
-    /// may not have reached this node. Also closes sessions of a former account whose name was used
-    /// again. Runs for ever.
+    /// Periodically closes sessions of accounts that were removed or disabled, in case the command
+    /// to close them did not reach this node. Also closes sessions that belong to a former account
+    /// with the same name as a current one. Runs forever.
     pub async fn close_sessions_of_removed_accounts(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -252,8 +256,9 @@ impl Router {
         self.modules.accounts.may_be_used(account).is_ok_and(|is_usable| !is_usable)
     }
 
-    /// Queues interrupted removals of accounts whose home node is this one. If `is_synced`, which
-    /// means that this node has the rows of all others, also queues the deletion of leftover data.
+    /// Queues interrupted removals of accounts whose home node is this one. If `is_synced` is true,
+    /// also queues the deletion of data that removed accounts have left behind. `is_synced` means
+    /// that this node has received the database rows of all other nodes.
     fn queue_unfinished_removals(&self, is_synced: bool) -> Result<(), StoreError> {
         let mut from = String::new();
         loop {

@@ -1,5 +1,8 @@
-//! Requests that the server answers, and changes of accounts. Requests to one account are handled
-//! one after the other. Changes are made at the account's home node.
+//! Handles requests that the server itself answers, and stanzas that change an account.
+//!
+//! The account queue runs the requests to one account one after the other. Each account has a home
+//! node, which makes all changes to the account. A stanza's delivery token stands for the
+//! responsibility for the stanza, until a client, another node or a store takes it over.
 
 use bytes::Bytes;
 use tracing::{debug, warn};
@@ -69,8 +72,8 @@ impl Router {
         self.privileged_hooks().try_fold(request, |request, hooks| hooks.delegate(request))
     }
 
-    /// Handles a request that changes the sender's account. If the account's home node is another
-    /// one, forwards the request to it.
+    /// Handles a request that changes the sender's account. If another node is the account's home
+    /// node, forwards the request there.
     pub(super) fn handle_change_of_sender(&self, stanza: Stanza, context: RouteContext) {
         if stanza.kind.is_subscription() {
             return self.send_subscription_stanza(stanza, context);
@@ -84,8 +87,9 @@ impl Router {
         });
     }
 
-    /// Sends a stanza on to the home node of the sender's account. If this node is the home node,
-    /// returns the account and the stanza instead.
+    /// Forwards a stanza to the home node of the sender's account, and returns `None`. If this node
+    /// must handle the stanza itself, returns the account, the stanza and its context instead. That
+    /// is the case if this node is the home node, or if the stanza has reached the hop limit.
     fn forward_to_senders_home(
         &self,
         stanza: Stanza,
@@ -154,8 +158,8 @@ impl Router {
         }
     }
 
-    /// Handles a subscription stanza (RFC 6121 §3) that an account of this server sends. If the
-    /// account's home node is another one, forwards the stanza to it.
+    /// Handles a subscription stanza (RFC 6121 §3) that an account of this server sends. If another
+    /// node is the account's home node, forwards the stanza there.
     pub(super) fn send_subscription_stanza(&self, stanza: Stanza, context: RouteContext) {
         let Some((account, stanza, context)) = self.forward_to_senders_home(stanza, context) else {
             return;
@@ -194,9 +198,9 @@ impl Router {
         self.route_with(stanza, context);
     }
 
-    /// Handles `stanza` by a job in the account queue. The stanza counts as delivered when the job
-    /// has ended. If the job for a request ends early, for example by a panic, the sender of the
-    /// request gets an error.
+    /// Runs `job` in the account queue to handle `stanza`. The stanza counts as delivered when the
+    /// job finishes. If the stanza is a request and the job is aborted, for example by a panic, the
+    /// sender gets an error.
     pub(crate) fn run_in_account_queue<F>(
         &self,
         account: &str,

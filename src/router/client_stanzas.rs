@@ -23,8 +23,9 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
 impl Router {
-    /// Handles a stanza from a session of this node. The caller has verified its `from`. `token`:
-    /// the delivery token, which is kept only for messages and ended at once for other stanzas.
+    /// Handles a stanza from a session of this node. The caller has verified its `from`. `token` is
+    /// the stanza's delivery token. For a message, the token is passed along with it. For any other
+    /// stanza, the token is ended at once.
     pub fn route_from_client(&self, session: &BoundSession, stanza: Stanza, token: DeliveryToken) {
         let Some(to) = &stanza.to else { return self.route_unaddressed(session, stanza, token) };
         match self.local_router.filter_sent(&stanza) {
@@ -57,10 +58,10 @@ impl Router {
         }
     }
 
-    /// Sends a message from an account of this server to its recipient, and copies of it to the
-    /// sender's archive and other sessions. Returns `true` if the message contains a marker of the
-    /// last message that the user has read (XEP-0490). Such a message also changes the sender's
-    /// account.
+    /// Sends a message from an account of this server to its recipient. Also sends copies to the
+    /// sender's archive and to the sender's other sessions. Returns `true` if the message also
+    /// changes the sender's account, because it contains a read marker that the account stores
+    /// (XEP-0490).
     fn send_message(&self, mut stanza: Stanza, context: RouteContext) -> bool {
         let marker = self.local_router.take_account_request(&mut stanza);
         let account = marker.as_ref().and_then(|marker| marker.to.as_ref()).map(Jid::bare);
@@ -76,8 +77,8 @@ impl Router {
         changes_account
     }
 
-    /// Routes messages again whose handling ended without a result, because a task panicked or
-    /// returned early. Runs for ever.
+    /// Receives abandoned messages and routes them again. A message is abandoned if the task that
+    /// was handling it panicked or returned early. Runs forever.
     pub async fn recover_abandoned(self: Arc<Self>, mut abandoned: RecoveryReceiver) {
         while let Some(item) = abandoned.recv().await {
             // handling the same message may panic again
@@ -118,9 +119,9 @@ impl Router {
         });
     }
 
-    /// Decides whether a message is routed again after its handling has failed. If so, returns
-    /// `context`. After too many `tries`, sends an error to the message's sender, and returns
-    /// `None`.
+    /// Decides whether to route a message again after its handling has failed. If `tries` is below
+    /// the limit, returns `context` for the next attempt. Otherwise sends an error to the message's
+    /// sender and returns `None`.
     fn retry_or_return(
         &self,
         stanza: &Stanza,

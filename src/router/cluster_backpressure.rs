@@ -1,6 +1,6 @@
-//! Flow control towards the other nodes: after a number of bytes, a stream is read further only
-//! when the other nodes have processed these bytes. Otherwise the stream could fill queues on other
-//! nodes before this node learns that they are full.
+//! Keeps an incoming stream from getting too far ahead of the other nodes. After a certain number
+//! of bytes, reading pauses until the other nodes have processed those bytes. Otherwise the stream
+//! could fill queues on other nodes before this node learns that they are full.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use crate::cluster::handle::Cluster;
 use crate::session_manager::all_nodes;
 use crate::util::supervision::spawn;
 
-/// After this many bytes from a stream, this node asks all others to confirm that they have
-/// processed them. If as many bytes again arrive before the confirmation, reading pauses until it
-/// arrives. Unmeasured default: much less than the data that may wait for one recipient on another
-/// node.
+/// After reading this many bytes from a stream, this node asks the other nodes to confirm that they
+/// have processed the data. If the same amount is read again before the confirmation arrives,
+/// reading pauses until it does. This is an unmeasured default, chosen to be much less than another
+/// node can queue for one recipient.
 const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 
 /// Counts the bytes from one stream that the other nodes may not have processed yet.
@@ -19,9 +19,9 @@ const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes for a confirmation.
     bytes: usize,
-    /// Shared with a task that waits for the requested confirmation, and drops its reference when
-    /// the confirmation arrives. So while there are two references, the confirmation has not
-    /// arrived. `None`: none was requested yet.
+    /// Shows whether a confirmation is outstanding. The task that waits for the confirmation holds
+    /// a clone of this `Arc`, and drops the clone when the confirmation arrives. The field is
+    /// `None` until the first confirmation is requested.
     pending_confirmation: Option<Arc<()>>,
 }
 

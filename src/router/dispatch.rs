@@ -1,10 +1,11 @@
-//! Delivery of a stanza to the sessions that were chosen for it. Sessions of this node get the
-//! stanza in their outbox; another node gets one envelope for all its sessions. If no session can
-//! take the stanza, it goes to the account's home node. If a delivery fails, the stanza is routed
-//! again.
+//! Delivers a stanza to the sessions that were chosen for it. For a session of this node, the
+//! stanza is put in the session's outbox. Every other node involved gets one envelope (a message
+//! between nodes) for all its sessions. If no session can take the stanza, it goes to the account's
+//! home node, which stores offline messages. If a delivery fails, the stanza is routed again.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
-//! node or a store has taken it over.
+//! node or a store has taken it over. A message that is sent again keeps its deduplication id, so
+//! that no session gets the message twice.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -24,8 +25,8 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of times that a stanza is sent from node to node. The second time is needed if
-/// the recipient's session has ended by then, or if the account has got another home node.
+/// Maximum number of times that a stanza is sent from node to node. A second hop is needed if the
+/// recipient's session has ended in the meantime, or if the account's home node has changed.
 pub(crate) const HOPS_MAX: u8 = 2;
 
 /// The recipient that has not accepted a stanza: one session, or all sessions of a node.
@@ -58,21 +59,22 @@ pub struct RouteContext {
     pub token: DeliveryToken,
     /// Sessions that have not accepted the stanza.
     pub tried: SessionRefs,
-    /// The stanza is routed for the first time: a message is still to be archived, and copied to
-    /// the recipient's other sessions (carbons).
+    /// Whether the stanza is being routed for the first time. If so, a message still has to be
+    /// archived, and copied to the recipient's other sessions (carbons).
     pub is_first: bool,
     /// The stanza may have been handled before, by a node that was lost or by a task that has
     /// failed.
     pub is_repeated: bool,
-    /// The deduplication id of a message that was sent to another node; 0: none.
+    /// The deduplication id of a message that was sent to another node, or 0 if there is none.
     pub dedup_id: DedupId,
-    /// When the stanza was first sent to another node, in microseconds since 1970; 0: not yet, or
-    /// the time is unknown.
+    /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
+    /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
     /// The stanza is a request from a client that has just changed its account. The request must be
     /// answered after that change.
     pub follows_account_change: bool,
-    /// The stanza has already waited for an instance of a component.
+    /// Whether the stanza, which is addressed to a component, has already waited once for an
+    /// instance of that component.
     pub has_waited: bool,
 }
 
@@ -147,9 +149,9 @@ impl Router {
         context.token.forwarded();
     }
 
-    /// Writes a stanza to the session `session_ref` of this node. `session_refs` are all sessions
-    /// that get the stanza. If `session_ref` has ended, the stanza is routed again only if the
-    /// others have ended too.
+    /// Writes a stanza to the session `session_ref` of this node. `session_refs` lists all sessions
+    /// that the stanza is being delivered to. If the write fails because the session has ended, the
+    /// stanza is routed again, unless another of the listed sessions still exists.
     fn write_to_local_session(
         &self,
         session_ref: SessionRef,
@@ -191,9 +193,11 @@ impl Router {
         }
     }
 
-    /// Routes again the stanzas that a closed connection has not written. The caller must have
-    /// removed the session from the table of sessions. Presence is dropped: the account's other
-    /// sessions have got it already, and would get it again for each session that has closed.
+    /// Reroutes the stanzas that were still unsent when a session's connection closed. The caller
+    /// must already have removed the session from the session table.
+    ///
+    /// Presence is dropped instead. The account's other sessions have already received it, and
+    /// would otherwise get a duplicate for each session that closes.
     pub fn reroute_unwritten(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         for OutboxItem { bytes, token } in self.leave_in_offline_store(items) {
             if bytes.starts_with(b"<presence") {
@@ -209,8 +213,8 @@ impl Router {
     }
 
     /// Routes a serialised stanza again, unless it is a carbon copy that an account sends to one of
-    /// its own sessions. Such a copy is dropped, because every other session has got its own
-    /// (XEP-0280).
+    /// its own sessions. Such a copy is dropped, because each of the account's other sessions has
+    /// already received a copy of its own (XEP-0280).
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
         self.parse_for_routing(bytes, context, |stanza, context| {
             match is_from_own_account(&stanza) {
@@ -256,9 +260,10 @@ impl Router {
         context.token.returned();
     }
 
-    /// Handles a failed delivery. `session_refs`: all sessions that should get the stanza;
-    /// `failed`: those of them that have not got it. The stanza is routed again only if none of the
-    /// other sessions exists any more, so that it is neither lost nor delivered twice.
+    /// Handles a stanza that did not reach the sessions described by `failed`. `session_refs` lists
+    /// all sessions that the stanza was sent to. If one of those sessions did not fail and still
+    /// exists, the stanza is left to that session, to avoid a duplicate. Otherwise the stanza is
+    /// routed again, so that it is not lost.
     pub(super) fn handle_failed_delivery(
         &self,
         failed: FailedRecipient,
@@ -331,8 +336,8 @@ impl Router {
     }
 }
 
-/// The deduplication id for a stanza. A message that has none gets a new one; any other stanza
-/// without one gets 0.
+/// Returns the deduplication id of a stanza. If the stanza has none yet, returns a new random id
+/// for a message, and 0 for any other stanza.
 fn dedup_id(stanza: &Stanza, context: &RouteContext) -> DedupId {
     match (stanza.kind, context.token.dedup_id()) {
         (Kind::Message(_), 0) if context.dedup_id == 0 => rand::random(),

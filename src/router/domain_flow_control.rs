@@ -1,5 +1,6 @@
-//! Flow control for streams of other servers and components: while the recipients' queues are full,
-//! a stream is read slowly, and still written to. `net::throttled_domains` decides for how long.
+//! Flow control for streams of other servers and components. While the recipients' queues are full,
+//! the sender's stream is read slowly. Writing to the stream is not affected.
+//! `net::throttled_domains` decides how long the slowdown lasts.
 
 use std::time::Instant;
 
@@ -11,8 +12,9 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The domain whose stanzas have filled recipients' queues, so that this stream is read slowly.
-    /// If there are several such domains, the one whose stanza arrived last. `None`: there is none.
+    /// The domain that causes this stream to be read slowly, if any. Its stanzas have filled the
+    /// queues of their recipients. If there are several such domains, this is the one that sent a
+    /// stanza most recently.
     slowed_domain: Option<Box<str>>,
 }
 
@@ -27,15 +29,15 @@ impl DomainFlowControl {
         }
     }
 
-    /// Until when the stream must not be read, because recipients' queues are full. `None`: the
-    /// stream may be read at once.
+    /// If reading must pause because the recipients' queues are full, returns the time at which to
+    /// check again. Returns `None` if this limit allows reading now.
     pub fn slowed_until(&self, congestion: &Congestion) -> Option<Instant> {
         congestion.throttled_domains.next_read_at(self.slowed_domain.as_deref()?)
     }
 
-    /// Until when the stream must not be read, because other nodes have not processed its earlier
-    /// stanzas yet. The caller must then call this method again, because the pause may have to
-    /// continue. `None`: the stream may be read at once.
+    /// If reading must pause because other nodes have not yet processed the stream's earlier
+    /// stanzas, returns the time at which the caller must check again. Returns `None` if this limit
+    /// allows reading now.
     pub fn backpressure_until(&self) -> Option<Instant> {
         self.backpressure.must_pause().then(|| Instant::now() + THROTTLE_CHECK_INTERVAL)
     }

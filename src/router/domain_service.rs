@@ -1,6 +1,10 @@
-//! The interface of domain services: the modules that get all stanzas for domains without accounts
-//! of this server. These are chat rooms, components and other servers. A service keeps its own
-//! state, and sends its own envelopes and requests to the same service on other nodes.
+//! The interface of domain services. A domain service is a module that gets all stanzas for certain
+//! domains in which this server hosts no accounts. There are services for chat rooms, components
+//! and other servers.
+//!
+//! A service keeps its own state, and exchanges requests and envelopes with the same service on
+//! other nodes. An envelope is a message between nodes, with a command and usually a stanza. If the
+//! receiving node refuses an envelope or is lost, the envelope is returned to its sender.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,12 +27,14 @@ use crate::xmpp::stanza::Stanza;
 /// A module that routes the stanzas for some domains. The router calls the services in the order
 /// in which they were attached. No hook may wait: slow work belongs in a task.
 pub trait DomainService: fmt::Debug + Send + Sync {
-    /// Routes a stanza that is not addressed to a domain with accounts of this server. Returns the
-    /// stanza if this service does not serve its domain.
+    /// Offers the service a stanza for a domain in which this server hosts no accounts. If the
+    /// service serves that domain, it routes the stanza and returns `None`. Otherwise it returns
+    /// the stanza and its context.
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)>;
 
-    /// Routes directed presence, if the service must know which session of this node has sent it.
-    /// Otherwise returns the stanza, which is then routed like any other.
+    /// Offers the service directed presence from a session of this node. A service that needs to
+    /// know the sending session routes the presence itself and returns `None`. Otherwise it returns
+    /// the stanza, which is then routed like any other.
     fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
         let _ = session;
         Some(presence)
@@ -37,8 +43,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// Whether this service sends envelopes with this command, and therefore receives them.
     fn has_command(&self, command: &EnvelopeCommand) -> bool;
 
-    /// Handles an envelope from this service on the node `from`. The envelope is acknowledged when
-    /// the delivery token in `context` ends.
+    /// Handles an envelope that the same service on the node `from` has sent. The envelope is
+    /// acknowledged when the service ends `context.token`, which stands for its responsibility for
+    /// the content.
     fn receive_envelope(
         &self,
         from: NodeId,
@@ -56,7 +63,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         Some(request)
     }
 
-    /// Called when rows of ephemeral tables have changed, on any node.
+    /// Called when rows of the ephemeral tables have changed on any node. These replicated tables
+    /// hold state that disappears with its node, such as sessions.
     fn rows_changed(&self, changes: &[RowChange]) {
         let _ = changes;
     }
@@ -66,7 +74,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = members;
     }
 
-    /// Called when a client has resumed a session of another node as this session.
+    /// Called when a client has resumed, on this node, a session that it had on another node.
+    /// `session` is the new session.
     fn session_resumed(&self, session: &BoundSession) {
         let _ = session;
     }
@@ -76,8 +85,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = work;
     }
 
-    /// Returns the service itself if it takes part in the traffic of this server's accounts,
-    /// otherwise `None`.
+    /// Returns the service's hooks for delegated requests and for the presence of this server's
+    /// accounts, or `None` if the service has no such hooks.
     fn privileged_hooks(&self) -> Option<&dyn PrivilegedHooks> {
         None
     }
@@ -86,11 +95,13 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 /// Hooks of a service that answers requests in place of the server (XEP-0355), or follows the
 /// presence of accounts (XEP-0356).
 pub trait PrivilegedHooks {
-    /// Takes over a request to the server or to an account. Returns the request if the server
-    /// itself has to answer it.
+    /// Offers the service a request that is addressed to the server or to an account. Returns
+    /// `None` if the service takes it over. Returns the request if the server itself has to answer
+    /// it.
     fn delegate(&self, request: Stanza) -> Option<Stanza>;
 
-    /// Handles an answer to one of this server's domains that no other module has expected.
+    /// Handles an IQ response that is addressed to one of this server's domains, and that no other
+    /// module was waiting for.
     fn handle_delegated_answer(&self, answer: &Stanza);
 
     /// Called when a session of this node has broadcast presence.
@@ -99,8 +110,9 @@ pub trait PrivilegedHooks {
     /// Called when presence arrives for an account of this server.
     fn presence_received(&self, account: &Jid, presence: &Stanza);
 
-    /// Called when another node may have missed the presence of this node's sessions: one of the
-    /// two nodes sees the other for the first time, or again.
+    /// Called when `node` may have missed presence from this node's sessions. That is the case
+    /// whenever one of the two nodes starts to see the other, either for the first time or after a
+    /// disconnection.
     fn node_needs_presence(&self, node: NodeId);
 
     /// Called once for each change of membership in which nodes were lost.
@@ -123,12 +135,13 @@ pub struct ReturnedEnvelope {
     pub header: EnvelopeHeader,
     /// The envelope without its header; mostly a stanza.
     pub content: Bytes,
-    /// What the sender has attached to the envelope.
+    /// The data that this node kept with the envelope while waiting for the acknowledgement.
     pub token: EnvelopeToken,
 }
 
-/// The context for routing the stanza of a returned envelope again, and the time at which the
-/// stanza was first sent (see [`RouteContext::time`]). `token` must be a [`StanzaEnvelopeToken`].
+/// Builds the context for routing the stanza of a returned envelope again. Also returns the time at
+/// which the stanza was first sent (see [`RouteContext::time`]). `token` must contain a
+/// [`StanzaEnvelopeToken`].
 pub fn retry_context(
     header: &EnvelopeHeader,
     token: EnvelopeToken,

@@ -1,8 +1,9 @@
 //! Envelopes between nodes: a short header with a command, followed by the serialised stanza.
 //!
-//! An account or a chat room has a home node, which makes all its changes. A room also has a backup
-//! node with a copy. The holder of a stanza's delivery token is responsible for the stanza, until a
-//! client, another node or a store has taken it over.
+//! An account or a chat room has a home node, which makes all changes to it. A room also has a
+//! backup node with a copy. The account queue runs the jobs of one account one after the other. The
+//! holder of a stanza's delivery token is responsible for the stanza, until a client, another node
+//! or a store has taken it over.
 
 use std::sync::Arc;
 
@@ -17,15 +18,15 @@ use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{SessionNumber, SessionRef};
 use crate::xmpp::jid::Jid;
 
-/// The sessions that get a stanza; mostly one.
+/// The sessions that get a stanza. Usually there is only one.
 pub type SessionRefs = SmallVec<[SessionRef; 1]>;
 
 /// What the receiving node must do with the stanza in the envelope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnvelopeCommand {
-    /// Write the stanza to the listed sessions that are on the receiving node. The list also
-    /// contains sessions on other nodes: if the delivery on the receiving node fails, the stanza is
-    /// routed again only if those sessions have ended too.
+    /// Write the stanza to the listed sessions that are on the receiving node. The list also names
+    /// the recipient sessions on other nodes. If delivery fails on the receiving node, the stanza
+    /// is routed again only if the sessions on the other nodes have ended too.
     Sessions(SessionRefs),
     /// The receiving node is the home node of the recipient's account. Look for a session once
     /// more; if there is none, store the stanza or answer it.
@@ -52,8 +53,8 @@ pub enum EnvelopeCommand {
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Request the presence of this account for all sessions that the stanza's sender has on the
-    /// receiving node. The stanza is a presence probe.
+    /// The stanza is a presence probe. Request the presence of the given account on behalf of each
+    /// session that the probe's sender has on the receiving node.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -63,10 +64,10 @@ pub enum EnvelopeCommand {
     /// The receiving node is the recipient's home node: deliver the stanza in the account queue, so
     /// that earlier changes of the account are made first.
     AccountQueue,
-    /// Write the stanza to this session of the receiving node. The session has resumed a session of
-    /// the sending node. Its client gets the stanzas from the earlier session first, then the
-    /// messages that have arrived for the new session. An empty stanza follows the last one from
-    /// the earlier session.
+    /// Write the stanza to the given session of the receiving node, which has resumed a session of
+    /// the sending node. The stanza is left over from that earlier session. An envelope with an
+    /// empty stanza marks the end of the leftover stanzas. The client gets all of them before any
+    /// message that has arrived for the new session.
     FromPredecessor(SessionNumber),
     /// The stanza is a PEP event: send it to the receiving node's sessions that want it.
     PepEvent {
@@ -78,8 +79,9 @@ pub enum EnvelopeCommand {
     /// The receiving node is the recipient's home node: record the presence or the capabilities of
     /// a contact on another server.
     RemotePepClient,
-    /// The receiving node is the home node of an account that has an archive: add this message to
-    /// the archive, and then deliver it or its copies, as `party` requires.
+    /// Add this message to an account's archive. The receiving node is the account's home node.
+    /// `party` says whether to deliver the message afterwards, to send carbon copies of it, or to
+    /// do neither.
     Archive {
         /// The account in whose archive the message belongs.
         party: ArchiveParty,
@@ -92,8 +94,8 @@ pub enum EnvelopeCommand {
     /// The receiving node is the home node of the chat room that the stanza is addressed to. If the
     /// stanza is presence from a session of this server, the command contains that session.
     Room(Option<SessionRef>),
-    /// The content is not a stanza but data for the replication of a chat room, of which the
-    /// receiving node is the home node or the backup node.
+    /// The envelope contains replication data for a chat room instead of a stanza. The receiving
+    /// node is the room's home node or its backup node.
     RoomReplica,
     /// The content is a list of stanzas from a chat room, with the sessions of the receiving node
     /// that get them.
@@ -126,19 +128,20 @@ pub enum ArchiveParty {
     Sender,
     /// The recipient's account.
     Recipient,
-    /// The account of an occupant who has got the message from a chat room. The room has delivered
-    /// the message already, so it is only archived.
+    /// The account of an occupant who has received the message from a chat room. The room has
+    /// already delivered the message, so it is only archived.
     RoomReader,
 }
 
-/// Maximum number of addresses in one envelope. Together, they mostly take about 50 KB.
+/// Maximum number of addresses in one envelope. That many addresses typically take about 50 KB.
 const ADDRESSES_MAX: usize = 1_000;
 
 /// Maximum total size of the addresses in one envelope. An address has up to 3 KiB, and the
 /// envelope must also hold a stanza of the largest size.
 const ADDRESSES_BYTES_MAX: usize = 256 << 10;
 
-/// Splits addresses into parts. Each part fits into one envelope together with a stanza.
+/// Splits a list of addresses into batches. Each batch fits into one envelope together with a
+/// stanza.
 pub(super) fn address_batches(mut addresses: &[Jid]) -> impl Iterator<Item = &[Jid]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
@@ -153,7 +156,7 @@ pub(super) fn address_batches(mut addresses: &[Jid]) -> impl Iterator<Item = &[J
     })
 }
 
-/// The header of an envelope, which stands before the stanza.
+/// The header of an envelope, which precedes the stanza.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvelopeHeader {
     /// The command for the receiving node.
@@ -174,9 +177,9 @@ const SMALL_HEADER_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub(super) struct StanzaEnvelopeToken {
     pub(super) token: DeliveryToken,
-    /// When a message was sent, in microseconds since 1970; 0 for other stanzas. If the envelope is
-    /// returned and the message has to be stored, this time puts it before the sender's later
-    /// messages.
+    /// When a message was sent, in microseconds since 1970; 0 for other stanzas. If the receiving
+    /// node does not accept the message and it goes to the offline store, this time sorts it before
+    /// the sender's later messages.
     pub(super) time: u64,
 }
 

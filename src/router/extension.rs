@@ -48,11 +48,12 @@ pub struct ExtensionInfo {
     pub host_features: &'static [&'static str],
     /// An additional identity of the server in disco#info, if there is one: category and type.
     pub host_identity: Option<(&'static str, &'static str)>,
-    /// A subdomain of each served domain at which the extension answers as well, because some
-    /// clients do not look for the service at the domain itself. The first text is the subdomain's
-    /// label, such as `upload`, the second its name in disco#items. `None` if the extension answers
-    /// only at the domain itself. The extension does not use a subdomain that is in
-    /// [`Modules::reserved_domains`].
+    /// An additional subdomain at which the extension answers, under each served domain. It exists
+    /// for clients that do not look for the service at the domain itself.
+    ///
+    /// The pair consists of the subdomain's label, such as `upload`, and its name in disco#items.
+    /// If this is `None`, the extension answers only at the domain itself. A subdomain that is
+    /// listed in [`Modules::reserved_domains`] is not used.
     pub subdomain: Option<(&'static str, &'static str)>,
     /// Features that disco#info lists for an account.
     pub account_features: &'static [&'static str],
@@ -62,9 +63,9 @@ pub struct ExtensionInfo {
     pub stream_feature: &'static str,
     /// Namespaces of the requests that the extension answers.
     pub requests: &'static [&'static str],
-    /// Namespaces whose `set` requests are addressed to the server, but change the sender's
-    /// account, such as registration. They are in `requests` as well. The account's home node
-    /// answers these requests, one after the other.
+    /// Namespaces in which a `set` request is addressed to the server but changes the sender's
+    /// account, as in registration. Each must also be listed in `requests`. The account's home node
+    /// answers such requests one after the other.
     pub sender_account_requests: &'static [&'static str],
     /// Prefix of the ids of requests that the extension sends in the name of one of this server's
     /// domains. The router recognises the answers by this prefix (see [`encode_request_id`]). Empty
@@ -114,14 +115,15 @@ pub struct Modules {
     pub last_activity: Arc<LastSeen>,
     /// Invitations that approve a subscription in advance.
     pub preapprovals: Arc<dyn Preapprovals>,
-    /// State that features share with each other and with operators' actions, by its type. The
-    /// router does not use it.
+    /// State that features share with each other and with administrative commands. Each value is
+    /// looked up by its Rust type. The router does not use it.
     pub shared: hyper::http::Extensions,
 }
 
 /// Invitations with which an account approves subscription requests in advance (XEP-0379).
 pub trait Preapprovals: fmt::Debug + Send + Sync {
-    /// Whether `token` is a valid invitation of `account`. If so, it counts as used by `contact`.
+    /// Whether `token` is a valid invitation from `account`. If it is, the invitation is recorded
+    /// as used by `contact`.
     fn approves<'a>(
         &'a self,
         token: &'a str,
@@ -199,9 +201,9 @@ pub type IqResult = Result<IqReply, StanzaError>;
 
 /// The future that computes the answer to a request.
 ///
-/// Extensions do not use `async_trait` for this, because it adds lifetime bounds to each function.
-/// These bounds make the compiler examine all types behind [`Modules`] anew for each extension.
-/// That would take a third of the compile time of this crate.
+/// Extensions do not use `async_trait`, to save compile time. That macro adds lifetime bounds to
+/// each function, which make the compiler check all types reachable from [`Modules`] again for
+/// every extension. Those checks would take a third of this crate's compile time.
 pub type Answer<'a> = Pin<Box<dyn Future<Output = IqResult> + Send + 'a>>;
 
 /// The future that waits for the answer to a request that this server has sent (see
@@ -239,9 +241,9 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// these accounts. Calls [`PresenceHooks::accounts_visible`] of all extensions.
     fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>);
 
-    /// Sends `presence`, the last presence of `session`, to the accounts `viewers`, which have just
-    /// been allowed to see it. Accounts that have it already do not get it again. The caller must
-    /// hold the lock of [`BoundSession::sent_presence`].
+    /// Sends the last presence of `session`, given as `presence`, to the accounts in `viewers`,
+    /// which have just been allowed to see it. Accounts that have already received the presence are
+    /// skipped. The caller must hold the lock of [`BoundSession::sent_presence`].
     fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>);
 
     /// Adds a job to the account queue of an account, where it runs after all earlier ones. Returns
@@ -264,7 +266,7 @@ pub enum VisibleAccounts {
     New(Vec<BareJid>),
 }
 
-/// Where messages wait for those clients of an account that are not connected.
+/// The place where messages are kept for an account's disconnected clients.
 #[derive(Debug, Clone, Copy)]
 pub enum WaitingPlace<'a> {
     /// The offline store. No client of the account has received the messages.
@@ -298,8 +300,8 @@ pub enum CopySide<'a> {
     Received(&'a [TableEntry<SessionRow>], &'a [SessionRef]),
 }
 
-/// A flag that a request sets or clears for the session that has sent it. Other nodes can read the
-/// flag, because it is in the session's row in a replicated table.
+/// A change that a request makes to a flag of the requesting session, such as enabling carbons.
+/// Session flags are replicated, so other nodes can read them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionFlagChange {
     /// The flag, as a mask with one bit set, for `SessionRow::flags`.
@@ -327,8 +329,8 @@ impl Modules {
     }
 }
 
-/// A protocol extension: its description, the requests that it answers, and its hooks. An extension
-/// implements [`Self::about`], and of the other functions only those that it needs.
+/// A protocol extension: its description, the requests that it answers, and its hooks. Only
+/// [`Self::about`] is required. All other methods have default implementations.
 pub trait Extension: fmt::Debug + Send + Sync {
     /// Describes the extension: its features for service discovery, and the namespaces of the
     /// requests that it answers.
@@ -379,9 +381,10 @@ pub trait Extension: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Called before [`Self::answer`], for a request of a client to its own account. If the request
-    /// sets or clears a flag of the client's session that other nodes must know, returns this
-    /// change. Otherwise returns `None`.
+    /// Returns the change that a request makes to a flag of the requesting session, or `None` if it
+    /// changes no flag. Session flags hold state that other nodes must know, such as whether
+    /// carbons are enabled. Called before [`Self::answer`], for each request from a client to its
+    /// own account.
     fn session_flag_change(
         &self,
         request: &Stanza,
@@ -396,9 +399,9 @@ pub trait Extension: fmt::Debug + Send + Sync {
         let _ = router;
     }
 
-    /// Handles the answer to a request that the extension has sent on this node. `number` is the
-    /// number in the request's id (see [`encode_request_id`]). The extension must check who has
-    /// sent the answer.
+    /// Handles the answer to a request that the extension has sent from this node. `number` is the
+    /// number in the request's id (see [`encode_request_id`]). The extension itself must verify the
+    /// sender of the answer.
     fn handle_answer(&self, router: &Arc<dyn RouterHandle>, number: u64, answer: &Stanza) {
         let _ = (router, number, answer);
     }
@@ -471,14 +474,15 @@ pub trait StanzaHooks: fmt::Debug + Send + Sync {
 
 /// Hooks that change or copy every message of accounts of this server.
 pub trait MessageHooks: fmt::Debug + Send + Sync {
-    /// Removes a request to the sender's own account from a message that a client of this server
-    /// sends, and returns the request. The router handles it before the message.
+    /// Extracts a request that a client of this server has embedded in a message for its own
+    /// account, such as a read marker (XEP-0490). Removes the request from the message and returns
+    /// it. The router handles the request before the message.
     fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
         let _ = message;
         None
     }
 
-    /// Removes from a message what the recipient's sessions must not get.
+    /// Removes the elements of a message that must not be delivered to the recipient's sessions.
     fn clean_for_delivery(&self, message: &mut Stanza) {
         let _ = message;
     }
@@ -506,10 +510,12 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
 /// Hooks for messages to clients that are not connected. They must return quickly: slow work
 /// belongs in a task.
 pub trait OfflineClientHooks {
-    /// Called when messages wait for clients of an account, on the node that keeps the messages.
-    /// Each message is reported once, or, if that node dies, possibly twice or not at all. The
-    /// iterator `messages` parses each message only when it is taken, so an extension that does not
-    /// need the messages should take none.
+    /// Reports messages that are waiting for disconnected clients of an account. Called on the node
+    /// that keeps the messages. Each message is normally reported once. If that node dies, a
+    /// message may be reported twice or not at all.
+    ///
+    /// `messages` parses each message on demand, so an extension should not advance the iterator
+    /// unless it needs the content.
     fn messages_waiting(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -518,16 +524,17 @@ pub trait OfflineClientHooks {
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
     );
 
-    /// Whether [`Self::messages_waiting`] must be called for messages of this account in
-    /// [`WaitingPlace::Archive`]. Runs for each message to an account with an archive.
+    /// Whether the extension wants [`Self::messages_waiting`] to be called when a message for this
+    /// account is archived ([`WaitingPlace::Archive`]). Called for every message to an account that
+    /// has an archive.
     fn wants_archived_messages(&self, modules: &Modules, account: &BareJid) -> bool {
         let _ = (modules, account);
         false
     }
 
-    /// Called when the client with this resource fetches its stored messages, has resumed its
-    /// session, or has just lost its connection. So the extension knows when the client was last
-    /// connected. Runs on the node of the client's session and on the home node of its account.
+    /// Tells the extension that the client with this resource is connected, or was until just now.
+    /// Called when the client fetches its offline messages, resumes its session, or loses its
+    /// connection. Runs on the node of the client's session and on the home node of its account.
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
         let _ = (modules, account, resource);
     }
@@ -536,8 +543,8 @@ pub trait OfflineClientHooks {
 /// Hooks for extensions that need to know which clients are online, or deliver PEP events to them.
 /// They must return quickly: slow work belongs in a task.
 pub trait PresenceHooks {
-    /// Returns the presence that is sent in place of `presence`, which a client of `account` has
-    /// sent. Returns `None` if `presence` is sent unchanged.
+    /// Lets the extension modify presence that a client of `account` has sent. Returns the modified
+    /// presence, or `None` to leave it unchanged.
     fn complete_presence(
         &self,
         modules: &Modules,
@@ -571,8 +578,8 @@ pub trait PresenceHooks {
         let _ = (router, session, accounts);
     }
 
-    /// Whether the extension needs this stanza, which comes from another server, at the home node
-    /// of the account to which it is addressed.
+    /// Whether the extension wants to see this stanza from another server. If so, a copy is passed
+    /// to `handle_remote_stanza` at the home node of the recipient's account.
     fn needs_remote_stanza(&self, stanza: &Stanza) -> bool {
         let _ = stanza;
         false
@@ -591,13 +598,15 @@ pub trait PresenceHooks {
         let _ = account;
     }
 
-    /// Called when nodes have joined or left the cluster. Accounts may have another home node then.
+    /// Called when nodes have joined or left the cluster. The home nodes of accounts may have
+    /// changed as a result.
     fn home_nodes_changed(&self) {}
 
-    /// Sends an event of the PEP node `node`, which has the access model `access`, to the clients
-    /// of this cluster node that want it. Runs on all cluster nodes. `is_home` is true on the home
-    /// node of the account that has published the event: that cluster node must also send the event
-    /// to other servers.
+    /// Sends a PEP event to the interested clients of this cluster node. Called on every cluster
+    /// node. `node` is the name of the PEP node, and `access` is its access model.
+    ///
+    /// `is_home` is true on the home node of the publishing account. In that case, the hook must
+    /// also send the event to other servers.
     fn deliver_pep_event(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -609,9 +618,9 @@ pub trait PresenceHooks {
     }
 }
 
-/// Creates the id of a request that the server itself sends. The answer may arrive on any node, so
-/// the id contains `node`, the random part of the sending node's id. `number` is random and secret,
-/// so that an answer cannot be forged.
+/// Creates the id of a request that the server itself sends. The answer may arrive at any cluster
+/// node, so the id names the sending node: `node` is the random part of that node's id. `number`
+/// must be random and secret, so that an answer cannot be forged.
 pub fn encode_request_id(prefix: &str, node: u64, number: u64) -> String {
     format!("{prefix}{node:016x}-{number:016x}")
 }
@@ -647,7 +656,7 @@ impl IqContext<'_> {
         request.to.as_ref().is_some_and(|to| to.domain() != self.domain)
     }
 
-    /// The account that has sent the request to itself.
+    /// Checks that the request was sent by an account to itself, and returns that account.
     ///
     /// # Errors
     /// `forbidden` if another account has sent it, `service-unavailable` if it is addressed to the

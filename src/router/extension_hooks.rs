@@ -92,8 +92,8 @@ impl Router {
         }
     }
 
-    /// Reports that a session of this node has broadcast presence. `was_available`: the session was
-    /// available before that.
+    /// Reports that a session of this node has broadcast presence. `was_available` says whether the
+    /// session was already available before this presence.
     pub(super) fn report_sent_presence(
         &self,
         session: &BoundSession,
@@ -117,8 +117,8 @@ impl Router {
         });
     }
 
-    /// Handles a stanza from another server to an account of this server: passes a copy to the
-    /// account's home node if an extension needs it there.
+    /// Checks whether an extension wants to see a stanza that another server has sent to an account
+    /// of this server. If so, passes a copy to the extensions at the account's home node.
     pub(super) fn report_remote_stanza(&self, stanza: &Stanza) {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return };
         if to.resource().is_some()
@@ -153,8 +153,8 @@ impl Router {
     }
 
     /// Lets the extensions deliver a PEP event to the clients of this cluster node.
-    /// `node_and_access`: the name of the PEP node, and who may read it. `is_home`: this cluster
-    /// node is the home node of the account that has published the event.
+    /// `node_and_access` holds the name of the PEP node and its access model. `is_home` says
+    /// whether this cluster node is the home node of the publishing account.
     pub(super) fn deliver_pep_event(
         &self,
         node_and_access: (&str, &AccessModel),
@@ -166,9 +166,9 @@ impl Router {
         });
     }
 
-    /// Delivers carbon copies of a message (XEP-0280) to the sessions that they are for.
-    /// `dedup_id`: the deduplication id of the message, from which the id of the copies is derived;
-    /// 0: none.
+    /// Delivers carbon copies of a message (XEP-0280) to the sessions that they are for. `dedup_id`
+    /// is the id by which duplicates of the original message are recognised, or 0 if it has none.
+    /// The copies get an id that is derived from it.
     pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
         for copy in copies {
             match copy {
@@ -182,14 +182,16 @@ impl Router {
     }
 
     /// Sends carbon copies of a message to the other sessions of its sender, an account of this
-    /// server. `dedup_id`: the deduplication id of the message; 0: none.
+    /// server. `dedup_id` is the id by which duplicates of the message are recognised, or 0 if it
+    /// has none.
     pub(crate) fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         self.deliver_copies(copies, dedup_id);
     }
 
-    /// Reports messages that wait for clients of an account to the extensions. `messages` returns
-    /// all of these messages; it is called once for each extension.
+    /// Tells the extensions about messages that are waiting for disconnected clients of an account.
+    /// The closure `messages` is called once for each extension, and must return all of the
+    /// messages each time.
     pub(super) fn report_waiting_messages<'a, I>(
         &self,
         account: &BareJid,
@@ -222,9 +224,9 @@ impl Router {
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
 
-    /// Reports a message that was archived for an account, if a client of the account is connected.
-    /// Otherwise this function does nothing, because the offline store gets the message as well,
-    /// and reports it.
+    /// Tells the extensions that a message was archived for an account. Does nothing if none of the
+    /// account's clients is connected: the message then also goes to the offline store, and is
+    /// reported from there.
     pub(crate) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
             self.report_waiting_messages(account, WaitingPlace::Archive, || {
@@ -242,7 +244,8 @@ impl Router {
         }
     }
 
-    /// Reports to the services that a client has resumed a session of another node as `session`.
+    /// Tells the domain services (chat rooms, components, other servers) that a client has resumed,
+    /// on this node, a session that it had on another node. `session` is the new session.
     pub fn report_resumed_session(&self, session: &BoundSession) {
         self.services().for_each(|service| service.session_resumed(session));
     }
@@ -265,9 +268,9 @@ impl Router {
             .is_some_and(|router| self.local_router.handle_host_stanza(&router, stanza))
     }
 
-    /// Passes an answer that is addressed to one of this server's domains to the extension that has
-    /// sent the request, on this node or another. Returns `false` if no extension has sent the
-    /// request.
+    /// Passes an IQ response to the extension that sent the request. The response is addressed to
+    /// one of this server's domains. If the request was sent from another node, the response is
+    /// forwarded there. Returns `false` if the request did not come from an extension.
     pub(super) fn handle_extension_answer(&self, answer: &Stanza) -> bool {
         let requester = answer.id.as_deref().and_then(|id| self.local_router.requester(id));
         let Some((extension, (node, number))) = requester else { return false };

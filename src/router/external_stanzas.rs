@@ -45,9 +45,9 @@ impl Router {
         }
     }
 
-    /// Extends the delivery token of a message that has just entered the cluster: if a task panics
-    /// while it handles the message, the router routes the message again. The token of any other
-    /// stanza is returned unchanged.
+    /// Protects a message that has just entered the cluster against being lost in a panic. Returns
+    /// `token`, extended so that the router routes the message again if the task handling it
+    /// panics. If the stanza is not a message, returns `token` unchanged.
     pub fn recoverable_token(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
         match stanza.kind {
             Kind::Message(_) => token.with_queue_duty(self.recovery(), stanza),

@@ -1,4 +1,6 @@
-//! Handles envelopes from other nodes, and this node's own envelopes that were returned.
+//! Handles envelopes from other nodes, and this node's own envelopes that were returned. An
+//! envelope is a message between nodes, with a command and usually a stanza. It is returned to its
+//! sender if the receiving node refuses it, or is lost before acknowledging it.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
@@ -155,8 +157,8 @@ impl Router {
         }
     }
 
-    /// Handles an envelope that this node had sent to the node `by`, and that was returned: `by`
-    /// was lost before it acknowledged the envelope, or has refused it.
+    /// Handles an envelope that this node sent to the node `by` and that has been returned. Either
+    /// that node refused the envelope, or it was lost before acknowledging it.
     pub fn handle_returned_envelope(
         &self,
         by: NodeId,

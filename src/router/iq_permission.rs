@@ -12,9 +12,9 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
 impl Router {
-    /// Refuses a stanza for a session of this node if it is an IQ request that the session's
-    /// account does not permit. Returns `true` if the stanza was refused, and its sender has got an
-    /// error; `false` if the stanza may be delivered.
+    /// Checks whether a stanza for a session of this node is an IQ request from a sender without
+    /// permission. If so, sends an error to the sender and returns `true`. Returns `false` if the
+    /// stanza may be delivered.
     pub(super) fn refuse_unpermitted_iq(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
         if !self.config.iq_needs_subscription || !bytes.starts_with(b"<iq") {
             return false;
@@ -30,9 +30,9 @@ impl Router {
         true
     }
 
-    /// Whether `viewer` may know that a session is online. That is so for the session's own
-    /// account, subscribed contacts, recipients of the session's directed presence, and services,
-    /// which are addresses without a local part.
+    /// Whether `viewer` may know that a session is online. This is allowed for the session's own
+    /// account, for subscribed contacts, and for recipients of the session's directed presence. It
+    /// is also allowed for services, meaning any address without a local part.
     fn may_see_session(&self, viewer: &BareJid, session: &BoundSession) -> bool {
         let account = session.jid.bare();
         if viewer.local().is_none() || *viewer == account {

@@ -16,8 +16,9 @@ use crate::xmpp::namespaces::{CLIENT, DELAY};
 use crate::xmpp::stanza::Stanza;
 
 impl Router {
-    /// Records the current time if the account has no available session left. `stanza`: the
-    /// unavailable presence of the last session, if there is one; its status text is recorded too.
+    /// Records the current time as the account's last activity, unless the account still has an
+    /// available session. `stanza` is the unavailable presence that the last session sent, if any.
+    /// Its status text is recorded too.
     pub(super) fn store_last_activity(&self, account: &BareJid, stanza: Option<&Stanza>) {
         if !self.nodes_with_sessions(account).is_empty() {
             return;

@@ -28,8 +28,8 @@ pub struct LocalRouter {
     extensions: Vec<Box<dyn Extension>>,
     /// For each namespace, the index in `extensions` of the extension that answers requests in it.
     by_namespace: HashMap<&'static str, usize>,
-    /// For the first label of each subdomain at which an extension answers, the index of the
-    /// extension.
+    /// Maps the first label of a subdomain, such as `upload`, to the index in `extensions` of the
+    /// extension that answers there.
     by_subdomain: HashMap<&'static str, usize>,
     /// Hooks that inspect every stanza.
     stanza_hooks: Vec<Arc<dyn StanzaHooks>>,
@@ -102,8 +102,8 @@ impl LocalRouter {
         &self.archive
     }
 
-    /// The hooks that bring messages to archives, also if archives are turned off. `None` if no
-    /// extension provides archives.
+    /// Returns the hooks that route messages to archives, even if archiving is turned off. Returns
+    /// `None` if no extension provides archives.
     pub fn archive_routing(&self) -> Option<&Arc<dyn ArchiveRouting>> {
         self.archive_routing.as_ref()
     }
@@ -142,9 +142,9 @@ impl LocalRouter {
         address.local().is_none() && self.subdomain_service(address.domain()).is_some()
     }
 
-    /// Finds the extension that answers at the subdomain `name`. Returns the served domain above
-    /// the subdomain, and a slice with only this extension. Returns `None` if no extension answers
-    /// there, or if `name` is reserved for another service.
+    /// Finds the extension that answers at the subdomain `name`. Returns the parent domain of
+    /// `name`, and a slice that contains only that extension. Returns `None` if no extension
+    /// answers there, or if `name` is reserved for another service.
     fn subdomain_service<'a>(&self, name: &'a str) -> Option<(&'a str, &[Box<dyn Extension>])> {
         let (label, domain) = name.split_once('.')?;
         let index = *self.by_subdomain.get(label)?;
@@ -167,8 +167,9 @@ impl LocalRouter {
         })
     }
 
-    /// The flag that this request of a client to its own account sets or clears for the client's
-    /// session, for example to turn on message carbons. `None` if the request changes no flag.
+    /// Returns the change that a client's request to its own account makes to a flag of the
+    /// client's session, such as turning on message carbons. Returns `None` if the request changes
+    /// no flag.
     pub fn session_flag_change(&self, request: &Stanza) -> Option<SessionFlagChange> {
         let child = request.child.as_ref()?;
         let extension =
@@ -198,8 +199,8 @@ impl LocalRouter {
             && self.filter_arriving(stanza) == HookVerdict::Pass
     }
 
-    /// Removes a request to the sender's own account from a message, such as a read marker
-    /// (XEP-0490), and returns the request.
+    /// Extracts a request that a client has embedded in a message for its own account, such as a
+    /// read marker (XEP-0490). Removes the request from the message and returns it.
     pub fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
         self.message_hooks.iter().find_map(|hooks| hooks.take_account_request(message))
     }
@@ -234,8 +235,8 @@ impl LocalRouter {
         indexes.filter_map(|index| self.extensions.get(*index)?.presence_hooks())
     }
 
-    /// The presence that is sent in place of `presence`, which a client of `account` has sent.
-    /// Extensions may have added to it, for example the hash of an avatar.
+    /// Lets the extensions add to presence that a client of `account` has sent, for example the
+    /// hash of an avatar. Returns the presence to send.
     pub fn complete_presence<'a>(
         &self,
         account: &BareJid,
@@ -253,9 +254,9 @@ impl LocalRouter {
         self.extensions.iter().any(|extension| extension.handle_host_stanza(router, stanza))
     }
 
-    /// The extension that has sent the IQ request with this id, and the two numbers in the id: the
-    /// random part of the sending node's id, and the number of the request. `None` if no extension
-    /// has sent the request.
+    /// Finds the extension that sent the IQ request with this id. Also returns the two numbers
+    /// encoded in the id: the first identifies the sending node, and the second identifies the
+    /// request. Returns `None` if the request did not come from an extension.
     pub fn requester(&self, id: &str) -> Option<(&dyn Extension, (u64, u64))> {
         self.requesters.iter().find_map(|(prefix, index)| {
             let node_and_number = decode_request_id(prefix, id)?;

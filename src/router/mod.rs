@@ -83,12 +83,12 @@ pub struct Router {
     pub(crate) account_queues: Arc<AccountQueues>,
     /// The other nodes that were visible at the last change of membership.
     known_nodes: Mutex<BTreeSet<NodeId>>,
-    /// Whether this node was preferred as home node at the last change of membership: see
-    /// `ClusterMembers::is_home_candidate`.
+    /// Whether this node was a candidate for being the home node of accounts when the cluster
+    /// membership last changed. See `ClusterMembers::is_home_candidate`.
     was_home_candidate: AtomicBool,
     /// Nodes that have asked for the presence of this node's sessions, but are not visible yet.
     nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
-    /// When this node last noticed the loss of another node; `None`: never.
+    /// When this node last noticed the loss of another node, or `None` if it never has.
     last_node_loss: Mutex<Option<Instant>>,
     /// Messages that wait to be written to the offline store, by account.
     unstored_messages: DashMap<Box<str>, UnstoredMessages>,
@@ -99,7 +99,8 @@ pub struct Router {
     awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
     /// Former sessions of this node that were resumed, here or on another node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
-    /// Requests of this server, and of components in the name of accounts, that wait for an answer.
+    /// IQ requests that are waiting for an answer. They were sent by this server itself, or by a
+    /// component on behalf of an account.
     outbound_iqs: OutboundIqs,
 }
 
@@ -146,9 +147,9 @@ impl Router {
         })
     }
 
-    /// Sets the services that get the stanzas for other domains than those of accounts, in the
-    /// order in which they are asked. The services refer to the router, so they and the router
-    /// exist until the process ends.
+    /// Sets the services that handle stanzas for domains in which this server hosts no accounts. A
+    /// stanza is offered to the services in the given order. The router and the services hold
+    /// references to each other, so neither is dropped before the process ends.
     ///
     /// # Panics
     /// If it is called twice.
@@ -190,8 +191,8 @@ impl Router {
         &self.modules.sessions.congestion
     }
 
-    /// The channel that takes messages whose handling ended without a result, for example by a
-    /// panic. The router routes them again.
+    /// The channel for messages whose handling was aborted, for example by a panic. The router
+    /// routes these messages again.
     pub fn recovery(&self) -> &RecoverySender {
         self.modules.offline.recovery()
     }
@@ -231,8 +232,9 @@ impl Router {
         }
     }
 
-    /// Routes a stanza for a domain that has no accounts of this server: to the first service that
-    /// serves the domain, or to the extension whose subdomain it is.
+    /// Routes a stanza for a domain in which this server hosts no accounts. The stanza goes to the
+    /// first service that serves the domain. If there is none and the domain is the subdomain of an
+    /// extension, the stanza goes to that extension.
     fn route_to_other_domain(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
         let unrouted = self.services().try_fold((stanza, context), |(stanza, context), service| {
             service.route(stanza, context)
@@ -266,9 +268,11 @@ impl Router {
     }
 
     /// Decides what happens to a stanza for an account (RFC 6121 §8.5), and does it. The stanza is
-    /// delivered to sessions, sent to the recipient's home node, answered, returned or dropped. In
-    /// the first two cases, `accept` is called first. It returns the stanza to deliver or store,
-    /// for example with an archive id.
+    /// delivered to sessions, sent to the recipient's home node, answered by the server, returned
+    /// with an error, or dropped.
+    ///
+    /// Before the stanza goes to sessions or to the home node, it is passed through `accept`, which
+    /// may modify it, for example by adding an archive id.
     pub(crate) fn plan_and_deliver(
         &self,
         mut stanza: Stanza,
@@ -376,9 +380,9 @@ impl Router {
         }
     }
 
-    /// Whether the server itself has sent a presence stanza on behalf of an account, as a probe or
-    /// because of a roster change. No client waits for an answer to such a stanza. Subscription
-    /// requests are excluded, because a client waits for their answer.
+    /// Whether this is presence that the server itself generated on behalf of an account, such as a
+    /// probe or the result of a roster change. No client waits for an answer to such a stanza.
+    /// Returns `false` for a subscription request, because a client does wait for its answer.
     fn is_from_server_itself(&self, stanza: &Stanza) -> bool {
         let is_of_account =
             |from: &Jid| from.resource().is_none() && self.modules.serves(from.domain());

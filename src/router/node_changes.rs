@@ -1,5 +1,9 @@
-//! Handles lost and returning nodes. Each node tells its own sessions which contacts have gone
-//! offline. The home node of each affected account does what must happen only once (RFC 6121 §4.5).
+//! Handles nodes that are lost or come back. When a node is lost, every remaining node tells its
+//! own sessions which contacts have gone offline (RFC 6121 §4.5). Work that must be done only once
+//! for an account, such as informing other servers, is done by the account's home node: the node
+//! that makes all changes to the account.
+//!
+//! A node is called visible while this node counts it as a member of the cluster.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -26,17 +30,18 @@ use crate::xmpp::kind::PresenceType;
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum number of nodes that have requested the presence of this node's sessions, but are not
-/// visible to this node yet. When one more is added, the others are forgotten. The limit is the
-/// size of the largest cluster.
+/// Limits the set of nodes that have requested the presence of this node's sessions but are not
+/// visible yet. If the set is full, it is cleared before the next node is added. The limit equals
+/// the maximum size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
-/// How long the last changes that a lost node has made may take to reach this node's disk.
-/// Unmeasured default: longer than a change waits for its home node.
+/// Time allowed for the last changes of a lost node to reach this node's disk. This is an
+/// unmeasured default, chosen to be longer than the time that a change waits for its home node.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {
-    /// Handles changed rows of ephemeral tables.
+    /// Handles changes to the ephemeral tables. These replicated tables hold state that disappears
+    /// with its node, such as sessions.
     pub fn handle_row_changes(&self, changes: &[RowChange]) {
         self.handle_session_rows(changes);
         self.services().for_each(|service| service.rows_changed(changes));
@@ -111,8 +116,8 @@ impl Router {
         }
     }
 
-    /// Tells the sessions on `node`, which has joined, to fetch their stored messages, if this node
-    /// is the home node of their accounts.
+    /// Tells sessions on the newly joined `node` to fetch their offline messages. This covers only
+    /// accounts whose home node is this node.
     fn handle_joined_node(&self, node: NodeId) {
         let Some(router) = self.this.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
@@ -145,8 +150,8 @@ impl Router {
         });
     }
 
-    /// Sends this node's sessions unavailable presence from the lost sessions whose presence they
-    /// had received.
+    /// Tells this node's sessions that the `lost` sessions are offline. Each local session gets
+    /// unavailable presence from every lost session whose presence it had received.
     fn tell_local_sessions_of_loss(&self, lost: &SessionsOfLostNode) {
         let mut watched_by_account: HashMap<BareJid, Arc<Vec<BareJid>>> = HashMap::new();
         for_each_caught(self.modules.sessions.all_local(), |session| {
@@ -191,9 +196,10 @@ impl Router {
         }
     }
 
-    /// Handles accounts that have lost sessions and whose home node is this one. For each of them,
-    /// informs contacts on other servers, records when the account was last online, and tells
-    /// another session of the account to fetch the undelivered messages.
+    /// Does the home node's work for accounts whose sessions were lost with another node. Accounts
+    /// with a different home node are skipped. For each account, this informs contacts on other
+    /// servers, records when the account was last online, and tells a remaining session to fetch
+    /// the undelivered messages.
     fn handle_lost_accounts(&self, lost: &SessionsOfLostNode) {
         let members = self.modules.cluster.members();
         for_each_caught(lost, |(account, sessions)| {

@@ -1,6 +1,7 @@
-//! Messages that a client has not acknowledged in time are copied to the offline store. After that,
-//! their senders need not wait until the client's connection is known to be lost, and other nodes
-//! need not keep the messages.
+//! Copies messages to the offline store if the recipient's client does not acknowledge them in
+//! time. Once a copy is stored, the message can be acknowledged to its sender, and other nodes can
+//! stop keeping it. Without the copy, both would have to wait until the client's connection is
+//! known to be lost.
 //!
 //! The home node of an account makes all changes of the account, and stores its offline messages.
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
@@ -29,11 +30,14 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of acknowledgements that this node may owe to other nodes. Above it, messages
-/// from other nodes that a client has not acknowledged are copied to the offline store, so that
-/// this node can acknowledge them. The limit is a quarter of the envelopes that one acknowledgement
-/// can list as still being handled (`cluster/inbound`). If there were more, later envelopes would
-/// not be acknowledged.
+/// Threshold for the number of envelopes (messages between nodes) that this node has received but
+/// not yet acknowledged. Above it, messages from other nodes that still wait for a client's
+/// acknowledgement are copied to the offline store, so that this node can acknowledge their
+/// envelopes.
+///
+/// An acknowledgement between nodes can list only a limited number of envelopes as still in
+/// progress (`cluster/inbound`). Beyond that number, later envelopes cannot be acknowledged. This
+/// threshold is a quarter of that number.
 const OWED_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
@@ -42,14 +46,16 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// How long the account's home node may take to store the copies of one request.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Copies that are not stored yet, with the messages that are sent to the account's home node.
+/// Offline copies that are not stored yet. Each is paired with the message data to send to the
+/// account's home node.
 pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl Router {
-    /// Copies messages to the offline store if a client has not acknowledged them in time. Messages
-    /// from other nodes are copied only if this node owes more than `OWED_ACKS_MAX`
-    /// acknowledgements: their senders do not wait, because two nodes have these messages in
-    /// memory.
+    /// Copies messages to the offline store if a client has not acknowledged them in time.
+    ///
+    /// A message from another node is normally not copied: two nodes have it in memory, so its
+    /// sender is not kept waiting. It is copied only if this node owes other nodes more than
+    /// `OWED_ACKS_MAX` acknowledgements.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -103,8 +109,8 @@ impl Router {
     }
 
     /// Asks the account's home node to store copies of messages, in their order. `holder` is the
-    /// session that still has the original messages: while it is connected, no other session gets
-    /// the copies. `None`: any session of the account may get them.
+    /// session that still has the original messages. While that session is connected, no other
+    /// session gets the copies. If `holder` is `None`, any session of the account may get them.
     pub(super) fn store_offline_copies(
         &self,
         account: BareJid,

@@ -26,21 +26,23 @@ use crate::session_manager::session::{
 use crate::util::supervision::fault;
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Maximum number of requests to a home node that does not answer. With the pauses between them,
-/// they take longer than the cluster needs to detect the loss of a node.
+/// Maximum number of attempts to fetch messages from a home node that does not answer. Together
+/// with the pauses between them, the attempts take longer than the cluster needs to detect a lost
+/// node.
 const TRIES_MAX: u32 = 10;
 
 /// Pause before a home node that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Stored messages may fill a session's outbox only up to its size divided by this number. The rest
-/// is for new stanzas. Unmeasured default.
+/// Stored messages may fill at most `1 / OUTBOX_SHARE` of a session's outbox. The rest is reserved
+/// for new stanzas. This is an unmeasured default.
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Handles new rows of sessions on other nodes. If this node is the home node of such a
-    /// session's account, it tells the session to fetch the account's stored messages. So messages
-    /// that were stored during a network split are delivered when the split ends.
+    /// Reacts to sessions that have appeared or changed on other nodes. If this node is the home
+    /// node of such a session's account, it tells the session to fetch the account's stored
+    /// messages. This ensures that messages stored during a network split are delivered when the
+    /// split ends.
     pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()
@@ -64,9 +66,9 @@ impl Router {
         }
     }
 
-    /// Handles offline messages that another node has stored, and whose rows have just arrived:
-    /// tells sessions of these accounts to fetch them. The other node did not see these sessions,
-    /// because it was alone or on the other side of a network split.
+    /// Tells sessions of `accounts` to fetch their offline messages. Called when replication has
+    /// brought such messages from another node. That node stored the messages because it could not
+    /// see the sessions: it was running alone, or was on the other side of a network split.
     pub fn handle_stored_messages(&self, accounts: &[Box<str>]) {
         let accounts = accounts.iter().filter_map(|account| BareJid::parse(account).ok());
         for account in accounts.filter(|account| self.is_home_node_of(account)) {
@@ -105,9 +107,9 @@ impl Router {
         }
     }
 
-    /// Fetches stored messages for a session of this node. `home`: the home node that has told the
-    /// session to fetch them; `None`: the account's home node as this node knows it. Fetches for
-    /// the same session run one after the other.
+    /// Fetches stored messages for a session of this node. `home` is the node to fetch them from.
+    /// If it is `None`, this node works out the account's home node itself. Fetches for the same
+    /// session run one after the other.
     pub(super) fn fetch_offline_messages(&self, session: &BoundSession, home: Option<NodeId>) {
         let Some(router) = self.this.upgrade() else { return };
         let (account, number) = (session.jid.bare(), session.number);
@@ -159,8 +161,8 @@ impl Router {
         drop(hold);
     }
 
-    /// Writes stored messages to a session as fast as its client reads them. `false`: the session
-    /// has ended or has lost its connection.
+    /// Writes stored messages to a session as fast as its client reads them. Returns `false` if the
+    /// session has ended or has lost its connection.
     async fn write_offline_page(&self, number: SessionNumber, page: OfflinePage) -> bool {
         let mut messages = page.messages.into_iter().peekable();
         while messages.peek().is_some() {

@@ -11,7 +11,7 @@ use crate::units::Span;
 pub struct Config {
     /// Whether messages are archived at all.
     pub enabled: bool,
-    /// Whether a room is archived if its owner has not turned its archive on or off.
+    /// Whether rooms are archived by default. The owner of a room can override this.
     pub rooms: bool,
     /// Which messages are archived for accounts that have not set any preferences (XEP-0441).
     pub default: ArchivePolicy,
@@ -21,8 +21,8 @@ pub struct Config {
     pub messages_max: usize,
 }
 
-/// Which conversations of an account are archived. Does not apply to a conversation if the other
-/// party is in the list `always` or `never` of the account's preferences (XEP-0441).
+/// Which conversations of an account are archived. The lists `always` and `never` in the account's
+/// preferences override this policy for the addresses that they contain (XEP-0441).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ArchivePolicy {
@@ -65,7 +65,7 @@ impl ArchivePolicy {
     pub const ALL: [(Self, &'static str); 3] =
         [(Self::Always, "always"), (Self::Never, "never"), (Self::Roster, "roster")];
 
-    /// The policy with this name in XML; `None`: there is no such policy.
+    /// Returns the policy that has this name in XML, or `None` if the name is unknown.
     pub fn of_word(word: &str) -> Option<Self> {
         Self::ALL.iter().find(|(_, name)| *name == word).map(|(policy, _)| *policy)
     }

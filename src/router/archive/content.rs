@@ -54,8 +54,8 @@ fn has_archivable_content(message: &Stanza, is_also_archived: impl Fn(&Element) 
     has_hint("store") || children.iter().any(is_archived)
 }
 
-/// Whether an element is content from a user, such as a text, a call or an invitation, and not
-/// information that clients exchange by themselves, such as a typing notification.
+/// Whether an element is content from a user, such as a text, a call or an invitation. Returns
+/// `false` for information that clients exchange automatically, such as a typing notification.
 pub fn is_user_content(element: &Element) -> bool {
     let has = |name: &str| element.elements().any(|child| child.name == name);
     match (element.name.as_str(), element.ns.as_str()) {

@@ -27,27 +27,27 @@ pub struct ArchiveId {
 pub struct InvalidArchiveId;
 
 impl ArchiveId {
-    /// Encodes this id as the last part of the key of the message's row in the database. The first
-    /// part of that key is the name of the account or room.
+    /// Encodes this id for use in a database key. The key of an archived message consists of the
+    /// name of the account or room, followed by these bytes.
     pub fn key(self) -> Vec<u8> {
         [self.micros.to_be_bytes(), self.dedup_id.to_be_bytes()].concat()
     }
 
-    /// The id directly before this one in the order of all possible ids, whether a message has it
-    /// or not; `None`: this is the least possible id.
+    /// Returns the greatest id that is less than this one, or `None` if there is none. The returned
+    /// id need not belong to a message.
     pub fn previous(self) -> Option<Self> {
         let same_time = self.dedup_id.checked_sub(1).map(|dedup_id| Self { dedup_id, ..self });
         same_time.or_else(|| Some(Self { micros: self.micros.checked_sub(1)?, dedup_id: u64::MAX }))
     }
 
-    /// The id directly after this one in the order of all possible ids, whether a message has it or
-    /// not; `None`: this is the greatest possible id.
+    /// Returns the least id that is greater than this one, or `None` if there is none. The returned
+    /// id need not belong to a message.
     pub fn next(self) -> Option<Self> {
         let same_time = self.dedup_id.checked_add(1).map(|dedup_id| Self { dedup_id, ..self });
         same_time.or_else(|| Some(Self { micros: self.micros.checked_add(1)?, dedup_id: 0 }))
     }
 
-    /// Decodes an id that [`Self::key`] has encoded; `None`: `key` has the wrong length.
+    /// Decodes an id that [`Self::key`] has encoded. Returns `None` if `key` has the wrong length.
     pub fn of_key(key: &[u8]) -> Option<Self> {
         let (micros, dedup_id) = key.split_first_chunk::<8>()?;
         let dedup_id = dedup_id.try_into().ok()?;

@@ -1,7 +1,9 @@
-//! The interface of message archives (XEP-0313): the trait [`MessageArchive`] and its types. The
-//! home node of an account or room makes all changes of its data. A delivery token is the
-//! responsibility for a message until a client or a store has it. Durable tables are replicated to
-//! all nodes.
+//! The interface of message archives (XEP-0313): the trait [`MessageArchive`] and its types.
+//!
+//! Each account or room has a home node, which makes all changes to its data. A message's delivery
+//! token stands for the responsibility for the message, and is ended when a client or a store has
+//! the message. A message's deduplication id stays the same if the message is sent again after a
+//! failure. The durable tables are the database tables that every node has on its disk.
 //!
 //! The router, chat rooms and operators' commands use this interface, and the extension
 //! `features::archive` implements it. Without the extension, messages are delivered as on a server
@@ -50,21 +52,21 @@ pub struct ArchivePosition {
     pub number: u64,
 }
 
-/// The future that a method of [`MessageArchive`] returns if it waits for disks.
+/// The future returned by those methods of [`MessageArchive`] that wait for disk I/O.
 pub type ArchiveFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A page of exported messages, and the argument `from` with which
-/// [`MessageArchive::export_messages`] returns the next page. `None`: this is the last page.
+/// One page of exported messages, and a cursor. To get the next page, pass the cursor to
+/// [`MessageArchive::export_messages`] as `from`. On the last page, the cursor is `None`.
 pub type ArchiveExport = (Vec<Element>, Option<Vec<u8>>);
 
 /// Result of [`MessageArchive::old_messages`]: how many messages each account and room archived
-/// before the requested time. A long result is returned in several parts.
+/// before the requested time. A long result is split into pages, and this is one page.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct OldMessageCounts {
     /// Accounts and rooms in the order of their names, each with the number of its messages from
     /// before the requested time.
     pub owners: Vec<(String, u64)>,
-    /// The account or room name from which the next part begins; `None`: this is the last part.
+    /// The name of the account or room at which the next page begins, or `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -79,10 +81,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         false
     }
 
-    /// Calls `deliver` once, to archive a message ([`AccountArchive::add`]) and to deliver it.
-    /// Meanwhile, no other message can enter the account's archive. So messages are archived in the
-    /// order in which they are delivered. `deliver` must not call this method again: that would be
-    /// a deadlock.
+    /// Locks an account's archive and calls `deliver` once. The callback archives a message
+    /// ([`AccountArchive::add`]) and delivers it. The lock ensures that messages are archived in
+    /// the order in which they are delivered. `deliver` must not call this method again, or it
+    /// deadlocks.
     fn with_account_archive(
         &self,
         account: &BareJid,
@@ -92,10 +94,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         deliver(&mut NoArchive);
     }
 
-    /// Returns the archive ids of an account's recent messages, by deduplication id. A message
-    /// keeps its deduplication id if it is sent again because a node or a connection was lost, so
-    /// the caller can recognise the message. Some of the messages may not be on disks yet:
-    /// [`Self::flush`] waits for that.
+    /// Returns the archive ids of an account's recent messages, keyed by deduplication id. With
+    /// them, the caller can recognise a message that is sent again after the loss of a node or a
+    /// connection. Some of the messages may not be on disk yet. Call [`Self::flush`] to wait until
+    /// they are.
     fn recent_ids<'a>(
         self: Arc<Self>,
         account: &'a BareJid,
@@ -110,8 +112,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Some(request)
     }
 
-    /// The error that prevents this node from writing archived messages to its disk; `None`: there
-    /// is none. Errors of the storage for other data are not included.
+    /// Returns the error that prevents this node from writing archived messages to its disk, if
+    /// there is one. Errors in storing other kinds of data are not reported here.
     fn store_error(&self) -> Option<StoreError> {
         None
     }
@@ -129,19 +131,23 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         true
     }
 
-    /// Must be called when replication has copied archived messages from other nodes to the
-    /// database of this node. `keys`: the keys of their rows. If clients may have received newer
-    /// messages already, a copied message is moved to the end of its archive, so that these clients
-    /// get it as well.
+    /// Tells the archive that replication has copied archived messages from other nodes into this
+    /// node's database. Must be called whenever that happens. `keys` are the database keys of the
+    /// copied messages.
+    ///
+    /// If clients may already have fetched newer messages, a copied message is moved to the end of
+    /// its archive, so that these clients do not miss it.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
 
-    /// Calls `handle` once, to process a stanza that was sent to a room. If the room is archived,
-    /// `handle` gets the next free position in the archive ([`RoomArchiveState::On`]). It returns
-    /// this position if the stanza is to be archived, otherwise `None`. Meanwhile, no other message
-    /// can get the position. Afterwards the caller archives the message by
-    /// [`Self::archive_room_message`].
+    /// Locks a room's archive and calls `handle` once, to process a stanza that was sent to the
+    /// room.
+    ///
+    /// If the room is archived, `handle` gets the next free position in the archive
+    /// ([`RoomArchiveState::On`]). To reserve that position for the stanza, `handle` returns it. If
+    /// the stanza is not to be archived, `handle` returns `None`. This method does not store the
+    /// message: the caller does that afterwards with [`Self::archive_room_message`].
     fn with_room_archive(
         &self,
         room: &BareJid,
@@ -151,9 +157,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         handle(RoomArchiveState::Unavailable);
     }
 
-    /// Archives a message of a room. Archiving the same message again, also on another node, has no
-    /// effect. `token` is the message's delivery token. This method ends the token when the message
-    /// is on disks, or at once if the message cannot be archived.
+    /// Archives a message of a room. Archiving the same message again has no effect, even on
+    /// another node. This method ends the delivery token `token` when the message is on disk, or at
+    /// once if the message cannot be archived.
     fn archive_room_message(
         &self,
         room: &BareJid,
@@ -165,8 +171,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         token.returned();
     }
 
-    /// The message with this id in a room's archive, as XML in the form in which the occupants got
-    /// it; `None`: the archive has no such message.
+    /// Returns the message with this id from a room's archive, as the XML that the occupants
+    /// received. Returns `None` if the archive has no such message.
     fn find_room_message<'a>(
         &'a self,
         room: &'a BareJid,
@@ -194,29 +200,30 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         let _ = room;
     }
 
-    /// Whether the owner of a room has turned its archive on (`true`) or off (`false`); `None`: the
-    /// configured default applies.
+    /// Returns whether the owner of a room has turned its archive on (`true`) or off (`false`).
+    /// Returns `None` if the owner has made no choice, so that the configured default applies.
     fn room_choice(&self, room: &BareJid) -> Option<bool> {
         let _ = room;
         None
     }
 
     /// Creates the database change that stores whether the owner of a room wants it archived. The
-    /// caller applies the change. `None`: this server has no archives.
+    /// caller applies the change. Returns `None` if this server has no archives.
     fn room_choice_change(&self, room: &BareJid, is_archived: bool) -> Option<DurableChange> {
         let _ = (room, is_archived);
         None
     }
 
-    /// Removes the archive of a closed room, and the owner's setting whether the room is archived.
+    /// Removes the archive of a closed room, together with the owner's setting that turns the
+    /// archive on or off.
     fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
         let _ = room;
         Box::pin(ready(Ok(())))
     }
 
     /// Answers a request for a room's archive. Returns all stanzas for the requester: the archived
-    /// messages, then the IQ result. `visibility`: what the requester may see of the senders, as
-    /// the room has decided.
+    /// messages, then the IQ result. `visibility` is the room's decision on whether the requester
+    /// may see the senders' real addresses.
     fn answer_room_request<'a>(
         self: Arc<Self>,
         room: &'a BareJid,
@@ -227,19 +234,19 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
     }
 
-    /// The number of messages that wait to be written to disks.
+    /// The number of messages that are waiting to be written to disk.
     fn waiting_count(&self) -> usize {
         0
     }
 
-    /// Waits until all messages that were archived before this call are on disks.
+    /// Waits until all messages that were archived before this call are on disk.
     fn flush(&self) -> ArchiveFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
     /// Removes messages of an account or a room that were archived before the time `before`, in
-    /// microseconds since 1970. Returns the number of removed messages. One call may leave some of
-    /// them: callers repeat it until it returns 0.
+    /// microseconds since 1970. Returns the number of removed messages. A single call may not
+    /// remove all of them, so callers repeat it until it returns 0.
     fn remove_before<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -249,10 +256,12 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Err(ChangeError::Store(NO_ARCHIVES.into()))))
     }
 
-    /// Counts the messages of each account and room that were archived before the time `before`, in
-    /// microseconds since 1970. Messages in the durable tables are not counted: callers count them
-    /// by themselves, because every node has these tables. `from` is the first account or room name
-    /// to count; empty: all are counted. May be called at any node.
+    /// Counts, for each account and room, the messages that were archived before the time `before`,
+    /// in microseconds since 1970. Counting starts at the account or room named `from`, or at the
+    /// first one if `from` is empty. May be called at any node.
+    ///
+    /// Messages that are stored in the durable tables are left out. Every node has these tables, so
+    /// the caller counts those messages itself.
     fn old_messages<'a>(
         &'a self,
         before: u64,
@@ -262,15 +271,15 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(OldMessageCounts::default())))
     }
 
-    /// Reads archived messages for a backup: all that are not in the durable tables, which the
-    /// backup contains anyway. May be called at any node.
+    /// Reads archived messages for a backup. Messages that are stored in the durable tables are
+    /// left out, because the backup already contains these tables. May be called at any node.
     fn backup_rows(self: Arc<Self>) -> FurtherBackupRows {
         FurtherBackupRows::none()
     }
 
-    /// Exports a page of an account's messages, as XEP-0313 results. `from`: empty for the first
-    /// page; for each later page, the value that was returned with the page before. May be called
-    /// at any node.
+    /// Exports a page of an account's messages, as XEP-0313 results. For the first page, `from` is
+    /// empty. For each later page, `from` is the cursor that was returned with the previous page.
+    /// May be called at any node.
     fn export_messages<'a>(
         &'a self,
         account: &'a BareJid,
@@ -280,9 +289,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok((Vec::new(), None))))
     }
 
-    /// Stores imported messages, which [`Self::import_message`] has converted to rows. Returns the
-    /// rows that this method has not stored, and that the caller must write to the durable tables.
-    /// May be called at any node.
+    /// Stores imported messages, which [`Self::import_message`] has converted to rows. Returns any
+    /// rows that belong in the durable tables instead, which the caller must write there. May be
+    /// called at any node.
     fn store_imported<'a>(
         &'a self,
         account: &'a BareJid,
@@ -292,11 +301,14 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(rows)))
     }
 
-    /// Converts an exported message, which is an XEP-0313 result, to a database row in the archive
-    /// of `owner`, an account or a room. `with`: the other party of the conversation, or in a room
-    /// the real address of the sender; `None`: the address is taken from the message. `last`: the
-    /// position of the message that was converted before, or the default value if this is the first
-    /// one. This method replaces it by the position of the new row.
+    /// Converts an exported message (an XEP-0313 result) to a database row for the archive of
+    /// `owner`, which is an account or a room.
+    ///
+    /// `with` is the other party of the conversation or, for a room, the real address of the
+    /// sender. If `with` is `None`, the address is taken from the message.
+    ///
+    /// `last` is the position of the previously converted message, or the default value for the
+    /// first message. This method updates `last` to the position of the new row.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.
@@ -319,8 +331,8 @@ pub trait AccountArchive {
     /// the account's preferences allow it. Returns the id of the message in the archive, or `None`
     /// if the message is not archived.
     ///
-    /// `token` is the message's delivery token. This method ends the token when the message is on
-    /// disks, or at once if the message is not archived.
+    /// This method ends the delivery token `token` when the message is on disk, or at once if the
+    /// message is not archived.
     fn add(
         &mut self,
         with: &Jid,

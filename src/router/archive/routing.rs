@@ -1,5 +1,8 @@
-//! The hooks by which the archive extension takes part in the routing of messages, and what the
-//! router does without them.
+//! The hooks through which the archive extension takes part in routing messages, and the router's
+//! fallback for a server without that extension.
+//!
+//! An account's messages are archived at its home node, the node that makes all changes to the
+//! account. Other nodes send the messages there in envelopes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,9 +13,11 @@ use crate::router::envelope::ArchiveParty;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
 
-/// Brings the messages of accounts to their archives, which are at the accounts' home nodes. The
-/// first three hooks run only while archives are turned on. The others handle envelopes, which may
-/// also come from a node with another configuration.
+/// Routes the messages of accounts to the accounts' home nodes, and archives them there.
+///
+/// The first three methods are called only while archiving is turned on. The last two handle
+/// envelopes between nodes. They are called even while archiving is off, because another node may
+/// be configured differently.
 pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     /// Archives a message for its sender, an account of this server, and then sends copies of it to
     /// the sender's other sessions. Returns `false`, and does nothing, if the message does not
@@ -20,8 +25,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     fn archive_for_sender(&self, router: &Router, message: &Stanza, context: &RouteContext)
     -> bool;
 
-    /// Takes over a message that has just entered the cluster, for the account `to` of this server:
-    /// archives it if it belongs in the archive, and delivers it.
+    /// Archives and delivers a message that has just entered the cluster and is addressed to `to`,
+    /// an account of this server. A message that does not belong in the archive is only delivered.
     fn route_via_archive(&self, router: &Router, message: Stanza, to: &Jid, context: RouteContext);
 
     /// Archives a private message that a chat room has delivered, if its recipient is an account of
@@ -38,8 +43,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
         context: RouteContext,
     );
 
-    /// Sends a message again that another node has returned. The message goes to the account's
-    /// current home node, without waiting for earlier messages.
+    /// Resends a message after the node that should have archived it was lost or refused it. The
+    /// message goes to the account's current home node, without waiting for earlier messages.
     fn resend_to_archive(
         &self,
         router: &Router,
@@ -50,13 +55,15 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
 }
 
 impl Router {
-    /// The hooks of the archive extension; `None`: messages are not archived.
+    /// Returns the hooks of the archive extension, or `None` if this server does not archive
+    /// messages.
     pub fn archive_routing(&self) -> Option<&Arc<dyn ArchiveRouting>> {
         self.local_router.archive_routing().filter(|_| self.archive().is_on())
     }
 
-    /// Handles a message that another node has sent to this node to be archived. Without the
-    /// archive extension, the message or its copies are only delivered.
+    /// Handles a message that another node has sent to this node to be archived. If this node has
+    /// no archive extension, nothing is archived, but the message or its carbon copies are still
+    /// delivered.
     pub(in crate::router) fn receive_for_archive(
         &self,
         message: Stanza,

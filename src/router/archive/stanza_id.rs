@@ -18,9 +18,11 @@ use crate::xmpp::stanza::Stanza;
 /// searched.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(STANZA_ID));
 
-/// Error: the message has a forged `<stanza-id/>` that cannot be removed. Some element of the
-/// message uses a namespace prefix that only the `<message/>` tag declares, so the elements cannot
-/// be separated from each other. Contains the unchanged message.
+/// Error: the message has a forged `<stanza-id/>` that cannot be removed. Contains the unchanged
+/// message.
+///
+/// Removal requires splitting the message into its child elements. That fails if a child uses a
+/// namespace prefix that is declared only on the `<message/>` tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForgedStanzaId(pub Box<Stanza>);
 

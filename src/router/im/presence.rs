@@ -35,8 +35,8 @@ pub(super) fn presence_type(request: SubscriptionStanza) -> PresenceType {
     }
 }
 
-/// Returns effects that send a contact the presence stanzas for its removal from the account's
-/// roster (RFC 6121 §2.5.2). `contact` is its state before the removal.
+/// Returns effects that notify a contact that it was removed from the account's roster, with the
+/// presence stanzas of RFC 6121 §2.5.2. `contact` must be the contact as it was before the removal.
 pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effect> {
     let state = contact.subscription.state;
     let presence = |request| {
@@ -60,8 +60,8 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
     effects
 }
 
-/// Returns effects that send unavailable presence from all available sessions of an account to an
-/// address that may no longer see the account's presence.
+/// Returns effects that send unavailable presence to `to` from each available session of an
+/// account. Used when `to` is no longer allowed to see the account's presence.
 pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &BareJid) -> Vec<Effect> {
     let entries = modules.sessions.of(account.as_str());
     let available = entries.iter().filter(|entry| entry.row.priority.is_some());

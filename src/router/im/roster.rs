@@ -1,5 +1,8 @@
 //! Rosters (RFC 6121 §2): get, set and remove, and roster pushes to all sessions that have
 //! requested the roster.
+//!
+//! A roster combines the contacts that the account has stored itself with those from shared groups.
+//! A shared group is defined by an administrator, and adds contacts to rosters automatically.
 
 use std::collections::BTreeSet;
 
@@ -154,10 +157,12 @@ pub(super) fn full_roster_error() -> StanzaError {
     StanzaError::from(StanzaCondition::ResourceConstraint).with_text("the roster is full")
 }
 
-/// Returns the name and the roster groups that an account itself must store for a contact of a
-/// shared group, after a client has changed the contact to `wanted`: only what differs from
-/// `shared`, the contact as the shared group defines it. `before`: what the account has stored for
-/// the contact so far. `None`: nothing has to be stored.
+/// Works out what an account must store after its client has edited a contact that comes from a
+/// shared group. Only the differences from the group's definition are stored. Returns `None` if
+/// nothing has to be stored.
+///
+/// `shared` is the roster item as the shared group defines it, and `wanted` is the item that the
+/// client has sent. `before` is what the account has stored for the contact so far.
 fn own_additions(
     shared: &RosterItem,
     mut wanted: RosterItem,
@@ -225,9 +230,9 @@ pub fn push(
     Ok(interested.into_iter().map(push).collect())
 }
 
-/// The content of a roster push. `contact`: the contact after the change. `version`: the version of
-/// the roster after the change; `None`: the client keeps its old version, and therefore receives
-/// the whole roster when it connects again.
+/// Builds the `<query/>` of a roster push. `contact` and `version` are the contact and the roster
+/// version after the change. If `version` is `None`, the client keeps its old version, and
+/// therefore receives the whole roster when it next connects.
 pub fn push_query(contact: &Contact, version: Option<String>) -> Bytes {
     let removed = || {
         Element::new("item", ROSTER)

@@ -1,7 +1,8 @@
-//! Changes of an account's roster by operators and invitations. They are made one after the other
-//! at the account's home node, the one node that changes the account. They do not change the
-//! contact's own roster. If the contact is an account of this server too, that roster needs a
-//! second change (see `mirrored`).
+//! Roster changes that come from an operator or an invitation instead of a client. They run one
+//! after the other at the account's home node, the only node that changes the account.
+//!
+//! Each function changes the roster of one account only. If the contact is also an account of this
+//! server, the contact's roster needs a separate change (see `mirrored`).
 
 use crate::router::extension::{Effect, Modules};
 use crate::router::im::{presence, roster};
@@ -14,8 +15,9 @@ use crate::xmpp::jid::BareJid;
 /// The confirmation that the change was stored, and the effects that notify clients and contacts.
 pub type RosterChangeResult = Result<(ChangeConfirmation, Vec<Effect>), AccountCommandError>;
 
-/// Adds a contact to the account's roster, or changes one that is in it. `item` is the new name and
-/// groups, and `state` the new subscription. `None` leaves them unchanged.
+/// Adds a contact to the account's roster, or changes one that is in it. `item` holds the new name
+/// and groups, and `state` is the new subscription state. If either is `None`, that part of the
+/// contact stays unchanged.
 ///
 /// # Errors
 /// [`AccountCommandError`].

@@ -1,5 +1,7 @@
-//! Tells clients when shared groups change. They first get roster pushes for contacts that have
-//! come or gone, and then the presence of these contacts. Each node does this for its own sessions.
+//! Tells clients when shared groups change. A shared group is defined by an administrator, and adds
+//! contacts to rosters automatically. Clients first get roster pushes for the contacts that were
+//! added or removed, and then the presence of these contacts. Each node does this for its own
+//! sessions.
 //!
 //! An account queue runs the jobs of one account on this node one after the other, such as requests
 //! for the roster.
@@ -24,29 +26,30 @@ use crate::util::supervision::for_each_caught;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::PresenceType;
 
-/// Pause between a write to the durable tables and the check whether groups have changed. Changes
-/// that are made in this time are announced together.
+/// After a write to the database, this node waits this long before it checks whether groups have
+/// changed. All changes made during the pause are announced together.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often groups are checked while nothing is written to the durable tables. These checks find
-/// changes that no write reports, such as a new configuration.
+/// How often groups are checked while nothing is written to the database. These checks find changes
+/// that involve no write, such as a new configuration.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause between the roster pushes for a change of the groups and the presence of the new contacts.
-/// In this time, the other nodes send their roster pushes too, so that their clients know a new
-/// contact before its presence arrives. Unmeasured default: a few times [`CHECK_PAUSE`].
+/// It gives the other nodes time to send their roster pushes too, so that clients know a new
+/// contact before its presence arrives. This is an unmeasured default, chosen to be a few times
+/// [`CHECK_PAUSE`].
 const PRESENCE_PAUSE: Duration = Duration::from_millis(300);
 
-/// Number of accounts that get roster pushes at a time. The next accounts follow when the account
-/// queues have sent these pushes.
+/// Roster pushes are sent in batches of this many accounts. The next batch starts when the account
+/// queues have sent all pushes of the current one.
 const ACCOUNTS_AT_ONCE: usize = 32;
-/// If the account queues have not sent the pushes for [`ACCOUNTS_AT_ONCE`] accounts after this
-/// time, the next accounts follow anyway.
+/// Maximum time to wait for the roster pushes of one batch of [`ACCOUNTS_AT_ONCE`] accounts. After
+/// this time, the next batch starts anyway.
 const QUEUES_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// After this many presence stanzas, a node pauses for [`PRESENCE_BATCH_PAUSE`]. Unmeasured
-/// default: if a group with thousands of members is new, each node sends about 100,000 stanzas a
-/// second at most.
+/// After this many presence stanzas, a node pauses for [`PRESENCE_BATCH_PAUSE`]. This is an
+/// unmeasured default. It limits each node to about 100,000 stanzas per second when a group with
+/// thousands of members is created.
 const PRESENCE_BATCH_MAX: usize = 10_000;
 /// Pause after each `PRESENCE_BATCH_MAX` presence stanzas.
 const PRESENCE_BATCH_PAUSE: Duration = Duration::from_millis(100);
@@ -83,9 +86,9 @@ pub async fn announce_changes(router: Arc<dyn RouterHandle>) {
     }
 }
 
-/// Sends roster pushes for a change of shared groups to the clients of this node. They are sent in
-/// the account queues, so that a client that is just requesting its roster gets the roster before
-/// the push.
+/// Sends roster pushes for a change of shared groups to the clients of this node. The pushes go
+/// through the account queues, so that a client with a pending roster request gets the roster
+/// before the push.
 async fn push_contacts(router: &Arc<dyn RouterHandle>, update: &Arc<GroupUpdate>) {
     let sessions = router.modules().sessions.all_local();
     let interested = sessions.iter().filter(|session| session.row().flags & INTERESTED != 0);
@@ -129,8 +132,9 @@ fn push_account_contacts(router: &dyn RouterHandle, account: &BareJid, update: &
     }
 }
 
-/// Pushes to a session those of the `changed` contacts whose roster items look different after a
-/// change of shared groups. `own` are the contacts that the account has added itself.
+/// Sends a session a roster push for each contact in `changed`, unless the change of shared groups
+/// leaves the contact's roster item the same. `own` lists the contacts that the account has added
+/// itself.
 fn push_changed_contacts(
     router: &dyn RouterHandle,
     session: &BoundSession,

@@ -18,12 +18,12 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::PREAUTH;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum size of a subscription request that is stored until the user answers it. Of a larger
-/// request, only the addresses are stored. Unmeasured default: enough for a greeting and a few
-/// elements.
+/// Maximum size of a subscription request that is stored until the user answers it. If a request is
+/// larger, it is stored without its content. This is an unmeasured default, chosen to be enough for
+/// a greeting and a few elements.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// The type of a subscription request. `None` if a stanza of this kind is no subscription request.
+/// Returns the type of a subscription request, or `None` if `kind` is not a subscription request.
 pub fn subscription_request(kind: Kind) -> Option<SubscriptionStanza> {
     match kind {
         Kind::Presence(PresenceType::Subscribe) => Some(SubscriptionStanza::Subscribe),
@@ -208,8 +208,10 @@ async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
     }
 }
 
-/// Handles a request about a subscription that a shared group provides: the user cannot end it, and
-/// need not request or approve it. Returns `None` if no shared group provides the subscription.
+/// Handles a request that concerns a subscription provided by a shared group (contacts that an
+/// administrator has put in the roster). An attempt to end such a subscription gets an error. An
+/// attempt to request or approve it is ignored, because the subscription already exists. Returns
+/// `None` if no shared group provides the subscription.
 fn handle_shared_contact_request(
     modules: &Modules,
     account: &BareJid,
@@ -235,8 +237,9 @@ fn handle_shared_contact_request(
     })
 }
 
-/// Returns a contact's states before and after a change, with the data of the account's shared
-/// groups: such a group may provide a subscription that the account's own roster does not have.
+/// Adds the data from shared groups to both versions of a contact, `before` and `after` a change. A
+/// shared group, which an administrator defines, may provide a subscription that the account has
+/// not stored itself.
 fn merged(
     modules: &Modules,
     account: &BareJid,
@@ -246,8 +249,8 @@ fn merged(
     (modules.contacts.merge_shared(account, before), modules.contacts.merge_shared(account, after))
 }
 
-/// The sender, the recipient and the request. `None` if the stanza is no subscription request, or
-/// if sender and recipient are the same account.
+/// Returns the sender, the recipient and the type of a subscription request. Returns `None` if the
+/// stanza is not a subscription request, or if sender and recipient are the same account.
 fn parties(stanza: &Stanza) -> Option<(BareJid, BareJid, SubscriptionStanza)> {
     let (from, to) = (stanza.from.as_ref()?.bare(), stanza.to.as_ref()?.bare());
     // an account needs no subscription to see its own presence
@@ -311,8 +314,9 @@ fn push_if_changed(
     }
 }
 
-/// Notifies all contacts of an account that is being removed (XEP-0077 §3.2), except for those that
-/// only a shared group provides: their clients are notified when the group changes.
+/// Returns effects that end all subscriptions of an account that is being removed (XEP-0077 §3.2).
+/// Contacts that come only from a shared group (one that an administrator defines) are skipped,
+/// because their clients are notified when the group changes.
 ///
 /// # Errors
 /// If the store fails.
