@@ -1,8 +1,8 @@
 //! Jabiru: a masterless XMPP cluster server. `docs/architecture.md` shows how it is built.
 //!
-//! The modules are listed from the lowest layer to the highest. `tests/layers` checks which of them
-//! may import from which. Of the library, only `xml`, `xmpp` and `units` are meant for other
-//! programs.
+//! The modules are listed from the lowest layer to the highest. `tests/layers` checks that each
+//! module imports only from the modules that it is allowed to use. Only `xml`, `xmpp` and `units`
+//! are meant for use by other programs.
 
 pub mod units;
 pub mod util;

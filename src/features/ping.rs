@@ -1,4 +1,5 @@
-//! Ping (XEP-0199): an empty answer, by which clients and servers test a connection.
+//! Ping (XEP-0199), with which clients and servers test a connection. The answer is an empty
+//! result.
 
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply};
 use crate::xmpp::error::StanzaCondition;

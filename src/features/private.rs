@@ -1,5 +1,5 @@
-//! Private XML storage (XEP-0049): stores elements of clients unchanged. Bookmarks of rooms are
-//! stored as PEP items instead: see `bookmarks`.
+//! Private XML storage (XEP-0049): stores XML elements for clients, unchanged. Chat room bookmarks
+//! are an exception: they are stored as PEP items instead: see `bookmarks`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,8 @@ use crate::xmpp::namespaces::{CLIENT, OLD_BOOKMARKS, PRIVATE};
 use crate::xmpp::stanza::{ChildName, Stanza};
 
 limit!(
-    /// Maximum total size of an account's private XML. Unmeasured default: enough for the bookmarks
-    /// and settings of several clients.
+    /// Maximum total size of an account's private XML. This is an unmeasured default, chosen to be
+    /// enough for the bookmarks and settings of several clients.
     PrivateBytesMax(Size),
     "xep.private_bytes_max",
     Size::kibibytes(256),
@@ -31,15 +31,15 @@ limit!(
 );
 
 limit!(
-    /// Maximum number of elements in an account's private XML. Unmeasured default.
+    /// Maximum number of elements in an account's private XML. This is an unmeasured default.
     PrivateElementsMax(usize),
     "xep.private_elements_max",
     100,
     1..=10_000
 );
 
-/// Maximum size in bytes of an element's name with its namespace. Unmeasured default: above what
-/// clients use, and far below the limit for keys of the storage.
+/// Maximum size in bytes of an element's name with its namespace. This is an unmeasured default,
+/// chosen to be higher than clients need and far below the limit for keys of the storage.
 const NAME_BYTES_MAX: usize = 1_023;
 
 /// Stores and returns private XML.
@@ -151,8 +151,8 @@ fn get(cx: &IqContext<'_>, account: &BareJid, elements: &[Raw]) -> IqResult {
     Ok(Bytes::from([open.as_bytes(), &stored, b"</query>"].concat()).into())
 }
 
-/// Change that stores an element imported from another server; `None`: the element has no namespace
-/// of its own, or its name is too long.
+/// Returns the database change that stores an element imported from another server. Returns `None`
+/// if the element has no namespace of its own, or if its name is too long.
 pub fn import_change(account: &BareJid, element: &Element) -> Option<DurableChange> {
     let name = [element.ns.as_bytes(), &[0], element.name.as_bytes()].concat();
     let is_own = ![CLIENT, PRIVATE, ""].contains(&element.ns.as_str());
@@ -165,8 +165,8 @@ fn is_bookmarks(element: &Raw) -> bool {
     element.is("storage", OLD_BOOKMARKS, CLIENT)
 }
 
-/// Key of an element: its namespace and name. An error: the element does not declare a namespace of
-/// its own, or its name is too long.
+/// Returns the storage key of an element, which consists of its namespace and name. Fails if the
+/// element does not declare a namespace of its own, or if its name is too long.
 fn element_key(element: &Raw) -> Result<Vec<u8>, StanzaError> {
     let ns = element.ns(CLIENT);
     let is_own = matches!(element.head.ns, Ns::Declared(_)) && ns != PRIVATE;

@@ -1,5 +1,6 @@
-//! Session establishment (RFC 3921 §3): has no effect, but older clients require an answer after
-//! resource binding. Requests without `to` are answered by the client connection.
+//! Session establishment (RFC 3921 §3). The request has no effect, but older clients send it after
+//! resource binding and require an answer. Requests without `to` do not reach this module: the
+//! client's connection answers them.
 
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply};
 use crate::xmpp::error::StanzaCondition;

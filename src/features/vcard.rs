@@ -17,8 +17,8 @@ use crate::xmpp::namespaces::VCARD;
 use crate::xmpp::stanza::{ChildName, Stanza};
 
 limit!(
-    /// Maximum size of a vCard, which must fit into one stanza. Unmeasured default: enough for a
-    /// photo.
+    /// Maximum size of a vCard, which must fit into one stanza. This is an unmeasured default,
+    /// chosen to be enough for a photo.
     VcardBytesMax(Size),
     "xep.vcard_bytes_max",
     Size::kibibytes(128),
@@ -86,8 +86,8 @@ impl Vcard {
 }
 
 /// Returns the account's vCard. If there is none, the account itself (XEP-0054 §3.1) and its
-/// contacts get an empty one, as from ejabberd and Prosody. Other users get an error, so that they
-/// cannot find out whether the account exists (RFC 6121 §8.5.1).
+/// contacts get an empty vCard, as they would from ejabberd and Prosody. Other users get an error,
+/// so that they cannot find out whether the account exists (RFC 6121 §8.5.1).
 fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     let (Some(from), Some(to)) = (&request.from, &request.to) else {
         return Err(StanzaCondition::BadRequest.into());

@@ -15,8 +15,8 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{DATA, VCARD4, VCARD4_NODE};
 use crate::xmpp::stanza::{ChildName, Stanza};
 
-/// Id of the item that an IQ writes: XEP-0060 ("Singleton Nodes") recommends it for nodes with a
-/// single item.
+/// Id of the PEP item in which a vCard is stored when it is set by IQ. XEP-0060 ("Singleton Nodes")
+/// recommends this id for nodes with a single item.
 const ITEM_ID: &str = "current";
 
 /// Answers vCard4 requests.

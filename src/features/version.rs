@@ -1,4 +1,4 @@
-//! Software version (XEP-0092), without the operating system for privacy.
+//! Software version (XEP-0092). For privacy, the answer does not name the operating system.
 
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::xmpp::error::StanzaCondition;

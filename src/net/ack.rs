@@ -9,7 +9,8 @@ use crate::xmpp::namespaces::STREAM_MANAGEMENT;
 /// Whether another server acknowledges our stanzas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckSupport {
-    /// The server offers stream management. It acknowledges our stanzas after we have enabled this.
+    /// The server offers stream management. It will acknowledge our stanzas once we have enabled
+    /// stream management.
     Offered,
     /// The server does not support stream management.
     None,
@@ -18,7 +19,8 @@ pub enum AckSupport {
     Resumed(u32),
 }
 
-/// A stream to another server whose connection was lost and that may be resumed (XEP-0198 §5).
+/// The data needed to resume a stream to another server after its connection was lost
+/// (XEP-0198 §5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S2sResumeParams {
     /// The id that the peer gave to the stream.
@@ -34,8 +36,9 @@ pub fn enable() -> Bytes {
     format!("<enable xmlns='{STREAM_MANAGEMENT}' resume='true'/>").into()
 }
 
-/// `<enabled/>`: stream management is enabled. `resumption`: the id of the stream, and for how many
-/// seconds after the loss of its connection it can be resumed; `None`: it cannot be resumed.
+/// Builds `<enabled/>`, which confirms that stream management is enabled. If the stream is
+/// resumable, `resumption` holds its id and the number of seconds for which it can be resumed after
+/// the connection is lost.
 pub fn enabled(resumption: Option<(&str, u64)>) -> Bytes {
     match resumption {
         Some((id, seconds)) => format!(
@@ -46,7 +49,8 @@ pub fn enabled(resumption: Option<(&str, u64)>) -> Bytes {
     .into()
 }
 
-/// `<resume/>`: asks to resume a stream of which we have received `h` stanzas.
+/// `<resume/>`: asks to resume the stream `id`. `h` is the number of stanzas that we have received
+/// on it.
 pub fn resume(id: &str, h: u32) -> Bytes {
     resume_element("resume", id, h)
 }
@@ -63,8 +67,8 @@ fn resume_element(name: &str, id: &str, h: u32) -> Bytes {
     out.into()
 }
 
-/// `<failed/>`: stream management was not enabled, or the stream was not resumed. `condition`: the
-/// reason, a stanza error condition.
+/// `<failed/>`: stream management was not enabled, or the stream was not resumed. `condition` is
+/// the stanza error condition that gives the reason.
 pub fn failed(condition: &str) -> Bytes {
     let errors = crate::xmpp::namespaces::STANZA_ERRORS;
     format!("<failed xmlns='{STREAM_MANAGEMENT}'><{condition} xmlns='{errors}'/></failed>").into()

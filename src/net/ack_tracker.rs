@@ -1,7 +1,9 @@
-//! Tracks which stanzas a peer with stream management (XEP-0198) has acknowledged. Keeps written
-//! items until the peer acknowledges them. A peer that does not answer a request for an
-//! acknowledgement in time counts as lost. This module handles items as bytes; their XML is in
-//! `net::ack`.
+//! Tracks which stanzas a peer with stream management (XEP-0198) has acknowledged.
+//!
+//! An item is a serialized element from the outbox, the queue of data to be written to a
+//! connection. Written stanzas are kept until the peer acknowledges them. If the peer does not
+//! answer a request for an acknowledgement (`<r/>`) in time, it counts as lost. This module treats
+//! items as bytes. The XML of stream management is in `net::ack`.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
@@ -31,8 +33,8 @@ pub trait OutboxToken: Default {
     /// Called when the item is written and waits for an acknowledgement.
     fn note_written(&self) {}
 
-    /// Called when the peer has acknowledged the item. If the peer sends no acknowledgement for it,
-    /// called when the item is written.
+    /// Called when the item counts as delivered. That is when the peer acknowledges it or, if no
+    /// acknowledgement is expected for the item, when it has been written.
     fn delivered(self) {}
 }
 
@@ -54,24 +56,27 @@ pub struct AckSettings {
     pub timeout: Duration,
 }
 
-/// If a peer has not answered a request for an acknowledgement after this time, the unacknowledged
-/// items are overdue: `StreamConnection::take_overdue` returns them, so that copies can be stored.
-/// It returns items again after the same time at the earliest. Phones that are awake answer sooner
-/// (not measured).
+/// Time after which an unanswered request for an acknowledgement is overdue.
+/// `StreamConnection::take_overdue` then returns the unacknowledged items, so that the caller can
+/// store copies of them. This is also the minimum interval between two such reports. A phone that
+/// is awake answers faster than this (not measured).
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
-/// Factor by which [`AckSettings::bytes_max`] is raised while the server does not read from the
-/// connection. The peer's acknowledgements may then wait unread, behind up to 10 MB in socket
-/// buffers. With the normal limit, two clients that send much data to each other could block
-/// forever: the server would wait for acknowledgements from both, but read neither connection.
+/// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from
+/// the connection.
+///
+/// This prevents a deadlock. During a pause, the peer's acknowledgements can be stuck behind up to
+/// 10 MB of unread data in socket buffers. With the normal limit, two clients that send a lot of
+/// data to each other could block forever: the server would wait for acknowledgements from both,
+/// but read from neither.
 const UNREAD_FACTOR: usize = 16;
 
 /// How late a peer's answer to a request for an acknowledgement is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckTimeout {
-    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. Reported once, and again only if
-    /// more stanzas were written in the meantime, or if the peer has sent an acknowledgement that
-    /// covers no further stanza.
+    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. This is reported again only if more
+    /// stanzas have been written since the last report, or if the peer has answered without
+    /// acknowledging anything new.
     Overdue,
     /// The answer has taken longer than [`AckSettings::timeout`]: the peer counts as lost.
     Lost,
@@ -81,9 +86,9 @@ pub(super) enum AckTimeout {
 #[derive(Debug)]
 pub(super) struct AckTracker<T> {
     settings: AckSettings,
-    /// Makes an empty token for an `<r/>` element, because every item has a token. The fields
-    /// `empty_token`, `note_written` and `delivered` point to the functions of [`OutboxToken`] for
-    /// `T`, so that only `new` needs the trait bound.
+    /// Creates the empty token for an `<r/>` item, since every item needs a token. This field and
+    /// the next two are pointers to the [`OutboxToken`] functions of `T`, so that only `new` needs
+    /// the trait bound.
     empty_token: fn() -> T,
     note_written: fn(&T),
     delivered: fn(T),
@@ -124,8 +129,8 @@ impl PendingAckRequest {
         }
     }
 
-    /// When the outstanding items have to be reported as overdue; `None`: there is nothing new to
-    /// report.
+    /// The time at which the unacknowledged items must next be reported as overdue. Returns `None`
+    /// if there is nothing new to report.
     fn overdue_at(&self) -> Option<Instant> {
         match self.reported_at {
             None => Some(self.waiting_since + ACK_OVERDUE_AFTER),
@@ -136,8 +141,8 @@ impl PendingAckRequest {
 }
 
 impl<T> AckTracker<T> {
-    /// Creates the state for a new stream, or for a resumed stream. `acknowledged`: how many
-    /// stanzas of the resumed stream the peer had acknowledged; `None`: the stream is new.
+    /// Creates the tracker for a stream. For a resumed stream, `acknowledged` is the number of
+    /// stanzas that the peer has already acknowledged. For a new stream, it is `None`.
     pub(super) fn new(settings: AckSettings, acknowledged: Option<u32>) -> Self
     where
         T: OutboxToken,
@@ -159,8 +164,8 @@ impl<T> AckTracker<T> {
         }
     }
 
-    /// Whether more stanzas may be written, although the peer has not acknowledged all earlier
-    /// ones.
+    /// Whether more stanzas may be written, that is, whether the total size of the unacknowledged
+    /// stanzas is below its limit.
     pub(super) fn may_write(&self) -> bool {
         let bytes_max = self.settings.bytes_max;
         self.window.bytes()
@@ -171,9 +176,9 @@ impl<T> AckTracker<T> {
             }
     }
 
-    /// Records that an item was written. If the peer counts the item, keeps it until the peer
-    /// acknowledges it, and returns `None`. Otherwise returns its token, for the caller to report
-    /// as delivered.
+    /// Records that an item was written. If the peer will acknowledge the item, the tracker keeps
+    /// it until then and returns `None`. Otherwise the item's token is returned, and the caller
+    /// must report it as delivered.
     pub(super) fn record_written(&mut self, item: OutboxItem<T>) -> Option<T> {
         match (self.settings.role)(&item.bytes) {
             AckRole::Counted if self.is_counting => {
@@ -192,7 +197,8 @@ impl<T> AckTracker<T> {
     }
 
     /// Appends a request for an acknowledgement to `next`, the items that are written next. Does
-    /// nothing if there are no unacknowledged stanzas, or if the last request is not answered yet.
+    /// nothing if the previous request is still unanswered, or if there is nothing to acknowledge,
+    /// either already written or in `next`.
     pub(super) fn request_ack(&mut self, next: &mut VecDeque<OutboxItem<T>>) {
         if self.pending_request.as_ref().is_some_and(|request| !request.is_answered) {
             return;
@@ -217,7 +223,7 @@ impl<T> AckTracker<T> {
 
     /// Handles an acknowledgement of the first `h` stanzas of the stream, and reports their tokens
     /// as delivered. Returns `false` if the peer has acknowledged nothing new although stanzas are
-    /// outstanding; then the time limit is not restarted.
+    /// outstanding. In that case, the time limit for its answer keeps running.
     pub(super) fn acknowledge(&mut self, h: u32) -> Result<bool, AckTooHigh> {
         let delivered = self.window.acknowledge(h)?;
         if delivered.is_empty() && !self.window.is_empty() {

@@ -1,6 +1,6 @@
 //! Stanzas that were sent and not acknowledged yet (XEP-0198 §4), and the number of acknowledged
-//! ones. As the peer does, this module counts stanzas from the moment when stream management was
-//! enabled, modulo 2^32. No I/O, and independent of the type of the items.
+//! ones. Like the peer, this module counts stanzas modulo 2^32, starting when stream management was
+//! enabled. It does no I/O and is generic over the type of the stanzas.
 
 use std::collections::VecDeque;
 
@@ -26,8 +26,8 @@ impl<I> Default for AckWindow<I> {
 }
 
 impl<I> AckWindow<I> {
-    /// An empty window for a resumed stream of which the peer had acknowledged `acknowledged`
-    /// stanzas.
+    /// Creates an empty window for a resumed stream. `acknowledged` is the number of stanzas that
+    /// the peer has already acknowledged.
     pub fn resumed(acknowledged: u32) -> Self {
         Self { acknowledged, ..Self::default() }
     }
@@ -67,8 +67,8 @@ impl<I> AckWindow<I> {
         self.items.push_back((item, bytes));
     }
 
-    /// Handles an acknowledgement of the first `h` stanzas of the stream. Returns those that were
-    /// not acknowledged before.
+    /// Handles an acknowledgement of the first `h` stanzas of the stream. Removes the newly
+    /// acknowledged stanzas from the window and returns them.
     ///
     /// # Errors
     /// [`AckTooHigh`].

@@ -19,11 +19,12 @@ pub const HTTP_PATH: &str = "/.well-known/acme-challenge/";
 /// The ALPN protocol id of the TLS handshake by which the authority checks a name (RFC 8737).
 pub const ALPN: &[u8] = b"acme-tls/1";
 
-/// How long the answer to a challenge is kept. Unmeasured default: longer than an order takes.
+/// How long the answer to a challenge is kept. This is an unmeasured default, chosen to be longer
+/// than a certificate order takes.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of answers that are kept; above it, a new one replaces the oldest. Enough for ten
-/// orders at a time, because a certificate has 100 names at most.
+/// Maximum number of challenge answers that are kept. At the limit, a new answer replaces the
+/// oldest. This is enough for ten concurrent orders, because a certificate has at most 100 names.
 const ANSWERS_MAX: usize = 1_000;
 
 /// A challenge with its answer.
@@ -57,14 +58,14 @@ impl AcmeChallenges {
         known.drain(..surplus);
     }
 
-    /// The answer to an HTTP request for this URL path. `None`: the path belongs to no challenge.
+    /// The answer to an HTTP request for this URL path. `None` if the path belongs to no challenge.
     pub fn answer(&self, path: &str) -> Option<String> {
         let token = path.strip_prefix(HTTP_PATH)?;
         self.find(|challenge| challenge.token == token).map(|challenge| challenge.answer)
     }
 
-    /// The certificate that answers the latest challenge for this name (RFC 8737 §3). `None`: there
-    /// is no challenge for the name.
+    /// The certificate that answers the latest challenge for this name (RFC 8737 §3). `None` if
+    /// there is no challenge for the name.
     pub(super) fn certificate(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let challenge = self.find(|challenge| challenge.name.eq_ignore_ascii_case(name))?;
         let key = KeyPair::generate().ok()?;

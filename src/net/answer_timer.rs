@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// If two answers arrive within this time, the timer stays set and is used for the next answer too.
-/// This is faster, because setting or removing a timer takes a lock that all connections share. If
-/// answers are rarer, the timer is removed, so that it does not wake an idle process. Unmeasured
-/// default.
+/// If two answers arrive within this interval, the timer is left running and is reused for the next
+/// answer. That is faster, because setting or removing a timer takes a lock that all connections
+/// share. If answers are less frequent, the timer is removed after each answer, so that it does not
+/// wake an idle process. This is an unmeasured default.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tells when the answer of a peer is overdue.
 #[derive(Debug, Default)]
 pub struct AnswerTimer {
-    /// The timer, if it is set. If it was set for an earlier answer, it fires too early, and `poll`
-    /// sets it again.
+    /// The timer, if it is set. A timer that is left over from an earlier answer fires too early,
+    /// and `poll` then restarts it with the current deadline.
     sleep: Option<Pin<Box<Sleep>>>,
     /// When the last answer arrived.
     answered_at: Option<Instant>,
@@ -39,8 +39,8 @@ impl AnswerTimer {
         }
     }
 
-    /// To be called when the answer has arrived. Removes the timer, unless answers arrive so often
-    /// that the next one needs it soon.
+    /// To be called when the answer has arrived. Removes the timer, unless answers are so frequent
+    /// that it is cheaper to reuse it.
     pub fn note_answer(&mut self) {
         let now = Instant::now();
         let last = self.answered_at.replace(now);

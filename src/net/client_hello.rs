@@ -1,6 +1,6 @@
 //! Detects whether a TLS client offers the extended master secret (RFC 7627). Without this
-//! extension, TLS 1.2 has no safe channel binding (RFC 9266 §4), and rustls does not report whether
-//! the extension is used.
+//! extension, TLS 1.2 has no safe channel binding (RFC 9266 §4). This module inspects the
+//! ClientHello itself, because rustls does not report whether the extension is used.
 
 use std::io;
 
@@ -14,7 +14,7 @@ const HELLO_BYTES_MAX: usize = 2_048;
 const EXTENDED_MASTER_SECRET: u16 = 23;
 
 /// Waits for the ClientHello and returns whether it offers the extended master secret, without
-/// consuming any bytes. Also `false` if the ClientHello did not arrive in one piece.
+/// consuming any bytes. Also returns `false` if the ClientHello did not arrive in one piece.
 ///
 /// # Errors
 /// The connection is lost.
@@ -24,8 +24,8 @@ pub async fn offers_extended_secret(tcp: &TcpStream) -> io::Result<bool> {
     Ok(has_extension(hello.get(..length).unwrap_or_default()).unwrap_or(false))
 }
 
-/// Whether a ClientHello offers the extended master secret. `None`: the bytes are no complete
-/// ClientHello.
+/// Whether a ClientHello offers the extended master secret. Returns `None` if the bytes are not a
+/// complete ClientHello.
 fn has_extension(hello: &[u8]) -> Option<bool> {
     // a handshake record that contains a ClientHello
     if hello.first() != Some(&22) || hello.get(5) != Some(&1) {
@@ -45,8 +45,8 @@ fn has_extension(hello: &[u8]) -> Option<bool> {
     Some(false)
 }
 
-/// Splits off the first field of `bytes`, which begins with its length, a number of `length_bytes`
-/// bytes. Returns the content of the field, and the bytes after it; `None`: the field is
+/// Splits a length-prefixed field off the front of `bytes`. The prefix is `length_bytes` bytes
+/// long. Returns the content of the field and the bytes after it, or `None` if the field is
 /// incomplete.
 fn field(bytes: &[u8], length_bytes: usize) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_at_checked(length_bytes)?;

@@ -1,4 +1,8 @@
-//! One connection, plain or TLS, read, written and flushed by a single task.
+//! One connection, plain or TLS, that a single task reads, writes and flushes.
+//!
+//! The data to write comes from an outbox, a queue of items. An item is a serialized element with a
+//! token, through which its delivery is reported. The "last bytes" of a stream are its closing tag,
+//! possibly preceded by a stream error.
 //!
 //! This module knows neither XML nor the kind of peer. Because one task reads and writes, an idle
 //! connection needs no second task, no read buffer and no lock between its halves.
@@ -26,9 +30,10 @@ use crate::net::socket::Socket;
 const READ_BYTES: usize = 8 * 1024;
 
 /// How long the server waits for the peer to close the connection after the last bytes of the
-/// stream were written. Unmeasured default.
+/// stream were written. This is an unmeasured default.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of bytes that are read and ignored within [`CLOSE_TIME_MAX`]. Unmeasured default.
+/// Maximum number of bytes that the server reads and discards while it waits for the peer to close
+/// the connection (see [`CLOSE_TIME_MAX`]). This is an unmeasured default.
 const CLOSE_READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum number of items in one vectored write.
@@ -42,8 +47,7 @@ pub enum ConnectionEvent {
     Read,
     /// The peer has closed its sending direction: no more data will arrive.
     PeerClosed,
-    /// The last bytes of the stream (its closing tag, perhaps after a stream error), and everything
-    /// before them, are written.
+    /// All output has been written, up to and including the closing tag of the stream.
     OutputFinished,
 }
 
@@ -51,13 +55,14 @@ pub enum ConnectionEvent {
 #[derive(Debug)]
 pub struct StreamConnection<T> {
     socket: Socket,
-    /// Bytes read and not yet parsed. Empty and without memory while the peer is silent.
+    /// Bytes read and not yet parsed. The buffer is empty and has no memory allocated while the
+    /// peer is silent.
     pub buffer: BytesMut,
     /// Items taken from the outbox and not yet written completely. The list frees its memory when
     /// it is empty, so an idle connection keeps none.
     unwritten_items: VecDeque<OutboxItem<T>>,
-    /// How many bytes of the first item in `unwritten_items` are written already. The whole item is
-    /// kept, because the peer has not received it if the connection ends now.
+    /// How many bytes of the first item in `unwritten_items` are written already. The item is kept
+    /// whole, because it counts as undelivered if the connection ends before the rest is written.
     first_item_written_bytes: usize,
     /// Delivery tokens of items that are written to the socket. They are reported as delivered
     /// after the next flush.
@@ -65,13 +70,14 @@ pub struct StreamConnection<T> {
     /// Whether bytes were written since the last flush. Until the next flush, they may be in a
     /// buffer of the TLS library instead of the kernel.
     needs_flush: bool,
-    /// The written items that the peer has not acknowledged; `None`: the peer does not use stream
+    /// The written items that the peer has not acknowledged. `None` if the peer does not use stream
     /// management.
     pub(super) ack_tracker: Option<Box<AckTracker<T>>>,
     final_bytes: FinalBytes,
     /// If the peer accepts no data for this long, the connection ends.
     write_timeout: Duration,
-    /// Measures `write_timeout`; `None`: the peer accepts data, or there is none to write.
+    /// Timer for `write_timeout`. It is set only while a write is blocked because the peer accepts
+    /// no data.
     write_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -101,8 +107,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         }
     }
 
-    /// Whether the connection is protected by TLS, perhaps by that of a proxy in front of this
-    /// server: see [`Socket::is_secured`].
+    /// Whether the connection is protected by TLS, either directly or by a proxy in front of this
+    /// server. See [`Socket::is_secured`].
     pub fn is_secured(&self) -> bool {
         self.socket.is_secured()
     }
@@ -114,7 +120,7 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     }
 
     /// Changes the maximum size of the messages that a WebSocket client may send. Has no effect if
-    /// the connection is no WebSocket.
+    /// the connection is not a WebSocket.
     pub fn set_message_bytes_max(&mut self, bytes_max: usize) {
         if let Socket::WebSocket(websocket) = &mut self.socket {
             websocket.set_message_bytes_max(bytes_max);
@@ -158,9 +164,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         .await
     }
 
-    /// Writes all items of the outbox, then the last bytes of the stream, and reads nothing. The
-    /// last bytes come from [`Outbox::finish`]: if it was not called yet, this function waits for
-    /// that. Safe to cancel.
+    /// Writes all items of the outbox and then the last bytes of the stream, without reading. Does
+    /// not return until [`Outbox::finish`] has supplied those last bytes. Safe to cancel.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].
@@ -168,10 +173,12 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         poll_fn(|cx| self.poll_write_to_end(cx, outbox)).await
     }
 
-    /// Closes TLS and TCP, and reads for a short time until the peer has closed them too. Otherwise
-    /// the kernel might reset the connection because of unread bytes, and the peer might lose the
-    /// last bytes of the stream. Returns the items that were taken from the outbox and not written
-    /// completely.
+    /// Closes the connection gracefully, and returns the items that were taken from the outbox but
+    /// not written completely.
+    ///
+    /// After closing TLS and TCP, it keeps reading for a short time until the peer has closed its
+    /// side. Otherwise unread bytes might make the kernel reset the connection, and the peer might
+    /// lose the end of the stream.
     pub async fn shutdown(mut self) -> Vec<OutboxItem<T>> {
         let closed = poll_fn(|cx| self.poll_close(cx));
         // a timeout or an error means that the peer has gone already
@@ -179,14 +186,15 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         self.take_unwritten()
     }
 
-    /// Ends the connection at once, without closing TLS: for a connection that is lost already.
-    /// Returns the items that were taken from the outbox and not written completely.
+    /// Ends the connection at once, without closing TLS. Use this for a connection that is already
+    /// lost. Returns the items that were taken from the outbox and not written completely.
     pub fn abandon(mut self) -> Vec<OutboxItem<T>> {
         self.take_unwritten()
     }
 
-    /// Expects acknowledgements from the peer from now on. `acknowledged`: how many stanzas of a
-    /// resumed stream the peer had acknowledged; `None`: the stream is new.
+    /// Starts tracking the peer's acknowledgements (XEP-0198). For a resumed stream, `acknowledged`
+    /// is the number of stanzas that the peer has already acknowledged. For a new stream, it is
+    /// `None`.
     pub fn enable_acks(&mut self, settings: AckSettings, acknowledged: Option<u32>) {
         self.ack_tracker = Some(Box::new(AckTracker::new(settings, acknowledged)));
     }
@@ -205,9 +213,9 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Ok(())
     }
 
-    /// If an acknowledgement has become overdue since the last call, returns all items that the
-    /// peer has not acknowledged, so that the caller can store copies of them; otherwise `None`. To
-    /// be called after each [`ConnectionEvent::Read`].
+    /// Returns all unacknowledged items if an acknowledgement has become overdue since the last
+    /// call, and `None` otherwise. The items stay with the connection, and the caller can store
+    /// copies of them. To be called after each [`ConnectionEvent::Read`].
     pub fn take_overdue(&mut self) -> Option<impl Iterator<Item = &mut OutboxItem<T>>> {
         let ack_tracker =
             self.ack_tracker.as_mut().filter(|ack_tracker| ack_tracker.has_overdue)?;
@@ -215,14 +223,14 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Some(ack_tracker.items_mut().chain(&mut self.unwritten_items))
     }
 
-    /// Whether no element is partly written. Only then can the server send another one, such as a
-    /// stream error, on this connection.
+    /// Whether the output is at a boundary between elements, with no element half written. Only
+    /// then can the server send another element, such as a stream error, on this connection.
     pub fn is_between_items(&self) -> bool {
         self.first_item_written_bytes == 0
     }
 
     /// Number of stanzas that were sent to the peer since stream management was enabled, modulo
-    /// 2^32 as the peer counts them; 0 without stream management.
+    /// 2^32 as the peer counts them. Returns 0 if stream management is not enabled.
     pub fn sent_count(&self) -> u32 {
         self.ack_tracker.as_ref().map_or(0, |ack_tracker| ack_tracker.sent_count())
     }
@@ -235,8 +243,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
             .map_or(Duration::ZERO, |ack_tracker| ack_tracker.time_without_ack())
     }
 
-    /// Takes the items that were written and not acknowledged, at the end of a stream. `None`: the
-    /// stream has no stream management.
+    /// Takes the items that were written and not acknowledged, at the end of a stream. Returns
+    /// `None` if the stream has no stream management.
     pub fn take_window(&mut self) -> Option<AckWindow<OutboxItem<T>>> {
         self.ack_tracker.take().map(|ack_tracker| ack_tracker.into_window())
     }
@@ -257,7 +265,7 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         self.socket
     }
 
-    /// Whether items were taken from the outbox that are not written and flushed yet.
+    /// Whether any items taken from the outbox still have to be written or flushed.
     pub fn is_writing(&self) -> bool {
         !self.unwritten_items.is_empty() || self.needs_flush
     }
@@ -288,7 +296,7 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     }
 
     /// Writes all items of the outbox, then the last bytes of the stream (see [`Outbox::finish`]).
-    /// Ready when these are flushed.
+    /// Ready when the last bytes have been flushed.
     pub(super) fn poll_write_to_end(
         &mut self,
         cx: &mut Context<'_>,
@@ -431,9 +439,9 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         }
     }
 
-    /// Appends received bytes to `buffer` and returns their number; 0: the peer has closed its
-    /// sending direction. Reads into a buffer on the stack first, so that a silent peer occupies no
-    /// memory for a buffer.
+    /// Appends received bytes to `buffer` and returns their number. A result of 0 means that the
+    /// peer has closed its sending direction. Reads into a buffer on the stack first, so that a
+    /// silent peer occupies no memory for a buffer.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut chunk = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut read = ReadBuf::uninit(&mut chunk);

@@ -8,10 +8,10 @@ use serde::{Deserialize, Deserializer, de};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ListenAddress(SocketAddr);
 
-/// A text that is no listen address.
+/// Why a string is not a valid listen address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ListenAddressError {
-    /// The port is missing, or is no number up to 65535.
+    /// The port is missing, or is not a number from 0 to 65535.
     #[error("{0:?} has no port: expected an address with a port, as \"[::]:5222\"")]
     Port(String),
     /// An IPv6 address without brackets: its last part could be meant as the port.
@@ -64,7 +64,7 @@ pub fn all<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SocketAddr>
     Ok(all.into_iter().map(|address| address.0).collect())
 }
 
-/// Whether the two addresses conflict, so that only one socket can listen. An IPv6 wildcard
+/// Whether two listen addresses conflict, so that they cannot both be bound. An IPv6 wildcard
 /// conflicts with IPv4 addresses as well.
 pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
     let covers = |wildcard: IpAddr, ip: IpAddr| match wildcard {

@@ -25,12 +25,13 @@ use crate::util::drain::ShutdownWatch;
 /// to `net.core.somaxconn`, 4096 by default.
 const BACKLOG: i32 = 4096;
 
-/// Pause after a failed `accept`, usually because the process has no file descriptor left.
-/// Unmeasured default: long enough not to spin, short enough not to be noticed.
+/// Pause after a failed `accept`, usually because the process has no file descriptor left. This is
+/// an unmeasured default, chosen to be long enough to avoid a busy loop and short enough to go
+/// unnoticed.
 const OUT_OF_DESCRIPTORS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Interval between the attempts to reopen a closed socket whose port another process uses in the
-/// meantime. Unmeasured default.
+/// Interval between attempts to reopen a listening socket, if another process took its port while
+/// it was closed. This is an unmeasured default.
 const LISTEN_AGAIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// After this time without data, the kernel probes whether the peer still exists (TCP keepalive).
@@ -43,7 +44,7 @@ const KEEPALIVE_RETRIES: u32 = 4;
 /// Why the node cannot listen on an address.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Another process uses the address, perhaps an earlier one of this server.
+    /// Another process uses the address, perhaps an earlier instance of this server.
     #[error(
         "cannot listen on {address}: it is in use; stop what holds it (ss -ltnp shows it) or choose another address"
     )]
@@ -119,17 +120,20 @@ impl Listener {
         self.listener.local_addr()
     }
 
-    /// Closes the socket: connections are refused until [`ClosedListener::reopen`]. `None`: the
-    /// system does not report the address of the socket, so it cannot be opened again.
+    /// Closes the socket: connections are refused until [`ClosedListener::reopen`]. Returns `None`
+    /// if the system does not report the socket's address, without which the socket cannot be
+    /// reopened.
     pub fn close(self) -> Option<ClosedListener> {
         let address = self.address().ok()?;
         Some(ClosedListener { address, connection_permits: self.connection_permits })
     }
 
-    /// Accepts connections and runs the function `serve` for each, until `drain` announces the
-    /// shutdown. `serve` then has to end its connection, and this method returns when all
-    /// connections have ended. While `closed` is true, the listening socket is closed: the kernel
-    /// refuses new clients, which then try another address at once. Open connections continue.
+    /// Accepts connections and runs `serve` for each of them, until `drain` announces the shutdown.
+    /// At shutdown, each `serve` future must end its connection, and this method returns when all
+    /// connections have ended.
+    ///
+    /// While `closed` is true, the listening socket is closed. The kernel then refuses new clients,
+    /// so that they try another address at once. Open connections are not affected.
     pub async fn serve<F, S>(
         mut self,
         mut closed: watch::Receiver<bool>,
@@ -192,8 +196,8 @@ impl Listener {
         }
     }
 
-    /// Accepts a connection that already waits in the kernel's queue. `None`: none waits, or the
-    /// limit of open connections is reached.
+    /// Accepts a connection that already waits in the kernel's queue. Returns `None` if the queue
+    /// is empty, or if the limit of open connections is reached.
     async fn accept_queued(&self) -> Option<(OwnedSemaphorePermit, TcpStream, SocketAddr)> {
         let permit = Arc::clone(&self.connection_permits).try_acquire_owned().ok()?;
         let accepted = poll_fn(|cx| match self.listener.poll_accept(cx) {
@@ -205,8 +209,8 @@ impl Listener {
         Some((permit, tcp, canonical_address(peer)))
     }
 
-    /// Waits until the limit of open connections allows another one, then accepts it. `None`: the
-    /// system has reported an error instead of a connection.
+    /// Waits until the number of open connections is below the limit, then accepts a connection.
+    /// Returns `None` if the system call fails.
     async fn accept(
         &self,
         permits: Arc<Semaphore>,
@@ -226,7 +230,7 @@ impl Listener {
     }
 }
 
-/// Waits until the channel contains `value`; forever if the sender is gone.
+/// Waits until the channel contains `value`. Never returns if the sender is dropped first.
 async fn wait_for_value(receiver: &mut watch::Receiver<bool>, value: bool) {
     let is_closed = receiver.wait_for(|current| *current == value).await.is_err();
     if is_closed {
@@ -271,7 +275,7 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Disables Nagle's algorithm, so that small stanzas are sent at once, and enables keepalive. A
-/// socket that refuses either still works.
+/// failure is only logged, because the socket works without these options.
 fn set_socket_options(tcp: &TcpStream) {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
@@ -283,7 +287,8 @@ fn set_socket_options(tcp: &TcpStream) {
     }
 }
 
-/// Converts `::ffff:192.0.2.1`, as a dual-stack socket reports an IPv4 address, to `192.0.2.1`.
+/// Converts an IPv4-mapped address such as `::ffff:192.0.2.1` to plain IPv4 (`192.0.2.1`).
+/// Dual-stack sockets report IPv4 peers in the mapped form.
 fn canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

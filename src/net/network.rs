@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Network(IpNet);
 
-/// A text that is no network.
+/// Error for a string that is neither an IP network nor an IP address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a network like \"10.0.0.0/8\", or an address")]
 pub struct InvalidNetwork;
@@ -34,9 +34,9 @@ impl Network {
         self.0.prefix_len() < prefix_min
     }
 
-    /// The network that is blocked if an operator enters this network. The bits behind the prefix
-    /// are cleared. A single IPv6 address becomes its /64 network, because that belongs to one
-    /// client (see [`client_key`]).
+    /// Normalises a network that an operator wants to block. The bits after the prefix are cleared.
+    /// A single IPv6 address is widened to its /64 network, because one client controls that whole
+    /// network (see [`client_key`]).
     #[must_use]
     pub fn to_client_network(&self) -> Self {
         let address = self.0.addr();
@@ -81,8 +81,8 @@ impl<'de> Deserialize<'de> for Network {
     }
 }
 
-/// The key by which limits count one client: its IPv4 address, or the /64 network of its IPv6
-/// address. A client with one address of such a network can use all of them.
+/// The key that identifies a client for per-address limits: its IPv4 address, or the /64 network of
+/// its IPv6 address. The network is used because an IPv6 client can use any address in its /64.
 pub fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) >> 64 << 64).into(),

@@ -1,7 +1,11 @@
 //! The outbox: a queue of items to be written to one connection, bounded in bytes.
 //!
-//! The connection takes items from it and writes them. Code that fills the outbox decides what
-//! happens to items that are refused or returned.
+//! An item is a serialized element with a delivery token, a value through which the item's delivery
+//! is reported. The connection takes items from the outbox and writes them. Code that fills the
+//! outbox decides what happens to items that are refused or returned.
+//!
+//! Items can be held back: they then wait in a second queue, so that older items can be written
+//! first.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -18,14 +22,14 @@ use tokio::sync::Notify;
 const ITEMS_PER_WRITE_MAX: usize = 64;
 
 /// Maximum number of bytes that the connection takes from the outbox at once, unless the first item
-/// alone is larger. 64 KiB fill a socket buffer (not measured). More would weaken the outbox's
-/// limit, for which taken items no longer count.
+/// alone is larger. 64 KiB fill a socket buffer (not measured). A higher value would weaken the
+/// outbox's size limit, because items stop counting towards that limit once they are taken.
 const BYTES_PER_WRITE_MAX: usize = 64 << 10;
 
-/// When the outbox of a resumable stream exceeds its limit, the connection is ended, and the client
-/// gets the items over its next connection. Until the connection has ended, the outbox accepts up
-/// to this multiple of its limit. If bursts are allowed, this is a multiple of the limit for bursts
-/// ([`BURST_FACTOR`]).
+/// Hard limit for the outbox of a resumable stream, as a multiple of its normal limit. When such an
+/// outbox exceeds the normal limit, the connection is ended, and the client gets the items after it
+/// has resumed the stream. Until the connection has ended, the outbox keeps accepting items up to
+/// the hard limit. If bursts are allowed, the hard limit is also multiplied by [`BURST_FACTOR`].
 const OVERRUN_FACTOR: usize = 2;
 
 /// An outbox from [`Outbox::with_bursts`] may contain this multiple of its limit for a short time,
@@ -33,9 +37,9 @@ const OVERRUN_FACTOR: usize = 2;
 /// when a client logs in, with half a kilobyte of presence each.
 const BURST_FACTOR: usize = 3;
 
-/// How long a burst may stay above the limit while the peer reads nothing. After that, the outbox
-/// counts as full. Unmeasured default: a phone that lost its network is back by then, or not coming
-/// back.
+/// How long an outbox may stay above its limit while the peer reads nothing. After that, the outbox
+/// counts as full. This is an unmeasured default, based on the assumption that a phone that has
+/// lost its network either reconnects within this time or stays offline.
 const BURST_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An item to write, with its delivery token. The connection reports the token as delivered when
@@ -82,8 +86,8 @@ pub enum OutboxAction {
 #[derive(Debug)]
 pub struct Outbox<T> {
     queue: Mutex<OutboxQueue<T>>,
-    /// Soft limit in bytes. The outbox may contain more for a short time, as stated at
-    /// `BURST_FACTOR` and `OVERRUN_FACTOR`.
+    /// Soft limit in bytes. The outbox may contain more for a short time: see `BURST_FACTOR` and
+    /// `OVERRUN_FACTOR`.
     bytes_max: usize,
     /// Result of [`Outbox::counted_bytes`]. It is updated under the lock, and read without it.
     counted_bytes: AtomicUsize,
@@ -100,16 +104,17 @@ struct OutboxQueue<T> {
     /// Items that wait until older ones are written: see [`Outbox::hold_back`].
     held_back: VecDeque<OutboxItem<T>>,
     hold_count: usize,
-    /// Whether [`Outbox::take_separately`] was called, at the end of the connection. Items in
-    /// `held_back` then stay there until they are taken.
+    /// Whether [`Outbox::take_separately`] has been called, which happens when the connection ends.
+    /// From then on, held-back items are never released for writing, and can only be taken out of
+    /// the outbox.
     is_detached: bool,
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
     /// The part of `bytes` that was added by [`Outbox::put_back`] and [`Outbox::push_returned`]. It
-    /// does not count for the limit.
+    /// does not count towards the limit.
     returned_bytes: usize,
-    /// When the limit was first exceeded since the connection last took items; `None`: it was not
-    /// exceeded since then.
+    /// Time at which the outbox went above its limit, or `None` if it has not. Reset whenever the
+    /// connection takes items.
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
@@ -176,13 +181,13 @@ impl<T> Outbox<T> {
         self.lock().is_overrun
     }
 
-    /// Bytes of the waiting items that count towards the soft limit [`Self::bytes_max`]: all except
-    /// those of [`Self::put_back`] and [`Self::push_returned`].
+    /// Total size of the waiting items that count towards the soft limit [`Self::bytes_max`]. Items
+    /// added by [`Self::put_back`] and [`Self::push_returned`] do not count.
     pub fn counted_bytes(&self) -> usize {
         self.counted_bytes.load(Ordering::Relaxed)
     }
 
-    /// Appends an item, or returns it.
+    /// Appends an item. If the outbox is full or closed, the item is returned in the error.
     ///
     /// # Errors
     /// [`OutboxError`], with the item. An empty outbox accepts an item of any size.
@@ -220,8 +225,8 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    /// As [`Self::push`]. But while items are held back ([`Self::hold_back`]), the new item waits
-    /// with them, unless `passes` returns true for its bytes.
+    /// Appends an item like [`Self::push`], but respects [`Self::hold_back`]. While items are being
+    /// held back, the new item is held back too, unless `passes` returns true for its bytes.
     ///
     /// # Errors
     /// [`OutboxError`], with the item.
@@ -263,8 +268,9 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    /// Makes items of [`Self::push_or_hold`] wait from now on, so that the caller can first write
-    /// older items by [`Self::push`]. Each call needs one call of [`Self::release`].
+    /// Starts holding back the items that are added with [`Self::push_or_hold`], so that the caller
+    /// can first add older items with [`Self::push`]. Each call must be matched by one call of
+    /// [`Self::release`].
     pub fn hold_back(&self) {
         self.lock().hold_count += 1;
     }
@@ -285,8 +291,8 @@ impl<T> Outbox<T> {
             && queue.over_limit_since.get_or_insert_with(Instant::now).elapsed() < BURST_TIME_MAX
     }
 
-    /// Writes the waiting items, then `last`, and closes the connection. Only the first call has an
-    /// effect.
+    /// Ends the stream gracefully: the connection will write the waiting items, then `last`, and
+    /// then close. Only the first call has an effect.
     pub fn finish(&self, last: Bytes) {
         let mut queue = self.lock();
         if matches!(queue.state, OutboxState::Open) {
@@ -298,8 +304,8 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Returns the waiting items, which are then not written. The connection only writes `last`,
-    /// and closes.
+    /// Ends the stream without writing the waiting items, and returns these items. The connection
+    /// will write only `last`, and then close.
     pub fn abort(&self, last: Bytes) -> Vec<OutboxItem<T>> {
         let mut queue = self.lock();
         if !matches!(queue.state, OutboxState::Closed) {
@@ -314,8 +320,9 @@ impl<T> Outbox<T> {
         self.take_items(&mut self.lock())
     }
 
-    /// Takes all waiting items at the end of a connection. The second list has those that were held
-    /// back. From then on, [`Self::push_or_hold`] holds back all items for which `passes` is false.
+    /// Takes all waiting items when the connection has ended, and returns them in two lists: the
+    /// items that were ready to be written, and the items that were held back. After this call,
+    /// holding back is permanently on for [`Self::push_or_hold`].
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {
@@ -325,8 +332,9 @@ impl<T> Outbox<T> {
         self.take_both_lists(&mut queue)
     }
 
-    /// As [`Self::close`], but returns the two lists of [`Self::take_separately`], which must have
-    /// been called before.
+    /// Closes the outbox like [`Self::close`], but returns the items in two lists: those that were
+    /// ready to be written, and those that were held back. [`Self::take_separately`] must have been
+    /// called before.
     pub fn close_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         queue.state = OutboxState::Closed;
@@ -343,9 +351,9 @@ impl<T> Outbox<T> {
         queue.take_items()
     }
 
-    /// Waits until [`Self::finish`], [`Self::abort`] or [`Self::close`] is called. Only for a
-    /// stream that has lost its connection and may be resumed: a connection learns the same from
-    /// [`Self::poll_take`].
+    /// Waits until [`Self::finish`], [`Self::abort`] or [`Self::close`] is called. Use this only
+    /// while the stream has no connection and waits to be resumed. A connected stream learns of its
+    /// end from [`Self::poll_take`].
     pub async fn ended(&self) {
         poll_fn(|cx| {
             let mut queue = self.lock();
@@ -373,7 +381,7 @@ impl<T> Outbox<T> {
         self.bytes_max
     }
 
-    /// Bytes of the waiting items.
+    /// Total size of the waiting items in bytes.
     pub fn len(&self) -> usize {
         self.lock().bytes
     }
@@ -383,9 +391,9 @@ impl<T> Outbox<T> {
         self.len() == 0
     }
 
-    /// Moves waiting items into `batch`, at most `items_max` and about `BYTES_PER_WRITE_MAX` bytes,
-    /// or reports the end of the stream. `batch` is changed only if the result is
-    /// [`OutboxAction::Write`].
+    /// Moves the next waiting items into `batch`, or reports the end of the stream. One call moves
+    /// at most `items_max` items and about `BYTES_PER_WRITE_MAX` bytes. `batch` is changed only if
+    /// the result is [`OutboxAction::Write`].
     pub fn poll_take(
         &self,
         cx: &mut Context<'_>,
@@ -440,8 +448,8 @@ impl<T> OutboxQueue<T> {
         }
     }
 
-    /// Registers the current task, which waits for items, to be woken when there are some. A task
-    /// that was registered before is woken now, because it would otherwise wait forever.
+    /// Registers the current task to be woken when items arrive. If a different task was
+    /// registered, that task is woken now, because it would otherwise wait forever.
     fn register_reader(&mut self, cx: &Context<'_>) {
         match &self.reader_waker {
             Some(reader) if reader.will_wake(cx.waker()) => {}

@@ -20,7 +20,7 @@ use crate::net::dns_name::{server_name, to_ascii};
 use crate::xmpp::jid::Domain;
 
 /// Maximum number of certificates that are checked besides the server's own; further ones are
-/// ignored. Unmeasured default: real chains have 2 to 4 certificates.
+/// ignored. This is an unmeasured default; real chains have 2 to 4 certificates.
 const CHAIN_MAX: usize = 16;
 
 /// Object identifier of names in the form SRV-ID (`id-on-dnsSRV`, RFC 4985).
@@ -150,8 +150,8 @@ impl Roots {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReferenceIdentity<'a> {
     pub(crate) domain: &'a Domain,
-    /// The host that the domain's SRV record names, if DNSSEC has proved that record; `None`: the
-    /// certificate must name the domain.
+    /// The target host of the domain's SRV record, if DNSSEC has validated that record. If this is
+    /// `None`, the certificate must name the domain.
     pub(crate) host: Option<&'a str>,
 }
 
@@ -182,11 +182,13 @@ pub fn verify_path(
         .map(drop)
 }
 
-/// Verifies that a chain leads to one of the trust anchors. `chain`: the certificates that the
-/// server has presented, its own first. If `tlsa_matcher` is given, an authority on the path must
-/// satisfy it. If the certificate names the domain only by SRV-ID or XmppAddr, the name constraints
-/// of all authorities must permit the domain. This function does not check whether the certificate
-/// names the server: see [`matches_identity`].
+/// Verifies that a server's certificate chain leads to one of the trust anchors. `chain` holds the
+/// certificates that the server has presented, its own first. This function does not check whether
+/// the certificate names the server: see [`matches_identity`].
+///
+/// If `tlsa_matcher` is given, it must accept one of the authorities on the path. If the
+/// certificate names the domain only by SRV-ID or XmppAddr, the name constraints of all authorities
+/// must permit the domain.
 pub(crate) fn verify_chain(
     anchors: &[TrustAnchor<'_>],
     chain: &[CertificateDer<'_>],
@@ -346,8 +348,8 @@ pub fn xmpp_addresses(certificate: &[u8]) -> Vec<String> {
     names.filter(|(kind, _)| kind == XMPP_ADDR).map(|(_, text)| text).collect()
 }
 
-/// The names of type `otherName` in a certificate: for each, the object identifier of its form, and
-/// its text.
+/// Returns a certificate's subject alternative names of type `otherName`, as pairs of object
+/// identifier and text.
 fn other_names(certificate: &[u8]) -> Vec<(String, String)> {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return Vec::new();
@@ -364,8 +366,8 @@ fn other_names(certificate: &[u8]) -> Vec<(String, String)> {
     names.collect()
 }
 
-/// The text in the value of an `otherName`: a string within the context-specific tag 0 (RFC 5280
-/// §4.2.1.6). `None`: the value contains no string.
+/// The text in the value of an `otherName`: a string within the context-specific tag 0 (RFC
+/// 5280 §4.2.1.6). Returns `None` if the value contains no string.
 fn other_name_text(value: &[u8]) -> Option<&str> {
     let class = Class::ContextSpecific;
     let text = Any::from_der_and_then::<_, Any<'_>, Error>(class, 0, value, Any::from_der);

@@ -31,9 +31,11 @@ pub struct PeerTlsInfo {
     pub cipher: &'static str,
 }
 
-/// TLS configuration for incoming connections. The client gets the certificate for the name in its
-/// SNI. If there is no such certificate, it gets that of `domain`, the local domain to which the
-/// stream is addressed; `None`: the domain is not known yet. With an empty `alpn`, no protocol is
+/// Builds the TLS configuration for incoming connections.
+///
+/// The server presents the certificate for the name that the peer sends in SNI. If there is no such
+/// certificate, it presents the certificate of `domain`. `domain` is the local domain to which the
+/// stream is addressed, or `None` if that is not known yet. If `alpn` is empty, no protocol is
 /// negotiated.
 ///
 /// # Errors
@@ -123,7 +125,7 @@ pub struct AnyCertificateVerifier {
 }
 
 impl AnyCertificateVerifier {
-    /// A verifier with the crypto provider ring.
+    /// Creates a verifier that uses the `ring` crypto provider.
     pub fn new() -> Arc<Self> {
         Arc::new(Self { provider: provider() })
     }

@@ -1,5 +1,5 @@
-//! Reads certificates and keys from files as operators have them: with a byte-order mark, in
-//! UTF-16, or with the chain in another order. Errors say how to repair the file.
+//! Reads certificates and keys from PEM files. Tolerates a byte-order mark, UTF-16, and a chain in
+//! the wrong order, because operators have such files. Errors say how to repair the file.
 
 use std::fs;
 use std::io;
@@ -14,17 +14,18 @@ use x509_parser::parse_x509_certificate;
 
 use crate::units::utf8;
 
-/// Text in the first line of an encrypted key (RFC 7468 §11), or the second line in older files
-/// (RFC 1421 §4.6.1.1).
+/// Strings that identify an encrypted key. One appears in the first line of the PEM block (RFC
+/// 7468 §11). The other appears in the second line of older files (RFC 1421 §4.6.1.1).
 const ENCRYPTED_MARKERS: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Type: 4,ENCRYPTED"];
 
 /// A certificate and the domains that it is used for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateConfig {
-    /// The domains that the certificate is used for. Empty: all domains without a certificate of
-    /// their own. If several certificates have an empty list, a domain gets the first of them that
-    /// contains it, or else the first in the configuration.
+    /// The domains that the certificate is used for. An empty list makes it a default certificate,
+    /// used for all domains without a certificate of their own. If there are several default
+    /// certificates, a domain gets the first one that names it. If none names it, the domain gets
+    /// the first default certificate.
     #[serde(default)]
     pub domains: Vec<String>,
     /// The file with the certificate and its chain, in PEM.
@@ -79,8 +80,8 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// The file that causes the error; if a certificate and a key do not belong together, the file
-    /// of the certificate.
+    /// The path of the file that caused the error. If a certificate and a key do not match, this is
+    /// the path of the certificate.
     pub(super) fn path(&self) -> &Path {
         match self {
             Self::Read { path, .. }
@@ -100,7 +101,8 @@ pub(super) fn read_pair(file: &CertificateConfig) -> Result<CertifiedKey, TlsErr
     parse_pair(file, &read(&file.certificate)?, &read(&file.key)?)
 }
 
-/// Parses a certificate with its chain, and its private key; `file` is named in errors.
+/// Parses a certificate with its chain, and its private key. `file` only provides the paths for
+/// error messages.
 ///
 /// # Errors
 /// [`TlsError`].
@@ -138,8 +140,9 @@ pub(super) fn parse_pair(
     }
 }
 
-/// Puts the certificate that belongs to `key` first, then each authority's certificate after the
-/// one that it has signed (RFC 8446 §4.4.2). Unrelated certificates stay at the end.
+/// Sorts a certificate chain for TLS (RFC 8446 §4.4.2). The certificate that belongs to `key` comes
+/// first, and each certificate is followed by that of its issuer. Unrelated certificates go to the
+/// end.
 fn order_chain(
     mut rest: Vec<CertificateDer<'static>>,
     key: &Arc<dyn SigningKey>,

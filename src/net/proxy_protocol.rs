@@ -20,7 +20,7 @@ const FIXED_BYTES: usize = 16;
 
 /// Maximum length in bytes of the addresses and TLVs of version 2; a longer header is refused. The
 /// format allows 65,535 bytes; what balancers send (TLS names, a checksum, a zone) takes a few
-/// hundred. Unmeasured default.
+/// hundred. This is an unmeasured default.
 const VARIABLE_BYTES_MAX: usize = 2_048;
 
 /// Result of parsing a header that may not have arrived completely.
@@ -35,7 +35,7 @@ pub enum ProxyHeader {
     NoClient,
 }
 
-/// Why the bytes are no valid header.
+/// Why the bytes are not a valid header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyHeaderError {
     /// The bytes begin neither like a header of version 1 nor like one of version 2: most likely no
@@ -161,8 +161,8 @@ fn ipv6_source(variable: &[u8]) -> Option<SocketAddr> {
     source_port(rest).map(|port| SocketAddr::new(source, port))
 }
 
-/// Reads the client's port. `rest` begins after the addresses, with the client's port and the
-/// server's.
+/// Reads the client's port. `rest` is the part of the header after the addresses, which starts with
+/// the client's port and then the server's port.
 fn source_port(rest: &[u8]) -> Option<u16> {
     let (ports, _additions) = rest.split_first_chunk::<4>()?;
     let [high, low, ..] = *ports;

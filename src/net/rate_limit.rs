@@ -1,4 +1,5 @@
-//! Rate limits, by the generic cell rate algorithm (ITU-T I.371). The current time is an argument.
+//! Rate limits, by the generic cell rate algorithm (ITU-T I.371). The caller passes in the current
+//! time.
 //!
 //! [`TrafficRateLimit`] is for the traffic of a server or client in one direction. Its meter
 //! refuses nothing, but states how long the caller has to wait. [`UseRateLimit`] is for single
@@ -14,12 +15,12 @@ use crate::units::{Size, Span};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TrafficRateLimit {
-    /// Bytes per second; `0B`: no limit.
+    /// Maximum number of bytes per second. `0B` means no limit.
     pub bytes_per_second_max: Size,
-    /// Stanzas per second; 0: no limit.
+    /// Maximum number of stanzas per second. 0 means no limit.
     pub stanzas_per_second_max: u32,
-    /// How much traffic may come at once after a pause, given as a time. With `2s`, it is twice
-    /// what the limits allow per second.
+    /// Size of the burst that is allowed after a quiet period, expressed as a duration. For
+    /// example, `2s` allows two seconds' worth of traffic at once.
     pub burst: Span,
 }
 
@@ -42,8 +43,8 @@ impl TrafficRateLimit {
 #[derive(Debug, Clone, Copy)]
 pub struct TrafficMeter {
     rate: TrafficRateLimit,
-    /// The time by which all counted bytes would have passed at exactly the permitted rate. `None`:
-    /// no bytes were counted, or their rate is not limited.
+    /// The time by which all counted bytes would have passed at exactly the permitted rate. `None`
+    /// if no bytes were counted, or if their rate is not limited.
     bytes_until: Option<Instant>,
     /// As `bytes_until`, for stanzas.
     stanzas_until: Option<Instant>,
@@ -55,7 +56,8 @@ impl TrafficMeter {
         Self { rate, bytes_until: None, stanzas_until: None }
     }
 
-    /// Counts traffic, even above the limit, because a stanza is never cut.
+    /// Records traffic. The full amount is counted even if it exceeds the limit, because a stanza
+    /// cannot be split.
     pub fn count(&mut self, bytes: usize, stanzas: u32, now: Instant) {
         let TrafficRateLimit { bytes_per_second_max, stanzas_per_second_max, .. } = self.rate;
         let bytes_per_second_max = bytes_per_second_max.bytes() as u64;
@@ -64,21 +66,23 @@ impl TrafficMeter {
         add_debt(&mut self.stanzas_until, u64::from(stanzas), stanzas_per_second_max, now);
     }
 
-    /// When the next stanza may pass; `None`: now.
+    /// The earliest time at which the next stanza may pass, or `None` if it may pass now.
     pub fn next_allowed_at(&self, now: Instant) -> Option<Instant> {
         let until = self.bytes_until.max(self.stanzas_until)?;
         // traffic may be ahead of the rate by the length of a burst
         until.checked_sub(self.rate.burst.get()).filter(|until| *until > now)
     }
 
-    /// Whether all counted traffic would have passed at the permitted rate by now, so that the
-    /// meter can be replaced by a new one.
+    /// Whether earlier traffic no longer affects the meter, so that it can be replaced by a new
+    /// one. That is the case once enough time has elapsed for all counted traffic at the permitted
+    /// rate.
     pub fn is_idle(&self, now: Instant) -> bool {
         self.bytes_until.max(self.stanzas_until).is_none_or(|until| until <= now)
     }
 }
 
-/// Counts `count` units: moves `until` forward by the time that they take at `per_second`.
+/// Records `count` bytes or stanzas: advances `until` by the time that they take at a rate of
+/// `per_second`.
 fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Instant) {
     if per_second == 0 || count == 0 {
         return;
@@ -89,19 +93,20 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
     *until = start.checked_add(duration).or(Some(start));
 }
 
-/// A limit for the number of uses, such as new connections, per interval. The full quota can be
-/// used at once, and returns gradually. For each user, the caller stores only the time at which the
-/// quota is full again.
+/// Limits how often something may happen per interval, such as new connections. Each such event is
+/// a "use" and is taken from a quota. The whole quota can be spent at once, and refills gradually.
+/// The only state that the caller keeps for each user is the time at which the quota will be full
+/// again.
 #[derive(Debug, Clone, Copy)]
 pub struct UseRateLimit {
-    /// Time in which a used-up quota becomes full again.
+    /// Time that an empty quota takes to refill completely.
     pub interval: Duration,
-    /// Time in which one use returns to the quota.
+    /// Time that the quota takes to regain one use.
     pub use_interval: Duration,
 }
 
 impl UseRateLimit {
-    /// Allows `uses_max` uses per interval, and at least one.
+    /// Creates a limit of `uses_max` uses per interval. A `uses_max` of 0 is treated as 1.
     pub fn new(uses_max: u32, interval: Duration) -> Self {
         // rounded up, so that `uses_max` uses never take less than the interval
         let nanos = interval.as_nanos().div_ceil(u128::from(uses_max.max(1)));
@@ -109,8 +114,8 @@ impl UseRateLimit {
         Self { interval, use_interval }
     }
 
-    /// Takes one use from a user's quota. `false`: the quota is used up. `full_at`: when this
-    /// user's quota is full again.
+    /// Takes one use from a user's quota, or returns `false` if the quota is used up. `full_at` is
+    /// the time at which this user's quota will be full again, and is updated on success.
     pub fn try_use(&self, full_at: &mut Instant, now: Instant) -> bool {
         // half a use is enough, because `use_interval` is rounded up
         let is_allowed = *full_at + self.use_interval / 2 < now + self.interval;

@@ -12,8 +12,8 @@ use crate::net::ack_tracker::OutboxToken;
 use crate::net::connection::{ConnectionEvent, StreamConnection};
 use crate::net::outbox::Outbox;
 
-/// Until this timer fires, the connection is not read; `None`: it is read. Boxed, because few
-/// connections have one.
+/// Timer that ends a pause in reading from a connection, or `None` if reading is not paused. It is
+/// boxed because few connections have one.
 pub type ReadPause = Option<Pin<Box<Sleep>>>;
 
 impl<T: OutboxToken + Unpin> StreamConnection<T> {
@@ -34,8 +34,9 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         .await
     }
 
-    /// As [`Self::next_event_unless_paused`], paused as long as the timer `pause` runs. `None`: the
-    /// timer has fired, and the caller decides whether to pause again. Safe to cancel.
+    /// Like [`Self::next_event_unless_paused`], with reading paused while the timer `pause` is
+    /// running. Returns `None` when the timer fires, and the caller then decides whether to pause
+    /// again. Safe to cancel.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].

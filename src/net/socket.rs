@@ -36,8 +36,9 @@ impl Socket {
         }
     }
 
-    /// Whether the connection counts as protected by TLS. WebSocket and BOSH always do: without TLS
-    /// of their own, they are behind a proxy that does TLS.
+    /// Whether the connection counts as protected by TLS. WebSocket and BOSH connections always
+    /// count as protected, because they either use TLS themselves or come through a proxy that
+    /// terminates TLS.
     pub fn is_secured(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }

@@ -11,11 +11,13 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::PUBSUB_ERRORS;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of subscribers of a PEP node; further ones are refused. Unmeasured default.
+/// Maximum number of subscribers of a PEP node; further ones are refused. This is an
+/// unmeasured default.
 const SUBSCRIBERS_MAX: usize = 1_000;
 
-/// Subscribes `jid` to a node. `from`, the sender of the request, must have the same account as
-/// `jid`. An account has only one subscription to a node: a new address replaces the previous one.
+/// Subscribes `jid` to a node. `from` is the sender of the request, and must belong to the same
+/// account as `jid`. An account has only one subscription to a node: a new address replaces the
+/// previous one.
 pub(super) async fn subscribe(
     cx: &IqContext<'_>,
     store: &PepStore<'_>,
@@ -53,8 +55,8 @@ pub(super) async fn subscribe(
     })
 }
 
-/// Ends the subscription that the account of `jid` has to a node. `from`, the sender of the
-/// request, must have the same account.
+/// Unsubscribes the account of `jid` from a node. `from` is the sender of the request, and must
+/// belong to the same account as `jid`.
 pub(super) async fn unsubscribe(
     store: &PepStore<'_>,
     from: &Jid,
@@ -72,8 +74,8 @@ pub(super) async fn unsubscribe(
     Ok(IqReply::default())
 }
 
-/// Lists the subscriptions of the account of `from`. `only`: lists only the subscription to this
-/// node; `None`: those to all nodes.
+/// Lists the subscriptions that the account of `from` has to the PEP nodes in `store`. If `only`
+/// names a node, lists only the subscription to that node.
 pub(super) fn list_subscriptions(store: &PepStore<'_>, from: &Jid, only: Option<&str>) -> IqResult {
     let mut all = Vec::new();
     for (node, jid) in store.subscriptions(&from.bare())? {
@@ -84,7 +86,8 @@ pub(super) fn list_subscriptions(store: &PepStore<'_>, from: &Jid, only: Option<
     Ok(pubsub_xml::subscriptions(&all).into())
 }
 
-/// Removes all subscribers of a deleted node before a new one with its name is created.
+/// Removes all subscribers of a deleted node. To be called before a new node with the same name is
+/// created.
 pub(super) async fn remove_subscribers(
     store: &PepStore<'_>,
     node: &str,

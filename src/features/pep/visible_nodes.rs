@@ -1,5 +1,5 @@
-//! PEP nodes as clients see them: the stored nodes, and the account's bookmarks in two nodes, one
-//! in the format of newer clients and one in that of older clients.
+//! PEP nodes as clients see them. Besides the stored nodes, clients see two nodes with the
+//! account's bookmarks: one in the format of newer clients, and one in the format of older clients.
 
 use crate::features::pep::bookmarks;
 use crate::features::pep::options::PepNodeOptions;
@@ -8,8 +8,9 @@ use crate::store::engine::StoreError;
 use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
 impl PepStore<'_> {
-    /// Configuration of a node; `None` if it does not exist. Bookmark nodes always exist for
-    /// clients, because a client reads the items before it adds its first one.
+    /// Returns the configuration of a node, or `None` if the node does not exist. The bookmark
+    /// nodes always appear to exist, because clients read such a node before they add the first
+    /// bookmark.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Handles the answers of push services on the node that has sent the notification, and removes
-//! registrations that do not work any more.
+//! Handles the answers of push services, and removes registrations that no longer work. An answer
+//! is handled by the node that sent the notification.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +15,15 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of notifications whose answers are awaited. The answers to further notifications
-/// are ignored: the service will give the same answer to the next notification.
+/// Maximum number of sent notifications for which this node waits for an answer. Answers to further
+/// notifications are ignored. That does no harm, because the service will give the same answer to a
+/// later notification.
 const PENDING_ANSWERS_MAX: usize = 100_000;
 
-/// When [`PENDING_ANSWERS_MAX`] is reached, notifications that were sent longer ago than this are
-/// forgotten, and their answers are ignored. Unmeasured default: longer than it takes to connect to
-/// another server.
+/// How long a notification is remembered, at least, while it waits for its answer. When
+/// [`PENDING_ANSWERS_MAX`] is reached, older notifications are forgotten and their answers are
+/// ignored. This is an unmeasured default, chosen to be longer than it takes to connect to another
+/// server.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Prefix of the ids of notifications to push services.
@@ -50,7 +52,7 @@ impl PushNotifier {
         encode_request_id(ID_PREFIX, modules.cluster.me().id.random, number).into()
     }
 
-    /// Handles a push service's answer to a notification that this node has sent. `number`: the
+    /// Handles a push service's answer to a notification that this node has sent. `number` is the
     /// random number in the notification's id.
     pub(super) fn handle_answer(
         self: &Arc<Self>,
@@ -82,7 +84,7 @@ impl PushNotifier {
                     Some((false, Some(wait))) => {
                         self.send_push_after(router, wait, account, registration.key);
                     }
-                    // the client is back, or another notification is pending
+                    // the client has reconnected, or another notification is pending
                     Some((false, None)) | None => {}
                 }
             }
@@ -94,7 +96,7 @@ impl PushNotifier {
     }
 }
 
-/// Removes a registration that does not work any more, unless the client has registered again.
+/// Removes a registration that no longer works, unless the client has registered again.
 fn remove_registration(
     router: &Arc<dyn RouterHandle>,
     account: BareJid,

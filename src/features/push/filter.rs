@@ -1,13 +1,14 @@
-//! Decides whether a message is worth a push notification: texts, calls and invitations are, typing
-//! notifications and read markers are not. No I/O.
+//! Decides whether a message deserves a push notification. Texts, calls and invitations do. Typing
+//! notifications and read markers do not. No I/O.
 
 use crate::router::archive::content::is_user_content;
 use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{CARBONS, CLIENT, FORWARD};
 use crate::xmpp::stanza::Stanza;
 
-/// Whether the user should be notified of this message. For a copy (XEP-0280), the original message
-/// in it decides. Returns false for copies of messages that the account itself has sent.
+/// Whether the user should be notified of this message. A carbon copy (XEP-0280) is judged by the
+/// original message that it contains. Returns false for copies of messages that the account itself
+/// has sent.
 pub(super) fn is_worth_push(message: &Stanza) -> bool {
     let Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Groupchat) =
         message.kind

@@ -32,32 +32,35 @@ use crate::xmpp::namespaces::{DATA, PUSH};
 use crate::xmpp::stanza::{ChildName, Stanza};
 
 limit!(
-    /// Maximum number of push registrations of an account; each message causes a notification for
-    /// every one. Unmeasured default: more devices than users have.
+    /// Maximum number of push registrations per account. Each message causes one notification per
+    /// registration. This is an unmeasured default, chosen to be higher than the number of devices
+    /// that users have.
     PushMax(usize),
     "xep.push_max",
     10,
     1..=100
 );
 
-/// Maximum size in bytes of the name of a push service's PubSub node. Unmeasured default: far above
-/// what push services use, and far below the limit for keys of the storage.
+/// Maximum size in bytes of the name of a push service's PubSub node. This is an
+/// unmeasured default, chosen to be far above what push services use and far below the limit for
+/// keys of the storage.
 const NODE_BYTES_MAX: usize = 1_023;
 
-/// Maximum size in bytes of the form that is sent with each notification. Unmeasured default: the
-/// form contains only secrets of the service.
+/// Maximum size in bytes of the form that is sent with each notification. This is an
+/// unmeasured default. It is small because the form contains only the secrets that the service
+/// requires.
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
-/// A registration that has not changed is stored again only if the stored one is older than this.
-/// Clients register again whenever they connect, and the stored time need not be exact: it is only
-/// used to find an account's oldest registration.
+/// When a client repeats an unchanged registration, the stored copy is rewritten only if it is
+/// older than this. This saves writes, because clients register whenever they connect. The stored
+/// time need not be exact: it is only used to find an account's oldest registration.
 const FRESH_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Manages push registrations and sends notifications.
 #[derive(Debug)]
 pub struct Push {
-    /// Maximum number of registrations of an account. A further one replaces the oldest, because
-    /// clients that are no longer used do not unregister.
+    /// Maximum number of registrations of an account. At the limit, a new registration replaces the
+    /// oldest one, because clients that are no longer used do not unregister.
     registrations_max: usize,
     notifier: Arc<PushNotifier>,
 }
@@ -147,7 +150,7 @@ impl OfflineClientHooks for Push {
 }
 
 impl Push {
-    /// Creates the extension with this limit.
+    /// Creates the extension, which allows `registrations_max` registrations per account.
     pub fn new(registrations_max: PushMax) -> Self {
         Self { registrations_max: registrations_max.0, notifier: Arc::default() }
     }
@@ -173,8 +176,8 @@ impl Push {
     }
 }
 
-/// Whether `new` need not be stored: it is the same as the stored registration `known`, and `known`
-/// is not older than [`FRESH_TIME_MAX`].
+/// Whether storing the registration `new` can be skipped. That is the case if it equals the stored
+/// registration `known`, and `known` is younger than [`FRESH_TIME_MAX`].
 fn is_unchanged(known: &PushRegistration, new: &PushRegistration) -> bool {
     let age = Duration::from_micros(
         new.stored.registered_micros.saturating_sub(known.stored.registered_micros),
@@ -185,16 +188,16 @@ fn is_unchanged(known: &PushRegistration, new: &PushRegistration) -> bool {
         && age < FRESH_TIME_MAX
 }
 
-/// The oldest of the registrations `others`, which must be removed so that the account can have one
-/// more.
+/// Returns the registrations that must be removed to make room for a new one. `others` are the
+/// account's existing registrations, of which the oldest are chosen.
 fn surplus(mut others: Vec<PushRegistration>, registrations_max: usize) -> Vec<PushRegistration> {
     others.sort_by_key(|registration| registration.stored.registered_micros);
     others.truncate((others.len() + 1).saturating_sub(registrations_max));
     others
 }
 
-/// The form that the service wants with each notification (XEP-0357 §5), as XML; empty if there is
-/// none.
+/// Returns, as XML, the data form in an `<enable/>` request. The push service expects this form
+/// with each notification (XEP-0357 §5). The result is empty if the request has no form.
 fn options(enable: &Element) -> Result<Box<str>, StanzaError> {
     let form = enable.find("x", DATA).map(|form| form.to_bytes("").to_vec());
     let form = String::from_utf8(form.unwrap_or_default());

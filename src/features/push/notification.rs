@@ -8,12 +8,13 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DATA, PUBSUB, PUSH, PUSH_SUMMARY, STANZA_ERRORS};
 use crate::xmpp::stanza::Stanza;
 
-/// Text that is sent instead of the message, because push services must not learn its content. Some
-/// services recognise urgent notifications by this text, which other servers send too.
+/// Placeholder that is sent instead of the message body, because push services must not learn the
+/// content of messages. Other servers send the same text, and some services rely on it to recognise
+/// urgent notifications.
 const MESSAGE_BODY: &str = "New Message!";
 
-/// Error conditions that count as temporary, whatever the type of the error: the service or the
-/// connection to it is down.
+/// Error conditions that count as temporary, whatever the type of the error. They mean that the
+/// service or the connection to it is down.
 const TEMPORARY_CONDITIONS: [&str; 9] = [
     "internal-server-error",
     "policy-violation",
@@ -37,7 +38,8 @@ pub(super) enum PushResponse {
     PermanentError,
 }
 
-/// The content of a notification, with the number of waiting messages.
+/// Builds the payload of a notification. `messages` is the number of messages that wait for the
+/// client.
 pub(super) fn notification_payload(registration: &PushRegistration, messages: usize) -> Bytes {
     let field = |var: &str, value: &str| {
         let value = Element::new("value", DATA).text(value);

@@ -1,6 +1,6 @@
-//! Decides when clients without a connection are notified through the push services that they have
-//! registered, and sends the notifications. Each message is reported once, by the node that keeps
-//! it.
+//! Sends push notifications to disconnected clients, through the push services that they have
+//! registered, and decides when to send them. Only the node that holds a waiting message sends a
+//! notification for it, so each message is reported once.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -26,14 +26,15 @@ use crate::xmpp::jid::{BareJid, Domain};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of accounts for whose clients this node has rate limiters. When it is reached,
-/// the limiters of accounts without a scheduled notification are removed. If that is not enough,
-/// clients of a further account are not notified, and a metric counts this. The limiters of so many
-/// accounts take about 30 MB (not measured).
+/// Maximum number of accounts for which this node keeps push rate limiters. At the limit, the
+/// limiters of accounts without a scheduled notification are removed. If that frees no room,
+/// additional accounts get no notifications, and a metric counts each such case. At the limit, the
+/// limiters take about 30 MB (not measured).
 const ACCOUNTS_MAX: usize = 100_000;
 
-/// How long a client that has lost its connection may take to come back by itself, for example on
-/// another network, before it gets a push notification. The same as in Prosody.
+/// Minimum delay of a push notification to a client that has lost its connection but still has a
+/// session. It gives the client time to reconnect by itself, for example over another network.
+/// Prosody uses the same value.
 const RETURN_TIME: Duration = Duration::from_secs(1);
 
 /// State of push notifications on this node.
@@ -54,7 +55,8 @@ pub(super) struct SentPushNotification {
 
 impl PushNotifier {
     /// Records the number of new messages for a client. Returns the delay after which the caller
-    /// must send a notification; `None`: one is already scheduled, or there are too many accounts.
+    /// must send a notification. Returns `None` if a notification is already scheduled, or if this
+    /// node tracks too many accounts to add this one.
     fn add_messages(&self, account: &BareJid, key: &PushKey, messages: usize) -> Option<Duration> {
         if self.rate_limiters.len() >= ACCOUNTS_MAX && !self.rate_limiters.contains_key(account) {
             self.rate_limiters
@@ -68,8 +70,9 @@ impl PushNotifier {
         limiters.entry(key.clone()).or_default().add_messages(Instant::now(), messages)
     }
 
-    /// Calls `update` with the client's rate limiter, and returns the result. `None`: the client
-    /// has no rate limiter, because no messages have waited for it since it was last connected.
+    /// Calls `update` with the client's rate limiter, and returns the result. Returns `None` if the
+    /// client has no rate limiter, which means that no messages have waited for it since it was
+    /// last connected.
     pub(super) fn with_rate_limiter<T>(
         &self,
         account: &BareJid,
@@ -79,9 +82,9 @@ impl PushNotifier {
         self.rate_limiters.get_mut(account)?.get_mut(key).map(update)
     }
 
-    /// Sends push notifications to those clients of an account for which `messages` wait in
-    /// `place`, for example in the offline store. Sends none if no message is worth a notification
-    /// (see `filter`).
+    /// Sends push notifications about `messages` to the affected clients of an account. `place` is
+    /// where the messages are waiting, for example in the offline store. Sends nothing if none of
+    /// the messages deserves a notification (see `filter`).
     pub(super) fn notify_clients(
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,
@@ -120,8 +123,9 @@ impl PushNotifier {
         !self.registrations.of(&modules.durable, account).is_empty()
     }
 
-    /// Resets the rate limiter of the client with the resource `client`, which is connected or has
-    /// just lost its connection. So the next message causes a notification at once.
+    /// Resets a client's rate limiter, so that the next message causes a notification at once.
+    /// Called when the client is connected or has just lost its connection. `client` is its
+    /// resource.
     pub(super) fn reset_push_state(&self, modules: &Modules, account: &BareJid, client: &str) {
         if !self.rate_limiters.contains_key(account) {
             return;
@@ -179,9 +183,9 @@ impl PushNotifier {
     }
 }
 
-/// Whether the client with the resource `client` is notified of messages that wait in `place`. It
-/// is not notified if it is connected, or if it will get the messages from another place.
-/// `entries`: the sessions of its account.
+/// Whether a client should be notified of messages that wait in `place`. A client is not notified
+/// if it is connected, or if it will get the messages from another place. `client` is the client's
+/// resource, and `entries` are the sessions of its account.
 fn is_recipient(client: &str, place: WaitingPlace<'_>, entries: &SessionEntries) -> bool {
     match place {
         WaitingPlace::OfflineStore => {
@@ -193,7 +197,7 @@ fn is_recipient(client: &str, place: WaitingPlace<'_>, entries: &SessionEntries)
     }
 }
 
-/// The sessions of the client with this resource; mostly none or one.
+/// The sessions of the client with this resource. There is usually at most one.
 fn sessions_of_client<'a>(
     client: &'a str,
     entries: &'a SessionEntries,

@@ -4,22 +4,22 @@
 
 use std::time::{Duration, Instant};
 
-/// Pause after the first notification, so that a burst of messages causes one alert. The same as in
-/// Prosody.
+/// Pause after the first notification, so that a burst of messages causes one alert. Prosody uses
+/// the same value.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Each pause is twice as long as the previous one, up to this limit. Unmeasured default: a busy
-/// chat room must not ring a phone all night, but the phone must soon show the right number of
-/// messages.
+/// Each pause is twice as long as the previous one, up to this limit. This is an
+/// unmeasured default. It should be long enough that a busy chat room does not ring a phone all
+/// night, and short enough that the phone soon shows the right number of messages.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// If a push service accepts no notification for a client for this long, the client's registration
-/// is removed. Unmeasured default: XEP-0357 §7.1 leaves it to the server how many errors it
-/// tolerates.
+/// is removed. This is an unmeasured default: XEP-0357 §7.1 lets the server decide how many errors
+/// to tolerate.
 const FAILING_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long a failed notification is retried without a new message, counted from the first failure.
-/// After that, it is retried only when the next message arrives. Unmeasured default.
+/// How long a failed notification is retried automatically, counted from the first failure. After
+/// that, only a new message causes another attempt. This is an unmeasured default.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Rate limiter for one client's notifications.
@@ -28,18 +28,18 @@ pub(super) struct PushRateLimiter {
     /// Number of messages that wait for the client.
     messages: usize,
     pause: Duration,
-    /// When the next notification may be sent; `None`: at once.
+    /// Earliest time for the next notification. `None` if it may be sent at once.
     next_allowed: Option<Instant>,
     /// Whether a notification is scheduled and was not sent yet.
     is_pending: bool,
-    /// When the first notification failed since the push service last accepted one; `None`: the
-    /// service is not failing.
+    /// Time of the first failure since the push service last accepted a notification. `None` if
+    /// there has been no such failure.
     failing_since: Option<Instant>,
 }
 
 impl PushRateLimiter {
     /// Records the number of new messages. Returns the delay after which the caller must send a
-    /// notification; `None`: one is already scheduled.
+    /// notification, or `None` if one is already scheduled.
     pub(super) fn add_messages(&mut self, now: Instant, messages: usize) -> Option<Duration> {
         self.messages = self.messages.saturating_add(messages);
         let wait = self
@@ -48,16 +48,18 @@ impl PushRateLimiter {
         (!std::mem::replace(&mut self.is_pending, true)).then_some(wait)
     }
 
-    /// Handles a failed notification. Returns the delay until it must be repeated; `None`: another
-    /// notification is already scheduled, or the failed one is not repeated.
+    /// Schedules the retry of a failed notification, and returns the delay after which the caller
+    /// must send it. Returns `None` if another notification is already scheduled, if no messages
+    /// are waiting, or if the service has been failing for `RETRY_TIME_MAX`.
     pub(super) fn schedule_retry(&mut self, now: Instant) -> Option<Duration> {
         let is_short = |since: Instant| now.duration_since(since) < RETRY_TIME_MAX;
         let is_worth_it = self.messages > 0 && self.failing_since.is_some_and(is_short);
         if is_worth_it { self.add_messages(now, 0) } else { None }
     }
 
-    /// Starts the scheduled notification. Returns the number of messages to report; `None`: the
-    /// client has connected in the meantime, so no notification is needed.
+    /// Records that the scheduled notification is being sent, and returns the number of messages to
+    /// report in it. Returns `None` if the client has connected in the meantime, so that no
+    /// notification is needed.
     pub(super) fn start_notification(&mut self, now: Instant) -> Option<usize> {
         if !std::mem::take(&mut self.is_pending) {
             return None;

@@ -1,4 +1,5 @@
-//! Push registrations of all accounts, in a durable table with a read cache.
+//! Push registrations of all accounts, stored in a durable table (a table on the disk of every
+//! node) with a read cache.
 
 use std::sync::Arc;
 
@@ -76,7 +77,8 @@ pub(super) fn read_registrations(
     rows.into_iter().map(|(rest, value)| decode(&rest, &value).ok_or_else(unreadable)).collect()
 }
 
-/// Stores the registration `new`, if there is one, and removes those in `removed`, in one change.
+/// Stores the registration `new`, if given, and deletes the registrations in `removed`. Both are
+/// done in a single database change.
 ///
 /// # Errors
 ///

@@ -26,7 +26,7 @@ pub struct Register {
 }
 
 impl Register {
-    /// The extension with the rules of `config`.
+    /// Creates the extension from the section `[register]` of the configuration.
     pub fn new(config: Config) -> Self {
         Self { rules: config.rules(), config }
     }
@@ -101,8 +101,8 @@ impl Extension for Register {
     }
 }
 
-/// The account that sends a request to its own server; `None`: the sender is not an account of the
-/// domain to which the request is addressed.
+/// Returns the sender's account if the request is addressed to the sender's own domain. Returns
+/// `None` if the sender is not an account of that domain.
 fn local_sender(request: &Stanza) -> Option<BareJid> {
     let (from, to) = (request.from.as_ref()?, request.to.as_ref()?);
     (from.local().is_some() && from.domain() == to.domain()).then(|| Jid::bare(from))

@@ -1,5 +1,5 @@
-//! Requests of in-band registration (XEP-0077), also with an invitation (XEP-0445), their forms,
-//! and the rules for names and passwords. No I/O.
+//! In-band registration (XEP-0077), with or without an invitation (XEP-0445): parses the requests,
+//! builds the forms, and checks usernames and passwords. No I/O.
 
 use std::fmt;
 
@@ -38,8 +38,8 @@ pub enum InvitationRequirement {
 pub struct PresentedInvitation {
     /// The invitation's token.
     pub token: Zeroizing<String>,
-    /// The username that the invitation is for. Empty if it is for any username, or was not checked
-    /// yet.
+    /// The username that the invitation is for. Empty if the invitation allows any username, or has
+    /// not been checked yet.
     pub username: String,
     /// Whether the server has already checked the invitation and found it valid. The client can
     /// then register even if the invitation expires while the person fills in the form.
@@ -80,8 +80,8 @@ pub struct NewAccountRequest {
     /// The password. It obeys the [`RegistrationRules`]. Its characters are checked later, when the
     /// SCRAM keys are derived from it.
     pub password: Zeroizing<String>,
-    /// The invitation that the client presented. `None`: the client presented none, and needs none
-    /// for this username.
+    /// The invitation that the client presented. `None` if the client presented no invitation, and
+    /// this username does not require one.
     pub invitation: Option<PresentedInvitation>,
 }
 
@@ -191,10 +191,10 @@ pub fn new_account_fields(
     query_element(first, username, wants_invitation)
 }
 
-/// The `<query/>` element for a client that requests the registration form: `first` (the
-/// instructions, or `<registered/>`), then the required fields. The fields are written both as
-/// plain elements and as a data form (XEP-0077 §4), because some clients support only one of the
-/// two.
+/// Builds the `<query/>` element that answers a request for the registration form. Its first child
+/// is `first`, which is either the instructions or `<registered/>`. The required fields follow,
+/// both as plain elements and as a data form (XEP-0077 §4), because some clients support only one
+/// of the two formats.
 fn query_element(first: Element, username: Option<&str>, wants_invitation: bool) -> Bytes {
     let field = |name| Element::new(name, REGISTER);
     Element::new("query", REGISTER)
@@ -205,8 +205,8 @@ fn query_element(first: Element, username: Option<&str>, wants_invitation: bool)
         .to_bytes(CLIENT)
 }
 
-/// The required fields as a data form. `username`: the name that is filled in already;
-/// `wants_invitation`: whether the form has a field for an invitation.
+/// Builds the data form with the required fields. If `username` is given, it is filled in. If
+/// `wants_invitation` is true, the form also has a field for an invitation.
 fn registration_form(username: Option<&str>, wants_invitation: bool) -> Element {
     let value = |text: &str| Element::new("value", DATA).text(text);
     let field = |var: &str, kind: &str, label: &str| {
@@ -227,7 +227,7 @@ fn registration_form(username: Option<&str>, wants_invitation: bool) -> Element 
     }
 }
 
-/// The value of the field `name` in a data form; `None`: the client has not submitted one.
+/// The value of the field `name` in a data form, or `None` if the client has not submitted one.
 fn submitted_value(form: &Element, name: &str) -> Option<String> {
     let is_submitted = form.attribute("type").is_none_or(|kind| kind == "submit");
     let mut fields = form.elements().filter(|field| is_submitted && field.is("field", DATA));

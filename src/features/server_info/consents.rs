@@ -1,6 +1,6 @@
-//! Remembers which other servers allow this server to publish their names (XEP-0485 §7). A server
-//! allows it by announcing the feature of XEP-0485 itself. This server queries another server when
-//! that server's name is to be published.
+//! Remembers which other servers consent to having their names published (XEP-0485 §7). A server
+//! gives its consent by announcing the XEP-0485 feature in service discovery. This server asks for
+//! a server's features on demand, when it wants to publish that server's name.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,10 +15,10 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, FEDERATION_INFO};
 use crate::xmpp::stanza::Stanza;
 
-/// How long the answer of another server is valid. Unmeasured default.
+/// How long the answer of another server is valid. This is an unmeasured default.
 const KNOWN_TIME: Duration = Duration::from_secs(86_400);
 
-/// How long after an unanswered query a server is queried again. Unmeasured default.
+/// Delay before a server that did not answer is queried again. This is an unmeasured default.
 const RETRY_TIME: Duration = Duration::from_secs(3_600);
 
 /// Maximum number of servers in each of the two maps of [`KnownConsents`]. It is greater than the
@@ -26,8 +26,8 @@ const RETRY_TIME: Duration = Duration::from_secs(3_600);
 /// all these servers are remembered.
 const HALF_MAX: usize = 5_000;
 
-/// Maximum number of servers that wait to be queried. A further one is queried when its name is to
-/// be published the next time. Unmeasured default.
+/// Maximum number of servers that wait to be queried. If the queue is full, a server is skipped
+/// until the next attempt to publish its name. This is an unmeasured default.
 const WAITING_MAX: usize = 1_000;
 
 /// The cached answers of other servers, and the queue of servers to query.
@@ -44,8 +44,8 @@ struct ServerInfoConsent {
     next_query: Instant,
 }
 
-/// The answers of other servers. An answer that is used moves to `recent`. When `recent` is full,
-/// its answers move to `older`, and those in `older` are forgotten.
+/// Bounded cache of the answers of other servers, in two generations. Using an answer moves it to
+/// `recent`. When `recent` is full, it replaces `older`, whose answers are forgotten.
 #[derive(Debug, Default)]
 struct KnownConsents {
     recent: HashMap<Box<str>, ServerInfoConsent>,
@@ -77,9 +77,10 @@ impl Default for ServerInfoConsents {
 }
 
 impl ServerInfoConsents {
-    /// Whether the name of the other server in `pair` may be published. If the cached answer of
-    /// this server is missing or too old, the server is queried. Meanwhile, an old answer stays
-    /// valid, and a missing one counts as a refusal.
+    /// Whether the name of the remote server in `pair` may be published, according to its cached
+    /// answer. If that answer is missing or too old, the remote server is queried in the
+    /// background. Until it replies, an old answer stays valid, and a missing answer counts as a
+    /// refusal.
     pub(super) fn may_publish(&self, pair: &DomainPair, now: Instant) -> bool {
         let theirs = pair.theirs.as_str();
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,8 +107,8 @@ impl ServerInfoConsents {
         }
     }
 
-    /// Records whether another server allows publishing its name. `None`: it has not answered, so
-    /// its last answer remains valid.
+    /// Records whether another server allows publishing its name. `answer` is `None` if the server
+    /// did not answer, in which case its previous answer remains valid.
     fn note_answer(&self, theirs: &str, answer: Option<bool>, now: Instant) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let last_answer = known.get(theirs).is_some_and(|known| known.has_consented);
@@ -122,8 +123,9 @@ impl ServerInfoConsents {
     }
 }
 
-/// Whether a server announces in its answer the feature of XEP-0485, by which it allows publishing
-/// its name. `None`: the answer is an error, for example because the server cannot be reached.
+/// Whether a server's disco#info answer lists the XEP-0485 feature, which means that the server's
+/// name may be published. Returns `None` if the answer is an error, for example because the server
+/// cannot be reached.
 fn consent(answer: &Stanza) -> Option<bool> {
     let info = Element::parse(&answer.payload, CLIENT).ok();
     let mut features =

@@ -29,26 +29,26 @@ pub type IsPublished = bool;
 /// Name of the PubSub node in which the server information is published.
 const NODE: &str = "serverinfo";
 
-/// Maximum number of entries for other servers in the published item. A server has one entry for
-/// each domain of this service that is connected to it. Further entries are left out, because a
+/// Maximum number of remote-server entries in the published item. There is one entry for each
+/// connected pair of a local domain and a remote server. Further entries are left out, because a
 /// longer item might not fit into an answer.
 const LISTED_MAX: usize = 4_000;
 
-/// The domain of another server, and the domain of this service that is connected to it.
+/// A remote domain, and the local domain that is connected to it.
 type ConnectedPair = (Box<str>, Box<str>);
 
 /// Publishes the server information, if the operator has enabled that.
 #[derive(Debug)]
 pub struct ServerInfo {
-    /// The domain that is the address of the pubsub node; `None`: nothing is published.
+    /// The domain that hosts the PubSub node. `None` if nothing is published.
     domain: Option<Domain>,
     /// Other servers that allow publishing their names.
     consents: Arc<ServerInfoConsents>,
 }
 
 impl ServerInfo {
-    /// Creates the extension. `domain`: the address at which the information is published; `None`:
-    /// it is not published.
+    /// Creates the extension, which publishes the information at `domain`. If `domain` is `None`,
+    /// nothing is published.
     pub fn new(domain: Option<Domain>) -> Self {
         Self { domain, consents: Arc::default() }
     }
@@ -135,9 +135,9 @@ impl Extension for ServerInfo {
     }
 }
 
-/// The first [`LISTED_MAX`] pairs, each with the number of its streams. They are sorted by the
-/// other server: if there are too many, the same servers are missing for all domains of this
-/// service.
+/// Counts the streams of each pair of domains, and returns at most [`LISTED_MAX`] pairs with their
+/// counts. The pairs are sorted by remote domain, so that a truncated list omits the same remote
+/// servers for every local domain.
 fn listed_pairs(streams: Vec<ConnectedPair>) -> impl Iterator<Item = (ConnectedPair, usize)> {
     let mut counts: BTreeMap<ConnectedPair, usize> = BTreeMap::new();
     for pair in streams {

@@ -1,6 +1,8 @@
-//! Disk usage of each account's files. The account's home node (the node where changes of the
-//! account are made) writes a durable row for each upload slot, so the usage survives restarts. It
-//! removes the row when the file expires, or earlier if the slot was never used.
+//! Tracks how much disk space the uploaded files of each account use.
+//!
+//! Each upload slot is recorded as a row in a durable table, so the usage survives restarts. The
+//! row is written by the account's home node, which is the node that makes all changes to the
+//! account. That node removes the row when the file expires, or earlier if the slot was never used.
 
 use std::sync::Arc;
 
@@ -13,19 +15,19 @@ use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of, owner_of};
 
-/// Distinguishes the rows of this module from others of the same account: the key has the account,
-/// then this text, then the name of the file.
+/// Marks the rows of this module among an account's other rows in the same table. A row's key
+/// consists of the account, this prefix, and the file name.
 const PREFIX: &[u8] = b"upload ";
 
-/// A file counts towards its account's limit with at least this size, because its row and its
-/// directory entry also take space. Unmeasured default.
+/// Minimum size that a file counts as in its account's quota. Smaller files are rounded up, because
+/// a file's row and directory entry also take space. This is an unmeasured default.
 const COUNTED_BYTES_MIN: u64 = 16 << 10;
 
 /// Maximum size of the cache of accounts and their files: the number of cached accounts plus the
 /// number of cached files. A full cache takes about 5 MB.
 const CACHED_FILES_MAX: usize = 100_000;
 
-/// Maximum number of rows that are read or removed at a time. Unmeasured default.
+/// Maximum number of rows that are read or removed at a time. This is an unmeasured default.
 const BATCH_ROWS_MAX: usize = 256;
 
 #[derive(Debug)]
@@ -47,8 +49,8 @@ impl AccountFiles {
         Self { durable, cache: AccountRowCache::new(CACHED_FILES_MAX) }
     }
 
-    /// The files of an account: first those that were sent in messages, then those of its profile,
-    /// the oldest first in each group. Some may have expired.
+    /// Returns the files of an account, some of which may have expired. Files sent in messages come
+    /// first, followed by profile files such as avatars. Each group is sorted oldest first.
     pub(super) fn of(&self, account: &str) -> Arc<[AccountFile]> {
         let changes = self.durable.write_count_of_owner(Table::Settings, account);
         self.cache.get_or_read(account, changes, || self.files_of_account(account))
@@ -73,8 +75,8 @@ impl AccountFiles {
         Ok(())
     }
 
-    /// Returns the files of all accounts for which `is_selected` returns `true`. Its arguments are
-    /// the key of the file's row, and the file.
+    /// Searches the files of all accounts, and returns the selected ones with the keys of their
+    /// rows. `is_selected` is called with each row's key and file.
     pub(super) fn find_all(
         &self,
         is_selected: impl Fn(&[u8], &AccountFile) -> bool,
@@ -113,9 +115,10 @@ fn parse_row(rest: &[u8], row: &[u8]) -> Option<AccountFile> {
     Some(AccountFile { file: FileId::from_file_name(name)?, bytes: from_bytes(row).ok()? })
 }
 
-/// Checks that an account may upload a file of `bytes`: this file and those of `files` that have
-/// not expired at `now` may take `bytes_max` together. `Err`: the time at which enough files will
-/// have expired. Times are in seconds since 1970.
+/// Checks whether a new file of size `bytes` fits into an account's quota of `bytes_max`. `files`
+/// are the account's existing files, and only those that have not expired at `now` count. If the
+/// new file does not fit, the error is the time at which enough files will have expired. Times are
+/// in seconds since 1970.
 pub(super) fn check_quota(
     files: &[AccountFile],
     (bytes, bytes_max): (u64, u64),

@@ -13,8 +13,8 @@ use crate::units::{Size, Span};
 pub struct Config {
     /// Whether users may upload files. If not, existing files can still be downloaded.
     pub enabled: bool,
-    /// The HTTPS URL at which clients reach the nodes for uploads and downloads. `None`: the URL
-    /// for web clients is used (`[c2s.websocket]`).
+    /// The HTTPS URL at which clients reach the nodes for uploads and downloads. If it is not set,
+    /// the URL for web clients is used (`[c2s.websocket]`).
     pub url: Option<HttpsBaseUrl>,
     /// Maximum size of a file.
     pub file_bytes_max: Size,
@@ -23,13 +23,13 @@ pub struct Config {
     pub account_bytes_per_day_max: Size,
     /// Maximum total size of the files on a node. If they exceed it, the oldest files are removed.
     pub bytes_max: Size,
-    /// Space that must stay free on this node's disk. The node accepts no file that would leave
-    /// less. `None`: no such limit.
+    /// Space that must stay free on this node's disk. The node refuses any file that would leave
+    /// less free space. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub free_bytes_min: Option<Size>,
     /// How long a file is kept after its slot was granted.
     pub keep: Span,
-    /// How long avatars and other files of a profile are kept, if this is longer than `keep`.
+    /// How long avatars and other profile files are kept. If `keep` is longer, `keep` applies.
     // omitted if it has the default value: all nodes compare this section, and those of older
     // versions do not have the key
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +41,7 @@ pub struct Config {
 #[serde(try_from = "String", into = "String")]
 pub struct HttpsBaseUrl(String);
 
-/// A text that is no `https` URL.
+/// Error for a string that is not a valid `https` base URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected the HTTPS address of the nodes: \"https://files.example.org\"")]
 pub struct InvalidHttpsBaseUrl;
@@ -87,8 +87,9 @@ impl DomainBaseUrl {
 }
 
 impl Config {
-    /// A copy of the settings for the comparison between nodes, which must all have the same ones.
-    /// Only the limits for the disk may differ, so the copy has fixed values for them.
+    /// Returns the settings in the form that nodes compare to check that their configurations
+    /// agree. The disk limits (`bytes_max` and `free_bytes_min`) may differ between nodes, so they
+    /// are replaced by fixed values.
     pub fn shared(&self) -> Self {
         let usual = Self::default();
         let profile_keep = self.profile_keep.filter(|keep| Some(*keep) != usual.profile_keep);
@@ -117,9 +118,10 @@ impl Config {
 
 impl Default for Config {
     fn default() -> Self {
-        // Unmeasured defaults: a file can contain a few minutes of video from a phone, an account
-        // can upload ten such files a day, and the limits for disk space suit a small disk. Many
-        // people change their avatar within a year.
+        // These are unmeasured defaults. A file can hold a few minutes of video from a phone, and
+        // an account can upload ten such files a day. The limits for disk space suit a small disk.
+        // Profile files are kept for a year, because many people change their avatar within that
+        // time.
         Self {
             enabled: true,
             url: None,

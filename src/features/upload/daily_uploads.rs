@@ -1,14 +1,15 @@
-//! Limits the total size of the files for which an account gets upload slots in a day. They are
-//! counted by the account's home node: the node where changes of the account are made. No I/O.
+//! Daily upload limit: limits the total size of the upload slots that an account gets per day. The
+//! count is kept by the account's home node, which is the node that makes all changes to the
+//! account. No I/O.
 
 use std::collections::HashMap;
 
-/// Seconds of a day.
+/// Number of seconds in a day.
 const DAY: u64 = 86_400;
 
-/// For each account whose home node is this one, the total size of the slots granted since midnight
-/// (UTC), whether they were used or not. If an account's home node changes, the new home node
-/// starts to count at 0.
+/// Total size of the slots granted to each account since midnight (UTC), whether or not they were
+/// used. Covers the accounts that have this node as their home node. If an account gets a new home
+/// node, its count restarts at zero.
 #[derive(Debug, Default)]
 pub(super) struct DailyUploads {
     day: u64,
@@ -19,8 +20,8 @@ impl DailyUploads {
     /// Counts a file for which a slot is requested at `now`, in seconds since 1970.
     ///
     /// # Errors
-    /// The time at which the next day begins, in seconds since 1970, if the file would exceed the
-    /// account's limit.
+    /// Fails if the file would exceed the account's limit. The error is the time at which the next
+    /// day begins, in seconds since 1970.
     pub(super) fn count_upload(
         &mut self,
         account: &str,

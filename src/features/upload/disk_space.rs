@@ -1,5 +1,5 @@
-//! Free disk space that is reserved for accounts and messages. A node with less free space accepts
-//! no files.
+//! Keeps uploaded files from filling the disk. A configured amount of free space is reserved for
+//! accounts and messages, and the node refuses files that would leave less free space.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -21,25 +21,26 @@ pub struct DiskSpace {
     notice: Mutex<LogRateLimiter>,
 }
 
-/// How a file comes to this node. A copy may use more of the disk than an upload.
+/// Where a file comes from. A copy from another node may fill the disk further than a client's
+/// upload may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileOrigin {
     /// A file that a client uploads. If it is refused, the client still has it.
     Upload,
-    /// A copy of a file that another node has accepted. The copy may use half of the reserved
-    /// space, because users want to download the file.
+    /// A copy of a file that another node has accepted. Users expect to download that file, so the
+    /// copy may use up to half of the space that is otherwise kept free.
     Copy,
 }
 
 impl DiskSpace {
-    /// Creates the check for the disk that contains `folder`. `free_bytes_min`: number of bytes
-    /// that must stay free; 0: there is no limit.
+    /// Creates the check for the disk that contains `folder`. `free_bytes_min` is the number of
+    /// bytes that must stay free, or 0 for no limit.
     pub fn new(folder: PathBuf, free_bytes_min: u64) -> Arc<Self> {
         Arc::new(Self { folder, free_bytes_min, notice: Mutex::default() })
     }
 
-    /// Whether a file of this size, in bytes, would leave enough free space. A copy may leave less
-    /// than an upload ([`FileOrigin`]).
+    /// Whether a file of this size, in bytes, would leave enough free space. A copy from another
+    /// node needs to leave only half as much free space as an upload ([`FileOrigin`]).
     pub async fn has_space_for(self: &Arc<Self>, bytes: u64, kind: FileOrigin) -> bool {
         let disk_space = Arc::clone(self);
         spawn_blocking(move || disk_space.check(bytes, kind))

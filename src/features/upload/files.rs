@@ -22,8 +22,9 @@ const PARTIAL_FOLDER: &str = "half";
 /// Maximum number of unfinished uploads of one slot; further ones are refused.
 const UPLOADS_PER_SLOT_MAX: u32 = 2;
 
-/// Files of profiles may always use `bytes_max / PROFILE_SHARE` bytes, even if the files of
-/// messages need more space. `bytes_max` is the limit for all files.
+/// Determines the share of the storage that is guaranteed to profile files, such as avatars. They
+/// may always use `bytes_max / PROFILE_SHARE` bytes, even if files sent in messages need more
+/// space. `bytes_max` is the limit for all files together.
 const PROFILE_SHARE: u64 = 4;
 
 #[derive(Debug)]
@@ -54,7 +55,7 @@ impl PartialFile {
     /// Appends bytes.
     ///
     /// # Errors
-    /// Disk errors; also those of earlier writes.
+    /// Fails on a disk error, which may have been caused by an earlier write.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.bytes += bytes.len() as u64;
         self.file.write_all(bytes).await
@@ -104,7 +105,7 @@ impl UploadFiles {
     /// Starts writing a copy of another node's file.
     ///
     /// # Errors
-    /// `AlreadyExists` if this node has the file; disk errors.
+    /// Fails with `AlreadyExists` if this node already has the file. Also fails on disk errors.
     pub(super) async fn begin(&self, file: FileId) -> io::Result<PartialFile> {
         let final_path = self.path(file);
         if tokio::fs::try_exists(&final_path).await? {
@@ -142,21 +143,24 @@ impl UploadFiles {
     /// Syncs a complete file to the disk, then gives it its final name.
     ///
     /// # Errors
-    /// As [`UploadFiles::begin`]: if two tasks write the same file, the second one fails.
-    /// `StorageFull` if the limit for all files leaves no room for this one.
+    /// Fails like [`UploadFiles::begin`]. In particular, if two tasks write the same file, the
+    /// second to finish gets `AlreadyExists`. Fails with `StorageFull` if the limit on the total
+    /// size of all files leaves no room for this file.
     pub(super) async fn finish(self: &Arc<Self>, mut partial: PartialFile) -> io::Result<()> {
         partial.file.flush().await?;
         partial.file.sync_all().await?;
         let files = Arc::clone(self);
         let linked = spawn_blocking(move || {
             fs::hard_link(&partial.path, &partial.final_path)?;
-            // a file that stayed would prevent another upload to the same slot
+            // on failure the file is removed, because it would block another upload to the same
+            // slot
             files.keep(&partial).inspect_err(|_| remove(&partial.final_path))
         });
         linked.await?
     }
 
-    /// Makes room for a file that has its final name, and syncs this name to the disk.
+    /// Adds a completed file to the total size, and removes old files if the total exceeds the
+    /// limit. Then syncs the folder, so that the file's final name survives a crash.
     fn keep(&self, file: &PartialFile) -> io::Result<()> {
         let bytes = {
             let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -180,8 +184,8 @@ impl UploadFiles {
         }
     }
 
-    /// Removes expired files. If the other files exceed the limit for their total size, removes the
-    /// oldest of them too.
+    /// Removes expired files. If the remaining files still exceed the limit on their total size,
+    /// also removes the oldest files.
     ///
     /// # Errors
     /// The folder cannot be read.
@@ -203,7 +207,7 @@ impl UploadFiles {
             };
             files.push((file.granted_at(), metadata.len(), entry.path()));
         }
-        // neither kind of files displaces all files of the other
+        // message files cannot displace all profile files, nor the reverse
         let message_bytes: u64 = message_files.iter().map(|(_, size, _)| size).sum();
         let profile_bytes_max =
             (self.bytes_max / PROFILE_SHARE).max(self.bytes_max.saturating_sub(message_bytes));
@@ -213,10 +217,10 @@ impl UploadFiles {
     }
 }
 
-/// Removes the oldest files until the others fit into `bytes_max`, and returns the total size of
-/// the others. `files`: for each file, the time at which its slot was granted, its size and its
-/// path. A file that alone is larger than `bytes_max` is removed, but no other file is removed
-/// because of it.
+/// Removes the oldest files until the rest fit into `bytes_max`, and returns the total size of the
+/// remaining files. Each entry of `files` holds the time at which the file's slot was granted, the
+/// file's size, and its path. A file that is larger than `bytes_max` by itself is always removed,
+/// and does not cause the removal of other files.
 fn remove_oldest(mut files: Vec<(u64, u64, PathBuf)>, bytes_max: u64) -> u64 {
     files.sort_unstable_by(|left, right| right.cmp(left));
     let (mut kept_bytes, mut removed_count, mut is_full) = (0, 0, false);

@@ -1,9 +1,10 @@
 //! File upload (XEP-0363): who may upload, where files are stored, and which nodes have them. The
 //! HTTP part is in `c2s::web::files`.
 //!
-//! A file is stored by the node that received it and by one more, before the client is told that
-//! the upload succeeded. Any other node fetches the file when a client requests it. The home node
-//! of an account (the node where changes of the account are made) grants its upload slots.
+//! An upload succeeds once the file is stored on the node that received it and on one other node.
+//! Any other node fetches the file when a client requests it. Upload slots are granted by the
+//! account's home node, which is the node that makes all changes to the account. Each granted slot
+//! is recorded in a table, so that it counts towards the account's quota.
 
 mod account_files;
 pub mod config;
@@ -46,20 +47,21 @@ use crate::util::unix_time::now_seconds;
 /// transfer that makes no progress is ended.
 const TRANSFERS_MAX: usize = 2_000;
 
-/// Maximum number of files that are fetched from other nodes at a time; further ones wait.
-/// Unmeasured default.
+/// Maximum number of files that are fetched from other nodes at a time; further ones wait. This is
+/// an unmeasured default.
 const FETCHES_MAX: usize = 8;
 
-/// Maximum total size of the files in an account's profile. Unmeasured default: enough for some
-/// avatars, each in several formats.
+/// Maximum total size of the files in an account's profile. This is an unmeasured default, chosen
+/// to be enough for a few avatars, each in several formats.
 const PROFILE_BYTES_MAX: u64 = 16 << 20;
 
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Range of ages, in seconds, in which the record of a slot is removed if no node has a file for
-/// it. Even the slowest upload has ended by then. Every run of [`Uploads::remove_expired_files`] in
-/// this range checks the slot again, in case a node did not answer.
+/// Age range, in seconds, during which a slot is checked for being unused. If no node has a file
+/// for the slot, its record is removed. The range starts late enough for the slowest upload to have
+/// ended. [`Uploads::remove_expired_files`] repeats the check on every run within the range, in
+/// case a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
 
@@ -77,8 +79,8 @@ pub struct Uploads {
     pub disk_space: Arc<DiskSpace>,
     daily_uploads: Mutex<DailyUploads>,
     account_files: AccountFiles,
-    /// Slots of an account are granted one after the other, because each slot counts towards the
-    /// limits for the next. Accounts share these locks by hash.
+    /// Locks that ensure that an account's slots are granted one at a time, so that each quota
+    /// check sees all earlier slots. The hash of the account selects the lock.
     grant_locks: [tokio::sync::Mutex<()>; 32],
     transfer_permits: Arc<Semaphore>,
     fetch_permits: Semaphore,
@@ -113,9 +115,9 @@ impl From<io::Error> for PutError {
 }
 
 impl Uploads {
-    /// Opens the files in `folder`. `account_bytes_max` limits the total size of one account's
-    /// files. If it is 0, the limit is a quarter of `[upload] bytes_max`, or the limit for a day if
-    /// that is more.
+    /// Opens the file storage in `folder`. `account_bytes_max` limits the total size of one
+    /// account's files. If it is 0, the limit is the larger of two values: a quarter of
+    /// `[upload] bytes_max`, and the account's daily upload limit.
     ///
     /// # Errors
     /// The folder cannot be used.
@@ -162,18 +164,20 @@ impl Uploads {
         }
     }
 
-    /// Permit for an upload or a download; `None`: the maximum number is in progress.
+    /// Acquires a permit for one upload or download. Returns `None` if the maximum number of
+    /// transfers is already in progress.
     pub fn try_acquire_transfer(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.transfer_permits).try_acquire_owned().ok()
     }
 
-    /// The slot in the token of a URL. `None`: the token is invalid, or the file has expired.
+    /// Decodes the token from an upload or download URL into the slot that it describes. Returns
+    /// `None` if the token is invalid or the file has expired.
     pub fn slot(&self, token: &str) -> Option<UploadSlot> {
         let slot = slot::open(&*self.cluster_secret.secret(), token)?;
         (self.seconds_left(&slot) > 0).then_some(slot)
     }
 
-    /// Seconds until the file expires; 0: it has expired.
+    /// Seconds until the file expires, or 0 if it has expired.
     pub fn seconds_left(&self, slot: &UploadSlot) -> u64 {
         self.retention.expires_at(slot.file).saturating_sub(now_seconds())
     }
@@ -205,8 +209,8 @@ impl Uploads {
         result
     }
 
-    /// Opens the file of a slot, fetching it from another node if needed. `None`: no node could
-    /// provide it.
+    /// Opens the file of a slot, fetching it from another node if needed. Returns `None` if no node
+    /// could provide the file.
     pub async fn open_file(&self, slot: &UploadSlot) -> Option<File> {
         if let Some(file) = self.files.open(slot.file).await {
             return Some(file);
@@ -247,7 +251,8 @@ impl Uploads {
         };
         let profile_bytes: u64 =
             files.iter().filter(is_kept_profile).map(|entry| entry.bytes).sum();
-        // a file beyond the limit is kept for as long as others, so a new avatar is never refused
+        // a profile file above the limit is kept like a message file, so that a new avatar is never
+        // refused
         let purpose = match profile_bytes.saturating_add(*size) <= PROFILE_BYTES_MAX {
             true => purpose,
             false => FilePurpose::Message,
@@ -269,8 +274,8 @@ impl Uploads {
         Ok(token)
     }
 
-    /// Removes the records of expired files and of slots that were never used. Each node does this
-    /// for the accounts whose home node it is (the node that makes all changes of an account).
+    /// Removes the records of expired files and of slots that were never used. Handles only the
+    /// accounts that have this node as their home node.
     async fn remove_stale_records(self: &Arc<Self>) {
         let (now, retention) = (now_seconds(), self.retention);
         let is_expired = move |entry: &AccountFile| retention.expires_at(entry.file) < now;

@@ -1,5 +1,6 @@
-//! Requests between nodes about files: for a slot, for a part of a file, and to store a copy. Files
-//! are transferred in parts, one after the other, so that stanzas can be sent between two parts.
+//! Requests between nodes about uploaded files. A node can ask another node to grant an upload
+//! slot, to send a part of a file, or to store a copy of a file. Files are transferred in
+//! consecutive chunks, called parts, so that stanzas can be sent between two parts.
 
 use std::io::{self, ErrorKind, SeekFrom};
 use std::sync::Arc;
@@ -32,21 +33,21 @@ mod topic {
     pub(super) const GRANT_PROFILE: u8 = 63;
 }
 
-/// Maximum size of the part of a file in one answer. Unmeasured default: it delays stanzas by two
-/// milliseconds on a gigabit link.
+/// Maximum size of the part of a file in one answer. This is an unmeasured default: a part of this
+/// size delays stanzas by two milliseconds on a gigabit link.
 const PART_BYTES: u64 = 256 << 10;
 
-/// Time limit for the answer to a request. Unmeasured default.
+/// Time limit for the answer to a request. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Assumed minimum rate, in bytes per second, at which another node fetches a file. The time limit
-/// for storing a copy is computed from this rate. Unmeasured default, far below the speed of links
-/// between nodes.
+/// for storing a copy is computed from this rate. This is an unmeasured default, chosen to be far
+/// below the speed of links between nodes.
 const FETCH_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// Maximum number of nodes that are asked, one after the other, to store a copy. Few, because a
-/// node that does not answer delays the upload by the full time limit. Nodes of older versions
-/// never answer. Unmeasured default.
+/// Maximum number of nodes that are asked, one after the other, to store a copy. The number is
+/// small, because a node that does not answer delays the upload by the full time limit. Nodes of
+/// older versions never answer. This is an unmeasured default.
 const COPY_NODES_ASKED_MAX: usize = 3;
 
 /// Request of a client for a slot.
@@ -60,8 +61,9 @@ pub struct UploadSlotRequest {
     pub media_type: Box<str>,
 }
 
-/// Answer to a request for a slot. `Ok`: the token in the URL, which identifies the slot on all
-/// nodes. `Err`: the time at which the account may ask again, in seconds since 1970.
+/// Answer to a request for a slot. `Ok` contains the token for the slot's URL, which identifies the
+/// slot on all nodes. `Err` means that the account has reached a limit, and contains the time at
+/// which it may ask again, in seconds since 1970.
 pub type UploadSlotGrant = Result<String, u64>;
 
 /// Answer of a node that was asked to store a copy.
@@ -75,8 +77,9 @@ enum FileCopyResult {
     Failed,
 }
 
-/// Requests a slot from the account's home node, which counts the account's files. If that node is
-/// gone or of an older version, this node decides. `None`: no node answered.
+/// Requests a slot from the account's home node, which is the node that tracks the account's quota.
+/// If that node does not answer, for example because it is down or runs an older version, this node
+/// handles the request itself. Returns `None` if that fails too.
 pub async fn request_slot(
     cluster: &Arc<Cluster>,
     request: &UploadSlotRequest,
@@ -124,8 +127,8 @@ impl Uploads {
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Asks another node to store a copy. All nodes ask the same node first. That node therefore
-    /// notices if files for the same slot were uploaded to several nodes.
+    /// Asks another node to store a copy. For a given file, all nodes ask the same node first, so
+    /// that node can detect if files for the same slot were uploaded to several nodes.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));
@@ -153,8 +156,8 @@ impl Uploads {
     /// Fetches a file from another node.
     ///
     /// # Errors
-    /// `AlreadyExists` if this node has the file; otherwise the other node did not send all of it,
-    /// or the disk failed.
+    /// Fails with `AlreadyExists` if this node already has the file. Also fails if the other node
+    /// does not send the whole file, or on a disk error.
     pub(super) async fn fetch(&self, from: NodeId, file: FileId, size: u64) -> io::Result<()> {
         let mut part = self.fetch_part(from, file, 0).await?;
         let partial = self.files.begin(file).await?;
@@ -179,8 +182,8 @@ impl Uploads {
         part.filter(|part| !part.is_empty()).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Reads the part of a file that begins at `offset`; it is empty at the end of the file.
-    /// `None`: this node cannot read the file, or does not have it.
+    /// Reads the part of a file that begins at `offset`. At the end of the file, the part is empty.
+    /// Returns `None` if this node does not have the file or cannot read it.
     async fn read_part(&self, file: FileId, offset: u64) -> Option<Bytes> {
         let mut file = self.files.open(file).await?;
         file.seek(SeekFrom::Start(offset)).await.ok()?;
@@ -189,7 +192,7 @@ impl Uploads {
         Some(part.into())
     }
 
-    /// Whether all nodes have answered that they do not have the file. `false` also if a node does
+    /// Whether it is certain that no node has the file. Returns `false` if any node has it or does
     /// not answer.
     pub(super) async fn is_missing_everywhere(
         &self,
@@ -222,7 +225,8 @@ impl Uploads {
         }
     }
 
-    /// Answers the request of another node. Returns the request if it is not about files.
+    /// Handles a request from another node. If the request is not about uploaded files, it is
+    /// handed back to the caller.
     pub fn answer(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
         let uploads = Arc::clone(self);
         match request.topic {

@@ -1,5 +1,6 @@
-//! How long files are kept. A file of a chat is downloaded soon after it was sent, but an avatar is
-//! shown for as long as its owner uses it.
+//! How long uploaded files are kept. Profile files can be kept longer than files sent in messages.
+//! A file in a chat is downloaded soon after it is sent, whereas an avatar is shown for as long as
+//! its owner uses it.
 
 use crate::features::upload::config::Config;
 use crate::features::upload::slot::{FileId, FilePurpose};
@@ -19,7 +20,7 @@ impl Retention {
         Self { message_seconds, profile_seconds: profile_seconds.max(message_seconds) }
     }
 
-    /// Until when a file is kept, in seconds since 1970.
+    /// The time at which a file expires, in seconds since 1970.
     pub(super) fn expires_at(&self, file: FileId) -> u64 {
         file.granted_at()
             + match file.purpose() {

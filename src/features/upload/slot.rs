@@ -1,6 +1,6 @@
-//! A slot: the permission to upload one file and to download it (XEP-0363 §4). Its URL contains
-//! everything that a node needs to know, authenticated with the cluster secret, so any node accepts
-//! the file without asking another. No I/O.
+//! Upload slots. A slot is the permission to upload one file and to download it (XEP-0363 §4). The
+//! slot's URL contains a token that describes the slot, authenticated with the secret that all
+//! nodes share. Any node can therefore accept the file without asking another node. No I/O.
 
 use std::fmt::Write as _;
 
@@ -11,9 +11,9 @@ use subtle::ConstantTimeEq;
 
 use crate::sasl::hash::HashFunction;
 
-/// Text that is authenticated together with the data in a token, so that authentication codes made
-/// for other uses of the cluster secret are not valid for slots. If the format of the token
-/// changes, this text must change.
+/// Domain separator for the authentication code in a token. It ensures that codes made with the
+/// cluster secret for other purposes are not valid for slots. It must be changed whenever the
+/// format of the token changes.
 const SEAL_CONTEXT: &[u8] = b"a slot for a file, 1";
 
 /// Length of the authentication code in bytes. A code of 128 bits cannot be guessed.
@@ -22,23 +22,24 @@ const SEAL_BYTES: usize = 16;
 /// URL path under which nodes serve files; the token of the slot and a file name follow.
 pub const URL_PATH: &str = "/upload/";
 
-/// Seconds within which an upload must begin after its slot was granted. Unmeasured default:
-/// clients begin at once.
+/// Seconds within which an upload must begin after its slot was granted. This is an
+/// unmeasured default; clients normally begin at once.
 pub(super) const UPLOAD_START_SECONDS_MAX: u64 = 600;
 
 /// Media type of a file for which the client gave none.
 pub const UNKNOWN_MEDIA_TYPE: &str = "application/octet-stream";
 
-/// Maximum length of a media type; a longer one is replaced by [`UNKNOWN_MEDIA_TYPE`]. Those of
-/// office documents have 73 bytes.
+/// Maximum length of a media type; a longer one is replaced by [`UNKNOWN_MEDIA_TYPE`]. For
+/// comparison, some media types of office documents are 73 bytes long.
 const MEDIA_TYPE_BYTES_MAX: usize = 100;
 
-/// Maximum length of the file name in the URL. A longer name is cut at the front, because its end
-/// has the file type. Unmeasured default: file systems allow 255.
+/// Maximum length of the file name in the URL. A longer name loses its beginning, so that the
+/// extension is preserved. This is an unmeasured default, chosen to be below the 255 bytes that
+/// file systems allow.
 const NAME_BYTES_MAX: usize = 200;
 
-/// This bit of [`FileId::stamp`] marks files of profiles. Earlier versions do not know it. They
-/// take such a file for one that was just uploaded, and keep it.
+/// This bit of [`FileId::stamp`] marks profile files, such as avatars. Earlier versions of the
+/// server read the bit as part of the timestamp, so they regard such a file as new and keep it.
 const PROFILE_BIT: u64 = 1 << 36;
 
 /// What a file is for (XEP-0363 §5).
@@ -82,16 +83,17 @@ struct UploadSlotClaim<'a> {
 }
 
 impl UploadSlot {
-    /// Whether an upload may still begin at `now`, in seconds since 1970. `now` may be earlier than
-    /// the slot, if another node's clock is ahead.
+    /// Whether an upload may still begin at `now`, in seconds since 1970. A slot that appears to
+    /// have been granted after `now` is accepted, because the clock of the granting node may be
+    /// ahead.
     pub(super) fn is_open(&self, now: u64) -> bool {
         now.saturating_sub(self.file.granted_at()) <= UPLOAD_START_SECONDS_MAX
     }
 }
 
 impl FilePurpose {
-    /// The `stamp` of a [`FileId`] with this purpose, whose slot is granted at `now`, in seconds
-    /// since 1970.
+    /// Computes the `stamp` of a [`FileId`], which combines this purpose with the time at which the
+    /// slot is granted. `now` is that time, in seconds since 1970.
     pub(super) fn stamp(self, now: u64) -> u64 {
         match self {
             Self::Message => now,
@@ -119,7 +121,7 @@ impl FileId {
         format!("{:010x}{:032x}", self.stamp, u128::from_be_bytes(self.seal))
     }
 
-    /// Parses a file name; `None`: the file is not an upload.
+    /// Parses a file name on disk. Returns `None` if it is not the name of an uploaded file.
     pub(super) fn from_file_name(name: &str) -> Option<Self> {
         let (stamp, seal) = name.split_at_checked(10).filter(|_| name.len() == 42)?;
         let stamp = u64::from_str_radix(stamp, 16).ok()?;
@@ -157,8 +159,8 @@ fn authentication_code(secret: &[u8], claim: &[u8]) -> [u8; SEAL_BYTES] {
     *mac.first_chunk().expect("SHA-256 has 32 bytes")
 }
 
-/// `text` if it is a single media type (RFC 9110 §8.3.1), else [`UNKNOWN_MEDIA_TYPE`]. Several
-/// types are not accepted, because browsers use the last one.
+/// Returns `text` if it is a single valid media type (RFC 9110 §8.3.1), and [`UNKNOWN_MEDIA_TYPE`]
+/// otherwise. A list of types is rejected, because browsers would use the last type in the list.
 pub(super) fn valid_media_type(text: &str) -> &str {
     let is_concrete = |part: mime::Name<'_>| part != mime::STAR && !part.as_str().is_empty();
     let media_type = text.parse::<mime::Mime>();
@@ -168,8 +170,8 @@ pub(super) fn valid_media_type(text: &str) -> &str {
     if is_valid && text.len() <= MEDIA_TYPE_BYTES_MAX { text } else { UNKNOWN_MEDIA_TYPE }
 }
 
-/// The last part of a file's URL, made from the file name that the client gave. It is for users and
-/// for programs that look at the file type; nodes ignore it.
+/// Converts the client's file name into the last path segment of the file's URL. Nodes ignore this
+/// segment. It exists for users, and for programs that look at the file extension.
 pub fn url_file_name(name: &str) -> String {
     let last = name.rsplit(['/', '\\']).next().unwrap_or_default();
     let mut pieces: Vec<String> = Vec::new();
@@ -187,8 +189,8 @@ pub fn url_file_name(name: &str) -> String {
     if name.bytes().all(|byte| byte == b'.') { "file".into() } else { name }
 }
 
-/// The character as it is written in a URL: percent-encoded (RFC 3986 §2.1), unless it never needs
-/// to be.
+/// The character as it is written in a URL: ASCII letters, digits, `-`, `.` and `_` are unchanged,
+/// and all other characters are percent-encoded (RFC 3986 §2.1).
 fn percent_encoded(character: char) -> String {
     if character.is_ascii_alphanumeric() || "-._".contains(character) {
         return character.into();

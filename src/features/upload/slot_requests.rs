@@ -107,8 +107,8 @@ impl Extension for Upload {
     }
 }
 
-/// The error for an account that has reached its upload limit. `seconds`: when the account may
-/// upload again, in seconds since 1970.
+/// The error for an account that has reached its upload limit. `seconds` is the time at which the
+/// account may upload again, in seconds since 1970.
 fn quota_error(seconds: u64) -> StanzaError {
     let moment = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).map(utc);
     let moment = moment.and_then(|moment| moment.as_bytes().try_into().ok());

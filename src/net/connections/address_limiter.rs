@@ -1,5 +1,5 @@
 //! Limits per client address: connections at a time, attempts per second, and new accounts. An IPv6
-//! address counts as its /64 network. Each node counts for itself.
+//! address counts as its /64 network. Each node keeps its own counts.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,21 +10,22 @@ use crate::net::connections::address_rate_limiter::{AddressRateError, AddressRat
 use crate::net::connections::config::PerAddressLimits;
 use crate::net::network::{self, Network};
 
-/// An address may use up the attempts of this many seconds at once, because all clients of an
-/// office share an address and may reconnect together when a node fails. Unmeasured default.
+/// Size of the burst of connection attempts that an address may make, in seconds' worth of its rate
+/// limit. Bursts are allowed because all clients in an office share one address, and may reconnect
+/// together when a node fails. This is an unmeasured default.
 const BURST_SECONDS: u32 = 10;
 
-/// Number of connection attempts that a wrong password counts as. Unmeasured default: with the
-/// default limits, five passwords a second can be tried.
+/// Number of connection attempts that a wrong password counts as. This is an unmeasured default.
+/// With the default limits, it lets an address try five passwords per second.
 const WRONG_PASSWORD_ATTEMPTS: u32 = 10;
 
 /// Maximum number of large BOSH requests that an address may send at the same time; more are
-/// refused. `c2s::bosh` defines which requests are large, and limits them to eight times this
-/// number for the whole node.
+/// refused. `c2s::bosh` defines which requests are large. It also sets a limit for the whole node,
+/// which is eight times this number.
 const LARGE_REQUESTS_MAX: u32 = 8;
 
 /// Number of failed registrations that count as much as one new account. Without a limit for
-/// failures, clients could find out which accounts exist. Unmeasured default.
+/// failures, clients could find out which accounts exist. This is an unmeasured default.
 const FAILED_REGISTRATIONS_PER_ACCOUNT: u32 = 20;
 
 /// The limits for client addresses, and the current counts.
@@ -36,8 +37,8 @@ pub struct AddressLimiter {
     large_requests: Arc<AddressQuota>,
     attempts: AddressRateLimiter,
     registrations: AddressRateLimiter,
-    /// Addresses that operators have blocked; `None`: the limiter is for components or other
-    /// servers, whose addresses cannot be blocked.
+    /// Addresses that operators have blocked. `None` in the limiters for components and other
+    /// servers, because blocks apply only to clients.
     blocks: Option<Arc<dyn BlockedAddresses>>,
 }
 
@@ -63,8 +64,8 @@ struct AddressQuota {
     counts: Mutex<HashMap<IpAddr, u32>>,
 }
 
-/// Permit for one connection, file transfer or large request of an address, which counts until the
-/// permit is dropped. `None`: the address is exempt from limits.
+/// Permit for one connection, file transfer or large request. It counts towards the limit of its
+/// address until it is dropped. The inner value is `None` if the address is exempt from limits.
 #[derive(Debug)]
 pub struct AddressPermit(Option<(Arc<AddressQuota>, IpAddr)>);
 
@@ -73,8 +74,8 @@ impl AddressQuota {
         Arc::new(Self { count_max, counts: Mutex::default() })
     }
 
-    /// Counts one more connection, transfer or request of an address; `None`: the address has
-    /// reached its limit.
+    /// Counts one more connection, transfer or request of an address. Returns `None` if the address
+    /// has reached its limit.
     fn acquire(self: &Arc<Self>, address: IpAddr) -> Option<AddressPermit> {
         let client = network::client_key(address);
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -94,8 +95,8 @@ pub trait BlockedAddresses: std::fmt::Debug + Send + Sync {
 }
 
 impl AddressLimiter {
-    /// Creates a limiter. `registrations`: how many accounts an address may create, and in which
-    /// interval.
+    /// Creates a limiter. `registrations` holds the number of accounts that an address may create,
+    /// and the interval to which that number applies.
     pub fn new(limits: &PerAddressLimits, registrations: (u32, Duration)) -> Self {
         let burst = limits.attempts_max.saturating_mul(BURST_SECONDS);
         let (accounts_max, interval) = registrations;
@@ -140,8 +141,8 @@ impl AddressLimiter {
         self.connections.acquire(address).ok_or(AddressRefusal::TooManyConnections)
     }
 
-    /// Counts a new file transfer until the permit is dropped; `None`: the address has reached its
-    /// limit.
+    /// Counts a new file transfer until the permit is dropped. Returns `None` if the address has
+    /// reached its limit.
     pub fn admit_transfer(&self, address: IpAddr) -> Option<AddressPermit> {
         if self.is_exempt(address) {
             Some(AddressPermit(None))
@@ -150,8 +151,8 @@ impl AddressLimiter {
         }
     }
 
-    /// Counts a large BOSH request until the permit is dropped; `None`: the address has reached its
-    /// limit.
+    /// Counts a large BOSH request until the permit is dropped. Returns `None` if the address has
+    /// reached its limit.
     pub fn admit_large_request(&self, address: IpAddr) -> Option<AddressPermit> {
         if self.is_exempt(address) {
             Some(AddressPermit(None))
@@ -180,8 +181,9 @@ impl AddressLimiter {
         self.registrations.acquire(address, now)
     }
 
-    /// Undoes most of [`Self::admit_registration`] after a registration that has failed, so that it
-    /// counts less than a new account.
+    /// To be called when a registration has failed. Refunds most of the quota that
+    /// [`Self::admit_registration`] took, so that a failure costs the address less than a new
+    /// account.
     pub fn refund_registration(&self, address: IpAddr) {
         self.registrations.refund(address, FAILED_REGISTRATIONS_PER_ACCOUNT);
     }

@@ -1,6 +1,8 @@
 //! Rate limiter for client addresses that stores only one timestamp for each address.
 //!
-//! The timestamp says when the address has its full quota again ([`UseRateLimit`]).
+//! Each address has a quota of uses, where a use is an event that the caller counts, such as a
+//! connection attempt. The quota refills over time, and the timestamp says when it will be full
+//! again ([`UseRateLimit`]).
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -14,8 +16,8 @@ use crate::net::rate_limit::UseRateLimit;
 /// the caller gets [`AddressRateError::TableFull`].
 const ADDRESSES_MAX: usize = 100_000;
 
-/// Minimum time between two searches of a full table for addresses that need not be stored, because
-/// they have their full quota again. A search takes about a millisecond (not measured).
+/// Minimum time between two sweeps of a full table. A sweep removes the addresses whose quota has
+/// refilled completely, and takes about a millisecond (not measured).
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits how many uses each address has per interval. A use is an event that the caller counts.
@@ -47,12 +49,14 @@ impl AddressRateLimiter {
         Self { limit: UseRateLimit::new(uses_max, interval), usage: Mutex::default() }
     }
 
-    /// Takes one use from the address's quota. Succeeds even if half a use is missing: after a
-    /// failed use, [`Self::refund`] returns only most of it, and an address with a quota of one
-    /// must be able to repeat the attempt.
+    /// Takes one use from the address's quota.
+    ///
+    /// The call succeeds as long as more than half a use is left. This lets an address with a quota
+    /// of one try again after a failure, although [`Self::refund`] gives back slightly less than a
+    /// whole use.
     ///
     /// # Errors
-    /// [`AddressRateError`]; then nothing was counted.
+    /// [`AddressRateError`]. In that case, the quota is unchanged.
     pub fn acquire(&self, address: IpAddr, now: Instant) -> Result<(), AddressRateError> {
         let mut usage = self.lock();
         let client = network::client_key(address);
@@ -66,7 +70,7 @@ impl AddressRateLimiter {
         }
     }
 
-    /// Takes `times` uses from the quota of an address, or all that are left if these are fewer. To
+    /// Takes `times` uses from the quota of an address. If fewer are left, the quota is emptied. To
     /// be called for events that have already happened and cannot be refused.
     pub fn charge(&self, address: IpAddr, times: u32, now: Instant) {
         let mut usage = self.lock();
@@ -78,8 +82,9 @@ impl AddressRateLimiter {
         }
     }
 
-    /// Called after the event that was counted, such as a registration, has failed: returns most of
-    /// a use to the quota of the address. `failures_per_use` failures count as much as one success.
+    /// Gives most of one use back to an address's quota. To be called when the counted event, such
+    /// as a registration, has failed. The amount is chosen so that `failures_per_use` failures cost
+    /// as much as one success.
     pub fn refund(&self, address: IpAddr, failures_per_use: u32) {
         if let Some(full_at) = self.lock().full_at.get_mut(&network::client_key(address)) {
             let use_interval = self.limit.use_interval;

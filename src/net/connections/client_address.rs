@@ -13,7 +13,7 @@ use crate::net::network::Network;
 use crate::net::proxy_protocol::{self, ProxyHeader, ProxyHeaderError};
 
 /// Time limit for the PROXY protocol header, which a load balancer sends as soon as it connects.
-/// Unmeasured default.
+/// This is an unmeasured default.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Source of the client's address.

@@ -34,8 +34,8 @@ pub struct ProxyProtocol {
 pub struct PerAddressLimits {
     /// Maximum number of connections from one address at a time.
     pub connections_max: u32,
-    /// Maximum number of new connections from one address per second. Unused ones accumulate for
-    /// ten seconds. A wrong password counts as ten connections.
+    /// Maximum number of new connections from one address per second. An address can save up ten
+    /// seconds' worth of this allowance for a burst. A wrong password counts as ten connections.
     pub attempts_max: u32,
     /// Maximum number of uploads and downloads of one address at a time.
     pub transfers_max: u32,

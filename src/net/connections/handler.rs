@@ -1,5 +1,5 @@
-//! The interface between a listener and what serves its connections: clients, components or other
-//! servers.
+//! The interface between a listener and the code that serves its connections from clients,
+//! components or other servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use crate::util::drain::ShutdownWatch;
 /// Serves the connections of clients, components or other servers. `P` describes a listening port:
 /// whether streams start with TLS and, for clients, which transport they use.
 pub trait ConnectionHandler<P>: Send + Sync + 'static {
-    /// Serves an accepted connection, which comes with the address of its peer, until it ends.
-    /// `drain` tells when this node begins to stop.
+    /// Serves an accepted connection until it ends. `connection` is the socket and the address of
+    /// its peer. `drain` signals when this node begins to shut down.
     fn serve(
         self: Arc<Self>,
         connection: (TcpStream, SocketAddr),

@@ -15,25 +15,26 @@ use std::time::Duration;
 use crate::xml::error::XmlError;
 use crate::xmpp::error::{StreamCondition, StreamError};
 
-/// Time limit for writing the last bytes of a stream. Unmeasured default.
+/// Time limit for writing the last bytes of a stream. This is an unmeasured default.
 pub const STREAM_CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How a port uses TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListenerTlsMode {
-    /// The stream starts without TLS and changes to it.
+    /// The stream starts unencrypted and is upgraded with STARTTLS.
     StartTls,
     /// TLS from the first byte (XEP-0368).
     DirectTls,
 }
 
-/// The stream error for invalid data on a WebSocket; `None`: the connection failed for another
-/// reason.
+/// If `error` was caused by invalid data on a WebSocket, returns the stream error to send to the
+/// peer. Returns `None` if the connection failed for another reason.
 pub fn websocket_stream_error(error: &io::Error) -> Option<StreamError> {
     error.get_ref()?.downcast_ref::<XmlError>().copied().map(xml_stream_error)
 }
 
-/// The stream error that is sent to a peer whose XML was refused. `error`: why it was refused.
+/// The stream error that is sent to a peer whose XML was refused. `error` is the reason for the
+/// refusal.
 pub fn xml_stream_error(error: XmlError) -> StreamError {
     let limit = |text| StreamError::new(StreamCondition::PolicyViolation, text);
     match error {

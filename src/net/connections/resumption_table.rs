@@ -12,8 +12,8 @@ use tracing::debug;
 
 use crate::util::supervision::{catch_panic, spawn};
 
-/// Time limit for the old connection of a stream to end when the stream is resumed. Unmeasured
-/// default.
+/// How long a request to resume a stream waits for the stream's old connection to end. This is an
+/// unmeasured default.
 const TAKE_OVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The resumable streams of one listener. `K` is the owner of a stream, such as an account; only
@@ -34,8 +34,8 @@ struct ResumptionSlot<K, R> {
 enum State<R> {
     /// The stream has a connection. The `Notify` tells the connection to end.
     Connected(Arc<Notify>),
-    /// The stream has lost its connection, and its state waits to be resumed. If that takes too
-    /// long, a task ends the stream. Dropping the sender stops this task.
+    /// The stream has lost its connection, and its state is kept for resumption. A background task
+    /// ends the stream if it is not resumed in time. Dropping the sender cancels that task.
     Disconnected(Box<R>, oneshot::Sender<()>),
     /// [`ResumptionTable::change_state`] has taken the state out of the table to change it.
     Changing,
@@ -64,8 +64,8 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         Arc::new(Self { slots: Mutex::default(), changed: Notify::new(), streams_max })
     }
 
-    /// Adds a stream that has a connection, so that `owner` can resume it later. `None`: the table
-    /// is full, and the stream cannot be resumed.
+    /// Adds a connected stream, so that `owner` can resume it later. Returns `None` if the table is
+    /// full, in which case the stream is not resumable.
     pub fn insert(self: &Arc<Self>, id: String, owner: K) -> Option<ResumptionEntry<K, R>> {
         let mut slots = self.lock();
         if slots.len() >= self.streams_max {
@@ -77,9 +77,9 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         Some(ResumptionEntry { table: Arc::clone(self), id, takeover })
     }
 
-    /// Takes a stream out of the table to resume it: ends its old connection, if there is one, and
-    /// returns the state of the stream. `None`: `owner` has no such stream, or the old connection
-    /// does not end in time.
+    /// Removes a stream from the table and returns its state, so that the caller can resume it. If
+    /// the stream still has a connection, that connection is ended first. Returns `None` if `owner`
+    /// has no such stream, or if the old connection does not end in time.
     pub async fn take_state(&self, id: &str, owner: &K) -> Option<R> {
         self.disconnect(id, owner).await;
         let mut slots = self.lock();
@@ -97,9 +97,9 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         }
     }
 
-    /// Ends the old connection of a stream and returns the result of `read`, which gets the
-    /// stream's state. The state stays in the table. `None`: `owner` has no such stream, or the old
-    /// connection does not end in time.
+    /// Calls `read` with the state of a stream and returns the result, leaving the state in the
+    /// table. If the stream still has a connection, that connection is ended first. Returns `None`
+    /// if `owner` has no such stream, or if the old connection does not end in time.
     pub async fn read_state<T>(&self, id: &str, owner: &K, read: impl Fn(&R) -> T) -> Option<T> {
         self.disconnect(id, owner).await;
         match self.lock().get(id) {
@@ -112,10 +112,11 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         }
     }
 
-    /// Changes the state of a stream that waits to be resumed, and returns the result of `change`.
-    /// While `change` runs, requests to resume this stream wait, and other streams can be resumed.
-    /// `None`: no stream with this id waits to be resumed, or `change` has panicked. A panic does
-    /// not remove the stream.
+    /// Calls `change` with the state of a disconnected stream, and returns the result. While
+    /// `change` runs, requests to resume this stream wait, but other streams are not blocked.
+    ///
+    /// Returns `None` if there is no disconnected stream with this id. Also returns `None` if
+    /// `change` panics, in which case the stream stays in the table.
     pub fn change_state<T>(&self, id: &str, change: impl FnOnce(&mut R) -> T) -> Option<T> {
         let (mut stored, resumed_sender) = {
             let mut slots = self.lock();
@@ -136,8 +137,8 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         result
     }
 
-    /// Tells the connection of a stream to end, if there is one, and waits until it has ended, at
-    /// most for [`TAKE_OVER_TIME_MAX`].
+    /// If the stream has a connection, tells the connection to end and waits until it has ended.
+    /// Gives up after [`TAKE_OVER_TIME_MAX`].
     async fn disconnect(&self, id: &str, owner: &K) {
         let disconnected = async {
             loop {
@@ -162,8 +163,8 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         let _ = timeout(TAKE_OVER_TIME_MAX, disconnected).await;
     }
 
-    /// Removes all streams of `owner` that wait to be resumed, because the owner has started a new
-    /// one.
+    /// Removes all disconnected streams of `owner`. To be called when the owner has started a new
+    /// stream instead of resuming.
     pub fn discard_disconnected(&self, owner: &K) {
         let mut slots = self.lock();
         let is_disconnected = |slot: &mut ResumptionSlot<K, R>| {

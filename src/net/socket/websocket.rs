@@ -32,10 +32,10 @@ const BUFFER_BYTES: usize = 1024;
 /// into tungstenite's smaller buffer wait in `received`, whose memory is freed when it is empty.
 const READ_BYTES: usize = 8 * 1024;
 
-/// Maximum size in bytes of the frames that wait until the peer reads. Above it, the server stops
-/// reading from the peer, because it would have to answer each ping with another frame. The server
-/// also collects frames up to this size for one write. Unmeasured default: the size of a few TLS
-/// records.
+/// Maximum total size, in bytes, of the outgoing frames that wait to be written. Above this size,
+/// the server stops reading from the peer, because each ping from the peer would add another frame.
+/// It is also the size up to which frames are batched into one write. This is an
+/// unmeasured default, chosen to be the size of a few TLS records.
 const FRAMES_BYTES_MAX: usize = 64 * 1024;
 
 /// The server's side of a WebSocket.
@@ -44,7 +44,7 @@ pub struct WebSocket {
     socket: Socket,
     protocol: WebSocketContext,
     encoder: WebSocketEncoder,
-    /// Bytes that were read from the underlying socket, and not by tungstenite yet.
+    /// Bytes that were read from the underlying socket and not yet passed to tungstenite.
     received: BytesMut,
     /// The rest of the last received message, which the caller has not read yet.
     unread: Bytes,
@@ -64,8 +64,8 @@ pub struct WebSocket {
 enum WebSocketCloseState {
     /// Both sides are open.
     Open,
-    /// The server reads nothing more. The code is the reason, which the closing frame will contain.
-    /// The rest of the server's stream may still be written.
+    /// The server has stopped reading, but may still write the rest of its stream. The close code
+    /// gives the reason, and will be sent in the closing frame.
     ReadingEnded(CloseCode),
     /// The server has sent a closing frame, and the peer has not.
     Closing,
@@ -84,9 +84,9 @@ struct PingTimer {
 }
 
 impl WebSocket {
-    /// A WebSocket after its HTTP handshake; `read` are the bytes received after the handshake. The
-    /// connection ends if a WebSocket message is larger than `message_bytes_max`, or if the peer
-    /// sends nothing for two `ping_interval`s.
+    /// Wraps a socket whose WebSocket handshake is complete. `read` holds the bytes that were
+    /// already received after the handshake. The connection ends if a WebSocket message is larger
+    /// than `message_bytes_max`, or if the peer sends nothing for two `ping_interval`s.
     pub fn new(
         socket: Socket,
         read: &[u8],
@@ -121,7 +121,7 @@ impl WebSocket {
         &self.socket
     }
 
-    /// Changes the maximum size of received messages, from the next one on.
+    /// Changes the maximum size of received messages, starting with the next message.
     pub(in crate::net) fn set_message_bytes_max(&mut self, bytes_max: usize) {
         self.protocol.set_config(|config| {
             config.max_message_size = Some(bytes_max);
@@ -129,8 +129,8 @@ impl WebSocket {
         });
     }
 
-    /// The next message, converted to bytes of the XMPP stream; `None`: the peer has closed the
-    /// WebSocket.
+    /// Reads the next WebSocket message and converts it to bytes of the XMPP stream. Returns `None`
+    /// if the peer has closed the WebSocket.
     fn poll_read_message(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
         loop {
             if self.ping_timer.poll_timeout(cx, &mut self.frames).is_ready() {
@@ -328,8 +328,8 @@ impl PingTimer {
     }
 }
 
-/// The transport for tungstenite: reads from the socket, and writes to memory, which accepts
-/// everything.
+/// The transport for tungstenite. Reads come from the socket. Writes go to a buffer in memory, so
+/// they never block.
 struct FrameTransport<'a, 'b> {
     socket: &'a mut Socket,
     received: &'a mut BytesMut,
@@ -379,7 +379,8 @@ fn write_frame(opcode: OpCode, parts: &[&[u8]], frames: &mut BytesMut) {
     }
 }
 
-/// The close code for the WebSocket client after this error, and the error for the XMPP stream.
+/// Maps a tungstenite error to the close code that is sent to the WebSocket client, and to the
+/// error that is reported for the XMPP stream.
 fn close_code_and_error(error: &Error) -> (CloseCode, XmlError) {
     match error {
         Error::Capacity(_) => (CloseCode::Size, XmlError::TooLarge),
