@@ -1,6 +1,6 @@
-//! Stores messages for offline accounts. This is done on the account's home node, which makes all
-//! changes of the account. Messages that arrive while others are being stored are stored together
-//! afterwards. `offline_fetch` delivers them to a session.
+//! Stores messages for offline accounts. This happens on the account's home node, the node that
+//! makes all changes to the account. Messages that arrive during a write to the store are collected
+//! and then stored as one batch. `offline_fetch` later delivers stored messages to a session.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
@@ -26,16 +26,16 @@ use crate::xmpp::kind::Kind;
 use crate::xmpp::namespaces::{CLIENT, DELAY};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of messages for one account that wait to be stored. One more is returned, and its
-/// sender may try again. Unmeasured default: as many as the offline store keeps for one account by
-/// default.
+/// Maximum number of messages for one account that may be waiting to be stored. Further messages
+/// are returned to their senders, who may try again. This is an unmeasured default, equal to the
+/// default number of messages that the offline store keeps for one account.
 const UNSTORED_MAX: usize = 1_000;
 
 /// Messages of one account that wait to be stored, with their route contexts.
 pub(super) type UnstoredMessages = Vec<(Stanza, RouteContext)>;
 
-/// Drops the waiting messages of an account if the task that should store them fails. Their
-/// delivery tokens are dropped with them, so the messages are routed again.
+/// Guard for the task that stores an account's waiting messages. If the task fails, the guard drops
+/// the messages and their delivery tokens. Dropping a token causes its message to be routed again.
 struct UnstoredGuard<'a>(&'a Router, &'a BareJid);
 
 impl UnstoredGuard<'_> {
@@ -53,8 +53,9 @@ impl Drop for UnstoredGuard<'_> {
 }
 
 impl Router {
-    /// Handles a stanza for which the recipient's home node has found no session: queues a message
-    /// to be stored, and returns most other stanzas to their senders.
+    /// Handles a stanza for which the recipient's home node has found no session. A message is
+    /// queued for storage if the rules for offline messages allow it. Most other stanzas are
+    /// returned to their senders.
     pub(super) fn store_or_return(&self, stanza: Stanza, context: RouteContext) {
         let Kind::Message(_) = stanza.kind else {
             return self.return_to_sender(
@@ -177,9 +178,9 @@ impl Router {
     }
 }
 
-/// Whether a message may wait to be stored. If at least half of [`UNSTORED_MAX`] messages are
-/// waiting, each sender may have at most a quarter of [`UNSTORED_MAX`], so that one sender cannot
-/// use all the space.
+/// Whether the sender of `stanza` may add another message to `unstored`, the messages waiting to be
+/// stored. Once the queue is half full, each sender is limited to a quarter of [`UNSTORED_MAX`]
+/// messages, so that one sender cannot fill the queue.
 fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     fn sender(stanza: &Stanza) -> Option<&str> {
         stanza.from.as_ref().map(|from| from.bare_str())
@@ -188,8 +189,8 @@ fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     unstored.len() < UNSTORED_MAX / 2 || unstored.iter().filter(is_own).count() < UNSTORED_MAX / 4
 }
 
-/// Serialises a message, and adds the time at which it could not be delivered (XEP-0203), unless it
-/// has that time already.
+/// Serialises a message with a `<delay/>` element (XEP-0203) whose timestamp is `now`. If the
+/// message already has a `<delay/>` from `domain`, no second one is added.
 pub(super) fn with_delay(stanza: &Stanza, domain: &str, now: SystemTime) -> Bytes {
     let is_own_delay = |child: &Element| {
         child.is("delay", DELAY) && child.attribute("from").is_some_and(|from| from == domain)

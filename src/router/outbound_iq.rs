@@ -1,7 +1,7 @@
-//! IQ requests that this server sends for itself, or for a component in the name of an account
-//! (XEP-0356 §6). The answer is addressed to a domain or an account, so it may arrive on any
-//! node. Therefore the id of each request names the node that has sent it. Extensions handle the
-//! answers to their own requests.
+//! IQ requests that this server sends on its own behalf, or for a component in the name of an
+//! account (XEP-0356 §6). The answer is addressed to a domain or an account, so it may arrive on
+//! any node. The id of each request therefore identifies the node that sent it. Extensions handle
+//! the answers to their own requests themselves.
 
 use std::time::Duration;
 
@@ -16,23 +16,24 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of unanswered requests. One more is refused with `resource-constraint`.
+/// Maximum number of unanswered requests. Further requests are refused with `resource-constraint`.
 const REQUESTS_MAX: usize = 10_000;
 
-/// How long an answer may take. Unmeasured default: longer than it takes to connect to another
-/// server.
+/// How long to wait for an answer. This is an unmeasured default, chosen to be longer than it takes
+/// to connect to another server.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Prefix of the ids of requests that this module sends.
 const ID_PREFIX: &str = "asked-";
 
-/// The recipient of each request, and the task that waits for the answer, by the request's number.
+/// The unanswered requests, by request number. Each entry holds the request's recipient and the
+/// channel to the task that waits for the answer.
 pub(super) type OutboundIqs = DashMap<u64, (Jid, oneshot::Sender<Stanza>)>;
 
 impl Router {
-    /// Sends a request in the name of an account or domain of this server, and returns the answer,
-    /// or an error if none arrives within [`ANSWER_TIME_MAX`]. `None`: the stanza has no `to`, or
-    /// is not a request.
+    /// Sends an IQ request in the name of an account or domain of this server, and returns the
+    /// answer. If no answer arrives within [`ANSWER_TIME_MAX`], returns an error stanza. Returns
+    /// `None` if `request` has no `to`, or is not a request.
     pub(crate) async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
         if self.outbound_iqs.len() >= REQUESTS_MAX {
             return request.error(StanzaCondition::ResourceConstraint.into());
@@ -71,8 +72,9 @@ impl Router {
         true
     }
 
-    /// Passes an answer to the node that has sent the request, if that node still exists. `node` is
-    /// the random part of that node's id, which the id of the answer contains.
+    /// Forwards an IQ answer to the node that sent the request, if that node is still in the
+    /// cluster. `node` is the random part of the node's id, which is encoded in the answer's `id`
+    /// attribute.
     pub(super) fn forward_iq_answer(&self, node: u64, answer: &Stanza) {
         let members = self.modules.cluster.members();
         if let Some(member) = members.others().find(|member| member.node.id.random == node) {

@@ -1,5 +1,5 @@
-//! Delivery of presence (RFC 6121 §4): one envelope for each node that has recipients.
-//! `session_manager/contacts` decides who the recipients are.
+//! Delivers presence (RFC 6121 §4). Recipients on the same node are batched into one envelope,
+//! which is a message between nodes. `session_manager/contacts` decides who the recipients are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -92,10 +92,10 @@ impl Router {
         self.send_directed_presence(session, stanza);
     }
 
-    /// Sends unavailable presence from a session of this node that has been removed from the table
-    /// of sessions. Each address that has got presence from the session gets one such stanza. If
-    /// another session has the same full JID by now, only the recipients of directed presence get
-    /// it.
+    /// Sends unavailable presence for a session of this node after its removal from the session
+    /// table. Every address that received presence from the session gets one unavailable stanza. If
+    /// another session has taken over the same full JID, only the recipients of directed presence
+    /// get the stanza.
     pub fn send_unavailable_presence(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(
@@ -145,8 +145,8 @@ impl Router {
         recipients
     }
 
-    /// The accounts that receive an account's presence. A contact that comes only from a shared
-    /// group is included only if it is online.
+    /// The accounts that receive the presence of `account`. Contacts that are only in a shared
+    /// roster group, and not in the account's own roster, are included only while they are online.
     pub(super) fn presence_watchers(
         &self,
         account: &BareJid,
@@ -155,9 +155,10 @@ impl Router {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether the address `to`, which has got directed presence, was reached by the broadcast of
-    /// unavailable presence to its account, and needs no copy of its own. Other servers distribute
-    /// a broadcast to all sessions of an account.
+    /// Whether a broadcast of unavailable presence to the account of `to` also reached the address
+    /// `to` itself. If so, `to`, a recipient of directed presence, needs no separate unavailable
+    /// stanza. Addresses on other servers count as reached, because those servers distribute a
+    /// broadcast to all sessions of an account.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
         let is_available = || to.to_full().is_some_and(|full| self.has_other_session(&full, 0));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()
@@ -236,8 +237,8 @@ impl Router {
         }
     }
 
-    /// Writes a stanza that is only for this session of this node: presence, an event or a request.
-    /// If the session has ended, the stanza is dropped.
+    /// Writes a stanza, such as presence, an event or a request, to one session of this node. If
+    /// the session has ended, the stanza is dropped, because it is meant for no other session.
     pub(super) fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
         match self.modules.sessions.write_to(session, bytes, DeliveryToken::default(), 0) {
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
@@ -265,15 +266,15 @@ impl Router {
         self.privileged_hooks().for_each(|hooks| hooks.presence_broadcast(presence));
     }
 
-    /// Routes stanzas again that a session has not received. Another task does it, because the
+    /// Reroutes stanzas that a session did not receive. This is done in a new task, because the
     /// caller may hold locks.
     pub(crate) fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move { router.reroute_unwritten(items) });
     }
 
-    /// The contacts with which an account has a subscription or a pending request, without their
-    /// names and groups.
+    /// The contacts of `account` that have a presence subscription or a pending subscription
+    /// request. Their roster names and groups are not included.
     pub(super) fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
         self.modules.contacts.presence_contacts(account)
     }

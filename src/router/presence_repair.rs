@@ -23,31 +23,31 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// When a new session is checked, counted from the moment when it has become available. Unmeasured
-/// defaults: normally, all nodes know a new session within milliseconds. If a bad network loses
-/// packets, it takes seconds.
+/// The times at which a new session is checked for missing presence, measured from when it became
+/// available. These are unmeasured defaults. All nodes normally learn of a new session within
+/// milliseconds, but with packet loss this can take seconds.
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
 
-/// How long missing presence may still take to arrive before this node repairs it. Unmeasured
-/// default: when a node has learned of a new session, the session's first probe arrives there much
-/// sooner, even on a busy machine.
+/// How long this node waits for missing presence to arrive before repairing it. This is an
+/// unmeasured default. Once a node has learned of a new session, that session's first probe reaches
+/// the node in much less time, even on a busy machine.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The sessions with which a new session has exchanged presence.
 #[derive(Debug, Default)]
 pub(super) struct PresenceExchange {
-    /// Sessions whose presence the new session has got.
+    /// Sessions whose presence the new session has received.
     received_from: BTreeSet<FullJid>,
-    /// Sessions on other nodes that have got the new session's presence.
+    /// Sessions on other nodes that have received the new session's presence.
     sent_to: BTreeSet<FullJid>,
 }
 
 /// Presence that was not exchanged between a new session and available sessions on other nodes.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct MissingPresence {
-    /// Sessions whose presence the new session has not got, by their nodes.
+    /// Sessions whose presence the new session has not received, each with its node.
     not_received: BTreeSet<(NodeId, FullJid)>,
-    /// Sessions that have not got the new session's presence, by their nodes.
+    /// Sessions that have not received the new session's presence, each with its node.
     not_sent: BTreeSet<(NodeId, FullJid)>,
 }
 
@@ -103,8 +103,9 @@ impl Router {
         }
     }
 
-    /// Records that a session sends presence to all sessions of these accounts that this node sees
-    /// at the moment. Must be called before the presence is sent.
+    /// Records that the session `number` is sending its presence to `accounts`. The sessions of
+    /// these accounts that this node currently sees on other nodes are recorded as recipients. Must
+    /// be called before the presence is sent.
     pub(super) fn note_presence_sent_to_accounts(
         &self,
         number: SessionNumber,
@@ -124,8 +125,9 @@ impl Router {
         }
     }
 
-    /// Finds the available sessions with which a new session should have exchanged presence, and
-    /// has not. `None`: the new session has ended.
+    /// Finds the available sessions on other nodes that should have exchanged presence with the new
+    /// session `number`, but have not. Returns `None` if the new session has ended or is no longer
+    /// available.
     fn find_missing_presence(
         &self,
         number: SessionNumber,
@@ -153,8 +155,9 @@ impl Router {
         })
     }
 
-    /// Probes the sessions whose presence a new session has not received, and sends its presence to
-    /// those that have not got it.
+    /// Repairs the missing presence of the new session `number`. Probes the sessions in
+    /// `missing.not_received`, and sends the new session's presence to the sessions in
+    /// `missing.not_sent`.
     fn repair_presence(&self, number: SessionNumber, missing: MissingPresence) {
         let Some(session) = self.modules.sessions.local(number) else { return };
         let mut probed: BTreeMap<NodeId, Vec<Jid>> = BTreeMap::new();
@@ -199,9 +202,10 @@ impl Router {
             .collect()
     }
 
-    /// Whether a new session has sent its presence to all available sessions of an account, which
-    /// then need not get it again. Only sessions on other nodes are recorded, so this is `false` if
-    /// the account has a session on this node, or none at all.
+    /// Whether the new session `number` has already sent its presence to all available sessions of
+    /// `account`, so that it need not be sent again. Returns `false` if the account has no
+    /// available session. Also returns `false` if the account has a session on this node, because
+    /// only recipients on other nodes are recorded.
     pub(super) fn has_sent_presence_to_all(
         &self,
         number: SessionNumber,

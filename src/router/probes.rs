@@ -1,5 +1,7 @@
 //! Presence probes (RFC 6121 §4.3), by which a new session fetches the presence of its contacts.
 //! Presence is also sent again to a node that had lost its connection to this node.
+//!
+//! A viewer is the account or session to which presence is to be sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +26,8 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// After a node has become visible, the rows of its sessions may take this long to arrive: nodes
-/// compare their tables once a second.
+/// How long it may take to learn of the sessions on a node after that node has connected. Nodes
+/// compare their session tables once a second.
 const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
 impl Router {
@@ -84,10 +86,11 @@ impl Router {
         self.send_probes(viewer, probed.collect());
     }
 
-    /// Sends a viewer the presence of an account's sessions. If the viewer is an account of this
-    /// server, this node does not send the presence itself, but asks each node with sessions of the
-    /// viewer to request it. So the viewer gets the presence after the stanzas that this node has
-    /// just sent to the viewer.
+    /// Sends the presence of all sessions of `account` to `viewer`.
+    ///
+    /// If `viewer` is a bare JID of this server, the probes are sent by each node on which the
+    /// viewer has sessions. This detour ensures that the presence arrives after any stanzas that
+    /// this node has just sent to the viewer.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -106,7 +109,7 @@ impl Router {
         }
     }
 
-    /// Sends this node's sessions of `viewer` the presence of an account.
+    /// Sends the presence of `account` to the available sessions of `viewer` on this node.
     pub(super) fn show_presence_here(&self, account: &BareJid, viewer: &BareJid) {
         for session in self.modules.sessions.local_sessions(viewer) {
             if session.is_available() {
@@ -139,8 +142,8 @@ impl Router {
         }
     }
 
-    /// Sends a viewer the presence of this node's sessions with these addresses, as far as the
-    /// viewer may see them.
+    /// Answers a probe from `viewer` with the presence of the sessions on this node that match
+    /// `addresses`. Accounts whose presence the viewer may not see are skipped.
     pub(super) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
         for address in addresses {
             let account = address.bare();
@@ -188,9 +191,10 @@ impl Router {
         });
     }
 
-    /// Sends the presence of this node's sessions to members of their shared groups on the node
-    /// `to`, which had lost its connection to this node. Leaves out sessions that have come online
-    /// after the connection was restored, because they have exchanged presence already.
+    /// Resends presence after the node `to` has reconnected to this node. Each session of this node
+    /// has its presence sent to the members of its shared roster groups who are online on `to`.
+    /// Sessions that came online after the reconnection are skipped, because they have already
+    /// exchanged presence.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();
@@ -260,8 +264,8 @@ impl Router {
         owners
     }
 
-    /// Whether an available session on any node has this full JID. The session of this node with
-    /// the number `except` is ignored; 0: no session is ignored.
+    /// Whether an available session on any node has this full JID. This node's session with the
+    /// number `except` is ignored. Pass 0 to consider all sessions.
     pub(crate) fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.iter().any(|entry| {

@@ -9,12 +9,12 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
-/// Subscription stanzas are forgotten after this time, because by then all nodes have the new state
-/// of the subscription. The same time as `CHANGE_TIME_MAX` in `session_manager::session`.
+/// How long a subscription stanza is remembered. After this time, all nodes know the new state of
+/// the subscription. The value equals `CHANGE_TIME_MAX` in `session_manager::session`.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of remembered subscription stanzas. Above it, the oldest is forgotten, and later
-/// presence may overtake it. Unmeasured default.
+/// Maximum number of remembered subscription stanzas. When the limit is reached, the oldest stanza
+/// is forgotten, so later presence may overtake it. This is an unmeasured default.
 const SUBSCRIPTIONS_MAX: usize = 256;
 
 /// The latest subscription stanzas on one stream: for each, when it arrived, its sender and its

@@ -1,9 +1,12 @@
-//! Sessions whose client has lost its connection and may resume the stream over a new one, on any
-//! node (XEP-0198 §5). A new session, the successor, then replaces the old one, its predecessor,
-//! and gets the stanzas that the client may not have received. Until then, these are kept in the
-//! memory of the old session's node. Messages that can be stored also get a copy on the account's
-//! home node, so they survive the loss of the session's node. `c2s/resumption.rs` recognises the
-//! client when it resumes.
+//! Stream resumption (XEP-0198 §5): a client that has lost its connection may resume its stream on
+//! any node. A new session, the successor, then replaces the old session, its predecessor. In the
+//! handover, the successor is sent the stanzas that the client may not have received. A predecessor
+//! that has been replaced is also called a former session.
+//!
+//! Until the handover, the stanzas are kept in memory on the old session's node. Messages that
+//! qualify for offline storage are also copied to the account's home node (the node that makes all
+//! changes to the account), so that they survive the loss of the session's node.
+//! `c2s/resumption.rs` recognises the client when it resumes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -34,21 +37,25 @@ use crate::util::unix_time::since_1970;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
-/// How long a client may take to resume before it counts as disconnected. Until then, its messages
-/// wait in the memory of its node, and nothing is stored. So a client that only changes its network
-/// gets everything in order. Unmeasured default: enough for a handshake and a few round trips, but
-/// less than the second within which a sender gets the acknowledgement of its message.
+/// How long a client may take to resume before it counts as disconnected. During this time its
+/// messages wait in memory and are not stored, so a client that merely switches networks receives
+/// everything in order.
+///
+/// This is an unmeasured default. It is long enough for a handshake and a few round trips, but
+/// shorter than one second, the time within which senders get their messages acknowledged.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
-/// How long stanzas for a resumed session may still arrive at its old node after that node has
-/// learned of the new session. Other nodes may learn of it later, and what they have sent before is
-/// then still under way, so this must be more than twice the latency between two nodes. New
-/// messages for the session wait until this time is over. Unmeasured default: enough for 40 ms
-/// between two nodes.
+/// How long the predecessor's node waits for late stanzas before it ends the handover. New messages
+/// for the successor are held back until then.
+///
+/// Stanzas arrive late because other nodes may learn of the successor later than this node, and
+/// what they sent before that is still in transit. The value must therefore exceed twice the
+/// latency between two nodes. This is an unmeasured default, sufficient for a latency of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of stanzas that are queued for a resumed session while earlier stanzas are
-/// forwarded to its successor. Further stanzas are routed like any others. Unmeasured default.
+/// Maximum number of late stanzas that are queued for a former session while its earlier stanzas
+/// are being forwarded to the successor. Further stanzas are routed normally. This is an unmeasured
+/// default.
 const LATE_STANZAS_MAX: usize = 1_000;
 
 /// A former session of this node that was resumed, here or on another node.
@@ -56,8 +63,8 @@ const LATE_STANZAS_MAX: usize = 1_000;
 pub(super) struct FormerSession {
     session: Arc<BoundSession>,
     successor: SessionRef,
-    /// Messages that this session has held back, because it had itself resumed another session,
-    /// whose stanzas had to be delivered first.
+    /// Messages that this session held back while it was waiting for the stanzas of its own
+    /// predecessor, which must be delivered first.
     waiting: Vec<OutboxItem<DeliveryToken>>,
     /// Stanzas from this session's own predecessor that have arrived since this session ended. The
     /// predecessor is the session that this one had resumed.
@@ -67,20 +74,23 @@ pub(super) struct FormerSession {
     late: LateStanzas,
 }
 
-/// Stanzas that wait until earlier stanzas are forwarded. `None`: the earlier stanzas have been
-/// forwarded, and new ones are forwarded at once.
+/// A queue of stanzas that must wait until earlier stanzas have been forwarded to the successor.
+/// Once that is done, the queue is set to `None`, and new stanzas are forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Time limit for two steps of a resumption: the new session waits for the stanzas of its
-/// predecessor, and the predecessor's node waits until it sees the new session. Unmeasured default,
-/// far longer than either step takes.
+/// Timeout for each of two waits during a resumption. The successor waits for the stanzas of its
+/// predecessor, and the predecessor's node waits to learn of the successor. This is an unmeasured
+/// default, far longer than either wait normally takes.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Router {
-    /// Handles a client that has not resumed its stream within [`DISCONNECTED_AFTER`]. `uncertain`
-    /// are the stanzas that were written to the client and not acknowledged. Messages are copied to
-    /// the offline store if necessary. Returns the messages that this call does not copy; the
-    /// caller passes them to [`Self::notify_disconnected_client`].
+    /// Marks a session as disconnected because its client has not resumed within
+    /// [`DISCONNECTED_AFTER`], and copies its undelivered messages to the offline store where
+    /// necessary. `uncertain` holds the stanzas that were written to the client but not
+    /// acknowledged.
+    ///
+    /// Returns the messages that this call did not copy. The caller passes them to
+    /// [`Self::notify_disconnected_client`].
     pub fn handle_lost_connection(
         &self,
         session: &BoundSession,
@@ -112,9 +122,9 @@ impl Router {
         self.report_messages_of_session(session, messages);
     }
 
-    /// Prepares a copy of a message for the offline store. Returns `None` if no copy is needed: the
-    /// message is stored already or is not worth storing, or another client of the account is
-    /// connected. `is_alone`: no other client of the account is connected.
+    /// Prepares a copy of a message for the offline store. `is_alone` is `true` if the account has
+    /// no other connected client. Returns `None` if the message is already stored, is not worth
+    /// storing, or `is_alone` is `false`.
     fn prepare_offline_copy(
         &self,
         session: &BoundSession,
@@ -145,9 +155,9 @@ impl Router {
         None
     }
 
-    /// Starts to hand over the stanzas of a session to the session `to`, which has resumed it on
-    /// this node or another. `items` are the stanzas that the client has not acknowledged. `to`
-    /// gets them first, then the messages that wait in the old session.
+    /// Starts handing over the stanzas of `session` to its successor `to`, which may be on any
+    /// node. `items` holds the stanzas that the client has not acknowledged. The successor receives
+    /// `items` first, followed by the messages that are still queued in `session`.
     pub fn begin_session_handover(
         &self,
         session: &Arc<BoundSession>,
@@ -215,8 +225,9 @@ impl Router {
         Ok(())
     }
 
-    /// Forwards the stanzas that wait in one queue of a former session; `select_queue` selects the
-    /// queue. From then on, new stanzas for this queue are forwarded at once.
+    /// Forwards the contents of one queue of the former session `number` to its successor.
+    /// `select_queue` chooses the queue. Afterwards, stanzas that would have entered this queue are
+    /// forwarded immediately.
     fn forward_late_stanzas(
         &self,
         number: SessionNumber,
@@ -255,7 +266,7 @@ impl Router {
         }
     }
 
-    /// Tells the session `to` that all stanzas of the session that it has resumed were sent.
+    /// Tells the successor `to` that all stanzas of its predecessor have been sent.
     fn end_session_handover(&self, to: SessionRef) {
         if to.owner == self.me() {
             return self.end_predecessor_wait(to.number);
@@ -264,8 +275,9 @@ impl Router {
         self.modules.cluster.deliver(to.owner, header.pack(&Bytes::new()));
     }
 
-    /// Writes a stanza from a session's predecessor to the session, which is on this node. An empty
-    /// stanza marks the end of these stanzas.
+    /// Handles a stanza forwarded by a predecessor: writes it to the successor, which is the
+    /// session `number` on this node. An empty `stanza` signals that the predecessor has sent all
+    /// its stanzas.
     pub(super) fn receive_from_predecessor(
         &self,
         number: SessionNumber,
@@ -306,8 +318,8 @@ impl Router {
         }
     }
 
-    /// Prepares a session of this node that has resumed another one. New messages wait until those
-    /// of the predecessor have arrived; then the session fetches its stored messages.
+    /// Makes `session`, a successor on this node, hold back new messages until the stanzas of its
+    /// predecessor have arrived. After that, the session fetches its offline messages.
     pub fn wait_for_predecessor(&self, session: &BoundSession) {
         let Some(router) = self.this.upgrade() else { return };
         let last = session.sent_presence().last.clone();
@@ -376,10 +388,12 @@ impl Router {
         self.former_sessions.remove(&session.number);
     }
 
-    /// Handles a client that has not resumed its stream in time. Stanzas that the client has not
-    /// received go to other sessions of its account, or to the offline store. `since` is the time
-    /// at which this node noticed the loss of the connection. By then, the client had sent nothing
-    /// for the time `silence`, so the connection may have been lost that much earlier.
+    /// Handles a client that has not resumed its stream in time. The stanzas that it did not
+    /// receive (`items`) go to other sessions of its account, or to the offline store.
+    ///
+    /// `since` is the time at which this node noticed that the connection was lost. `silence` is
+    /// how long the client had been silent by then, so the connection may have been lost that much
+    /// earlier.
     pub fn handle_expired_resumption(
         &self,
         session: &BoundSession,
@@ -427,10 +441,10 @@ impl Router {
     }
 }
 
-/// Whether a message should be stored instead of being written to the sessions that were chosen for
-/// it. That is so if the offline store keeps such messages, and no client that could get the
-/// message is connected. `entries` are the sessions of the account, and `indexes` the positions of
-/// the chosen ones.
+/// Whether a message should go to the offline store instead of to the sessions that routing chose
+/// for it. Returns `true` if the offline store keeps such messages and no client that could receive
+/// the message is connected. `entries` lists all sessions of the account, and `indexes` gives the
+/// positions of the chosen sessions in that list.
 pub(super) fn is_better_stored(
     stanza: &Stanza,
     indexes: &[usize],

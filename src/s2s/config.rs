@@ -14,13 +14,13 @@ use crate::xml::limits::Limits;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Addresses for streams that start without TLS and change to it (STARTTLS).
+    /// Addresses for streams that start unencrypted and are upgraded to TLS (STARTTLS).
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Addresses for streams with TLS from the first byte (XEP-0368).
     #[serde(deserialize_with = "crate::net::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
-    /// Time limit from the accepted connection to the first authentication.
+    /// How long another server has to authenticate after its connection is accepted.
     pub negotiation_timeout: Span,
     /// Maximum number of connections on this node; further ones wait in the kernel.
     pub connections_max: usize,

@@ -43,7 +43,7 @@ pub struct S2sConnection<'a> {
     pub(super) listener: &'a S2sListener,
     pub(super) address: SocketAddr,
     tls_mode: ListenerTlsMode,
-    /// Tells that this node is stopping.
+    /// Signals that this node is stopping.
     shutdown: ShutdownWatch,
     pub(super) reverse: ReverseDirection,
     pub(super) framer: Framer,
@@ -55,8 +55,8 @@ pub struct S2sConnection<'a> {
     /// authentication.
     pub(super) registry_entry: Option<IncomingStreamGuard>,
     recent_subscriptions: RecentSubscriptions,
-    /// When the peer's certificate expires, which ends the stream. `None`: the stream does not
-    /// depend on the certificate's expiry.
+    /// The time at which the stream must end because the peer's certificate expires. It is `None`
+    /// if the stream does not depend on the certificate's expiry.
     certificate_expiry: Option<std::time::Instant>,
     /// Applies the rate limits of the domains that have sent stanzas on this stream.
     pub(super) rate_limiter: StreamRateLimiter,
@@ -64,7 +64,8 @@ pub struct S2sConnection<'a> {
     pub(super) flow_control: DomainFlowControl,
     /// Bytes that were read and not yet counted for the rate limit.
     pub(super) uncounted_bytes: usize,
-    /// The stream's entry in the table of resumable streams; `None`: the stream cannot be resumed.
+    /// The stream's entry in the table of resumable streams, or `None` if the stream cannot be
+    /// resumed.
     pub(super) resumption_entry: Option<ResumptionEntry<DomainPair, SuspendedS2sStream>>,
 }
 
@@ -72,11 +73,11 @@ pub struct S2sConnection<'a> {
 pub(super) enum S2sConnectionEnd {
     /// The peer closed its stream.
     Closed,
-    /// This server ends the stream, mostly because of an error. The last bytes are in the outbox,
-    /// and no further elements are processed.
+    /// This server ends the stream, usually because of an error. The closing bytes are already
+    /// queued for writing, and no further elements from the peer are processed.
     Refused,
-    /// This server ends the stream without an error of the peer, for example because this node
-    /// stops. Stanzas that are still arriving are processed.
+    /// This server ends the stream through no fault of the peer, for example because this node is
+    /// stopping. Stanzas that still arrive are processed.
     Stopped,
     /// The connection failed.
     Lost(io::Error),
@@ -92,7 +93,8 @@ enum S2sConnectionEvent {
 }
 
 impl From<PeerNotReading> for S2sConnectionEnd {
-    /// Ends the stream without a stream error, which a peer that does not read would not receive.
+    /// Ends the stream without sending a stream error, because the peer is not reading and would
+    /// not receive it.
     fn from(_: PeerNotReading) -> Self {
         Self::Closed
     }
@@ -254,9 +256,9 @@ impl<'a> S2sConnection<'a> {
         }
     }
 
-    /// Processes all complete elements that were read. If a limit pauses the stream before all are
-    /// processed, returns the time at which the pause ends. `deadline`: when a TLS handshake that
-    /// the peer requests must be complete.
+    /// Processes the complete elements in the read buffer, and returns `None` when none are left.
+    /// If a rate limit or flow control pauses the stream first, returns the time at which the pause
+    /// ends. If the peer requests TLS, the handshake must finish by `deadline`.
     async fn process_frames(
         &mut self,
         connection: &mut Option<StreamConnection<TransitToken<DeliveryToken>>>,
@@ -295,8 +297,8 @@ impl<'a> S2sConnection<'a> {
         }
     }
 
-    /// Carries out the actions that the state machine has returned. `deadline`: when a TLS
-    /// handshake among them must be complete.
+    /// Carries out the actions that the state machine has returned. If one of the actions starts
+    /// TLS, the handshake must finish by `deadline`.
     async fn perform_actions(
         &mut self,
         actions: Vec<IncomingS2sAction>,
@@ -385,9 +387,9 @@ impl<'a> S2sConnection<'a> {
         Ok(())
     }
 
-    /// Starts TLS, with the certificate for `domain`; `None`: the certificate is chosen by SNI.
-    /// Data that was read before is discarded (RFC 6120 §5.4.3.1). `deadline`: when the handshake
-    /// must be complete.
+    /// Performs the TLS handshake, which must finish by `deadline`. This server presents the
+    /// certificate for `domain`. If `domain` is `None`, the certificate is chosen by SNI. Any data
+    /// received before the handshake is discarded (RFC 6120 §5.4.3.1).
     async fn start_tls(
         &mut self,
         connection: &mut Option<StreamConnection<TransitToken<DeliveryToken>>>,

@@ -1,6 +1,6 @@
-//! Flow control for the stream of another server. The stream is not read while it exceeds the rate
-//! limit of its domain, or while other nodes have not processed its stanzas. It is read slowly
-//! while the queues of its recipients are full.
+//! Flow control for an incoming stream from another server. Reading pauses while the peer's domain
+//! exceeds its rate limit, or while other nodes are behind in processing the stream's stanzas.
+//! Reading slows down while the recipients' queues are full.
 
 use tokio::time::Instant;
 
@@ -8,7 +8,8 @@ use crate::s2s::connection::S2sConnection;
 use crate::xmpp::stanza::Stanza;
 
 impl S2sConnection<'_> {
-    /// The time until which the stream is not read; `None`: it may be read.
+    /// Returns the time until which reading from the stream is paused, or `None` if it is not
+    /// paused.
     pub(super) fn read_paused_until(&self) -> Option<Instant> {
         let congested_until =
             self.flow_control.slowed_until(self.listener.modules.router.congestion());
@@ -23,8 +24,8 @@ impl S2sConnection<'_> {
             .map(Instant::from_std)
     }
 
-    /// Counts a stanza, and the bytes read since the stanza before it, for flow control and the
-    /// rate limit.
+    /// Counts a received stanza towards flow control and the rate limit. Its size is taken to be
+    /// the number of bytes read since the previous stanza.
     pub(super) fn count_stanza(&mut self, stanza: &Stanza) {
         let bytes = std::mem::take(&mut self.uncounted_bytes);
         let links = &self.listener.modules.links;

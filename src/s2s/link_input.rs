@@ -1,5 +1,6 @@
-//! Routes the stanzas that other servers send on links that this server has opened (XEP-0288), in
-//! the same way as stanzas on incoming streams.
+//! Routes the stanzas that other servers send back on links (XEP-0288). A link here is a connection
+//! that this server has opened to another server. The stanzas are routed in the same way as those
+//! on incoming streams.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,10 +17,10 @@ use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas
 use crate::util::metrics;
 use crate::util::supervision::{catch_panic, spawn};
 
-/// How long a link may be paused after each stanza because other nodes have not processed its
-/// earlier stanzas. During a longer pause, the link's channel could fill up, and the link would
-/// stop sending this server's own stanzas. Unmeasured default, far longer than a healthy node
-/// needs.
+/// Maximum pause after each stanza from a link while other nodes are behind in processing that
+/// link's stanzas. A longer pause could fill the link's channel to the router, which would also
+/// stop the link from sending. This is an unmeasured default, far longer than a healthy node needs
+/// to catch up.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Routes the stanzas from all links, until the process ends.

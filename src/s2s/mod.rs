@@ -1,6 +1,6 @@
-//! Other servers. `manager` opens links to them, and `routing` passes the router's stanzas to these
-//! links. `connection` serves a stream that another server has opened. `negotiation` has the
-//! protocol of both directions, without I/O.
+//! Federation with other servers. `manager` opens outgoing connections, called links, and `routing`
+//! passes the router's stanzas to these links. `connection` serves a stream that another server has
+//! opened. `negotiation` implements the protocol for both directions, without I/O.
 //!
 //! This file has the listener: the data that all incoming connections share.
 
@@ -50,15 +50,17 @@ use crate::xmpp::jid::Domain;
 /// other servers cannot register accounts.
 const NO_REGISTRATIONS: (u32, Duration) = (1, Duration::from_secs(3_600));
 
-/// Maximum number of resumable streams on this node. A further stream cannot be resumed after its
-/// connection is lost. Unmeasured default: each stream may keep two queues of stanzas in memory.
+/// Maximum number of resumable streams on this node. Streams beyond this limit cannot be resumed
+/// after losing their connection. The limit exists because each resumable stream may keep two
+/// queues of stanzas in memory. The value is an unmeasured default.
 const RESUMABLE_STREAMS_MAX: usize = 256;
 
 /// The listener for other servers: the data that all their connections share.
 pub struct S2sListener {
     pub(super) config: Config,
     pub(super) modules: S2sModules,
-    /// The `from` of stream errors if the peer has not said with which domain it wants to talk.
+    /// The local domain used as `from` when a stream fails before the peer has named the domain it
+    /// wants to reach.
     pub(super) default_domain: String,
     addresses: Arc<AddressLimiter>,
     /// TLS configuration for STARTTLS, for each local domain.

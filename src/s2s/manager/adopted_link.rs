@@ -1,6 +1,6 @@
-//! Links that use a stream opened by the other server (XEP-0288) instead of one opened by this
-//! node. A link carries stanzas from one local domain to one remote domain. The task of the stream
-//! (`s2s/connection`) writes the link's stanzas.
+//! Adopted links. A link carries stanzas from one local domain to one remote domain. An adopted
+//! link does so on a bidirectional stream that the other server has opened (XEP-0288), instead of
+//! opening its own. The task that serves the stream (`s2s/connection`) writes the link's stanzas.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,8 @@ use crate::s2s::manager::transit::TransitToken;
 use crate::s2s::negotiation::DomainPair;
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// A number for a new link. Its row in the cluster's table of links has the same number.
+    /// Allocates the number that identifies a new link, both on this node and in the cluster's
+    /// table of links.
     pub(super) fn next_number(&self) -> u64 {
         LINK_NUMBER_BIT | self.next.fetch_add(1, Ordering::Relaxed)
     }
@@ -32,10 +33,12 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         S2sLink::new(pair.clone(), number, bytes_max, initiator)
     }
 
-    /// Adds a link that uses a stream opened by the other server. The caller must write the link's
-    /// stanzas to the stream, and remove the link with [`S2sLinks::remove_adopted_link`]. `None`:
-    /// this node has a link for the pair already, other nodes have `links_per_pair_max` links for
-    /// it, or this node is stopping.
+    /// Adds a link that sends stanzas on a stream opened by the other server. The caller must write
+    /// the link's stanzas to the stream, and finally remove the link with
+    /// [`S2sLinks::remove_adopted_link`].
+    ///
+    /// Returns `None` if this node already has a link for `pair` or is stopping. Also returns
+    /// `None` if other nodes already have `links_per_pair_max` links for `pair`.
     pub fn adopt_incoming_stream(
         self: &Arc<Self>,
         pair: &DomainPair,
@@ -69,15 +72,14 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         Some(link)
     }
 
-    /// Makes a link that uses the other server's stream accept no more stanzas. The caller sends
-    /// the stanzas that are already in the link's queue, or leaves them there for
-    /// [`S2sLinks::remove_adopted_link`].
+    /// Stops an adopted link from accepting new stanzas. The caller may send the stanzas that are
+    /// already in the link's queue, or leave them for [`S2sLinks::remove_adopted_link`] to reroute.
     pub fn drain_adopted_link(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
         self.lock().drain(link);
     }
 
-    /// Removes a link that has used the other server's stream and has ended. The stanzas in
-    /// `unwritten` and those left in the link's queue are routed again.
+    /// Removes an adopted link that has ended. The stanzas in `unwritten` and those left in the
+    /// link's queue are routed again.
     pub fn remove_adopted_link(
         &self,
         link: &Arc<S2sLink<TransitToken<T>>>,

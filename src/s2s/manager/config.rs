@@ -14,7 +14,8 @@ use crate::s2s::negotiation::S2sPolicy;
 use crate::units::{Size, Span};
 use crate::xmpp::jid::Domain;
 
-/// Permitted values of `burst` in a rate limit, in milliseconds. Unmeasured defaults.
+/// Permitted values of `burst` in a rate limit, in milliseconds. The bounds are unmeasured
+/// defaults.
 const BURST_MILLIS: RangeInclusive<u64> = 100..=3_600_000;
 
 /// The section `[s2s_manager]`.
@@ -23,7 +24,7 @@ const BURST_MILLIS: RangeInclusive<u64> = 100..=3_600_000;
 pub struct Config {
     /// Whether this server exchanges stanzas with other servers at all.
     pub enabled: bool,
-    /// The DNS servers to ask; empty: those that the system uses.
+    /// The DNS servers to query. If the list is empty, the system's DNS servers are used.
     pub resolvers: Vec<SocketAddr>,
     /// Whether other servers must use TLS.
     pub require_tls: bool,
@@ -33,40 +34,43 @@ pub struct Config {
     /// Whether a server with TLS may authenticate by dialback although `require_valid_certificate`
     /// is on.
     pub dialback: bool,
-    /// A PEM file with the certificate authorities to trust; empty: those that the system trusts.
+    /// A PEM file with the certificate authorities to trust. If the path is empty, the system's
+    /// certificate authorities are used.
     pub roots: PathBuf,
     /// Whether to check certificates by TLSA records (DANE). Needs a DNS server that returns DNSSEC
     /// records.
     pub dane: bool,
-    /// A file with the trust anchors for DNSSEC, as DNSKEY records; empty: those of the root zone.
+    /// A file with the trust anchors for DNSSEC, as DNSKEY records. If the path is empty, the
+    /// anchors of the root zone are used.
     pub dane_anchors: PathBuf,
     /// Whether a stream may carry stanzas in both directions (XEP-0288), if the other server
     /// supports it.
     pub bidirectional: bool,
-    /// How long after a lost connection another server may resume a stream that it has opened, on
-    /// the same node (XEP-0198). Zero disables this.
+    /// How long another server has to resume an incoming stream after losing its connection
+    /// (XEP-0198). The stream can only be resumed on the same node. Zero disables resumption.
     pub resume_time_max: Span,
-    /// The only domains to exchange stanzas with; empty: all. `*.` before a domain means all its
-    /// subdomains.
+    /// The only domains to exchange stanzas with. An empty list allows all domains. An entry such
+    /// as `*.example.net` matches all subdomains of `example.net`.
     pub allow: Vec<String>,
     /// Domains that no stanzas are exchanged with.
     pub block: Vec<String>,
     /// Whether this node connects to private and loopback addresses that DNS returns for a server.
     pub private_addresses: bool,
-    /// How long a connection that this node has opened to another server may carry no stanza before
-    /// it is closed.
+    /// Idle timeout for connections that this node has opened to other servers. A connection is
+    /// closed if it carries no stanza for this long.
     pub idle_timeout: Span,
     /// How long a connection attempt to one address of a server may take.
     pub connect_timeout: Span,
-    /// How long a server may accept no data, or leave stanzas unacknowledged, before its connection
-    /// counts as lost.
+    /// A connection counts as lost if the other server accepts no data, or leaves stanzas
+    /// unacknowledged, for this long.
     pub write_timeout: Span,
-    /// Maximum total size of the stanzas that wait for one link. Above it, new stanzas are returned
-    /// with `resource-constraint`. The same limit applies to stanzas from one address to another
-    /// that wait until an earlier link has ended, so that they stay in order.
+    /// Maximum total size of the stanzas queued for one link. Above it, new stanzas are returned
+    /// with `resource-constraint`. To preserve their order, stanzas may also have to wait for an
+    /// earlier link to end. The same limit applies to those stanzas, separately for each pair of
+    /// sender and recipient.
     pub queue_bytes_max: Size,
-    /// How long it may take to open a link. After that, another node tries; if it fails too, the
-    /// waiting stanzas are returned with `remote-server-timeout`.
+    /// Timeout for opening a link. When it expires, another node tries to open the link. If that
+    /// node fails too, the waiting stanzas are returned with `remote-server-timeout`.
     pub queue_time_max: Span,
     /// Pause after the first failure of a link, before it is opened again. The pause doubles with
     /// every further failure in a row, and is shortened at random by up to half.
@@ -76,8 +80,9 @@ pub struct Config {
     /// Maximum number of links in the whole cluster between one local and one remote domain. Each
     /// node has at most one of them.
     pub links_per_pair_max: usize,
-    /// Maximum number of links that this node has opened. Stanzas that need a further one are
-    /// returned with `resource-constraint`. Streams that other servers have opened do not count.
+    /// Maximum number of links that this node has opened. Stanzas that would need an additional
+    /// link are returned with `resource-constraint`. Streams that other servers have opened do not
+    /// count.
     pub links_per_node_max: usize,
     /// Maximum rate at which this node reads from each server, on all its streams together. Above
     /// this rate, the streams are read more slowly.
@@ -87,7 +92,7 @@ pub struct Config {
     pub outgoing_rate: TrafficRateLimit,
     /// The hosts of servers, by domain. These domains are not looked up in DNS.
     pub hosts: BTreeMap<String, Vec<S2sEndpoint>>,
-    /// Settings for single servers, by domain. They replace the settings of `[s2s_manager]`.
+    /// Settings for individual servers, by domain. They override the settings of `[s2s_manager]`.
     pub domains: BTreeMap<String, DomainOverrides>,
 }
 
@@ -148,7 +153,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The rules for links with a server; `None`: no links are allowed.
+    /// Returns the rules for links to the server of `theirs`, or `None` if such links are not
+    /// allowed.
     pub fn policy(&self, theirs: &Domain) -> Option<S2sPolicy> {
         let is_named =
             |list: &[String]| list.iter().any(|entry| matches_domain(entry, theirs.as_str()));
@@ -182,7 +188,7 @@ impl Config {
     /// Normalises all domain names in this section.
     ///
     /// # Errors
-    /// The configuration key and the text that is not a domain.
+    /// If a name is not a valid domain, returns its configuration key and the name.
     pub fn normalised(mut self) -> Result<Self, (&'static str, String)> {
         fn domain(key: &'static str, text: &str) -> Result<String, (&'static str, String)> {
             let parse = |text: &str| Domain::parse(text).map(|domain| domain.as_str().to_owned());

@@ -37,21 +37,24 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::limits::Limits;
 use crate::xmpp::error::StreamCondition;
 
-/// Maximum number of bytes that wait to be sent during a negotiation. If there are more, the
-/// connection is closed. Unmeasured default: all elements of a negotiation together are smaller.
+/// Maximum number of bytes that may be queued for sending during stream negotiation. If the limit
+/// is exceeded, the connection is closed. This is an unmeasured default, larger than all elements
+/// of a negotiation together.
 const NEGOTIATION_BYTES_MAX: usize = 64 << 10;
 
-/// How long a host may take for TCP, TLS and the stream features before the next host of the domain
-/// is tried as well. `connect_timeout` can shorten this time. Unmeasured default: a TLS handshake
-/// over a slow line takes less.
+/// How long to wait for a host to complete the TCP and TLS handshakes and send its stream features.
+/// After this time, the domain's next host is tried in parallel. If `connect_timeout` is shorter,
+/// it applies instead. This is an unmeasured default, longer than a TLS handshake over a slow
+/// network.
 const HOST_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a host may take to answer the authentication of this server before the next host of the
-/// domain is tried as well. `connect_timeout` can shorten this time. Unmeasured default: with
-/// dialback, the host has to look up this server and to connect to it.
+/// How long to wait for a host to answer this server's authentication request. After this time, the
+/// domain's next host is tried in parallel. If `connect_timeout` is shorter, it applies instead.
+/// This is an unmeasured default. It allows for dialback, in which the host has to look up this
+/// server and connect to it.
 const AUTHENTICATION_DELAY: Duration = Duration::from_secs(10);
 
-/// Opens a stream to another server. The fields are the parameters.
+/// Opens a stream to another server. The fields say which server to connect to, and how.
 #[derive(Debug)]
 pub struct S2sConnector {
     /// The settings and keys for authenticating servers.
@@ -64,10 +67,10 @@ pub struct S2sConnector {
     pub policy: S2sPolicy,
     /// Whether the stream is for stanzas, or only verifies a dialback key.
     pub purpose: S2sPurpose,
-    /// The stream to resume; `None`: a new stream is opened.
+    /// The stream to resume, or `None` to open a new stream.
     pub resume: Option<S2sResumeParams>,
-    /// Receives each step, so that `jabiru check` can print it; `None`: the steps are not reported.
-    /// If the channel is full, steps are left out.
+    /// Optional channel on which progress is reported, so that `jabiru check` can print it. Steps
+    /// are dropped while the channel is full.
     pub steps: Option<Sender<S2sConnectStep>>,
 }
 
@@ -101,7 +104,8 @@ pub struct NegotiatedS2sStream<T> {
     pub machine: OutgoingS2sMachine,
     /// What this server knows about the identity of the peer.
     pub peer_trust: S2sPeerTrust,
-    /// Whether stanzas may be sent, or whether a dialback key is valid.
+    /// The result of the negotiation: either this server is authenticated and may send stanzas, or
+    /// the peer has answered whether a dialback key is valid.
     pub outcome: NegotiationOutcome,
     /// The address at which the peer was reached.
     pub address: SocketAddr,
@@ -132,7 +136,7 @@ struct OutgoingNegotiation<T> {
 /// A host with an open stream, on which this server can authenticate next.
 struct ReadyHost<T> {
     negotiation: OutgoingNegotiation<T>,
-    /// The first actions of the authentication, which are still to be run.
+    /// The actions that start the authentication. They have not been carried out yet.
     actions: Vec<OutgoingS2sAction>,
 }
 
@@ -143,11 +147,13 @@ struct TlsaHost {
 }
 
 impl S2sConnector {
-    /// Tries the hosts of the domain in order, until one accepts this server. If a host is not
-    /// ready for authentication after `HOST_DELAY`, or has not accepted this server after
-    /// `AUTHENTICATION_DELAY`, the next one is tried as well. If a host refuses this server,
-    /// violates the protocol or has no valid certificate, no further hosts are tried. The caller
-    /// must limit the time.
+    /// Opens a stream to the remote domain, trying its hosts in order until one accepts this
+    /// server. The caller must apply a timeout.
+    ///
+    /// If a host is slow, the next host is tried in parallel. A host is slow if it is not ready for
+    /// authentication within `HOST_DELAY`, or has not answered the authentication within
+    /// `AUTHENTICATION_DELAY`. If a host refuses this server, violates the protocol or has no valid
+    /// certificate, no further hosts are tried.
     ///
     /// # Errors
     /// The [`S2sLinkError`] of the host that refused this server, or else of the last host that
@@ -228,7 +234,7 @@ impl S2sConnector {
         }
     }
 
-    /// Sends a step to the receiver of `steps`, if there is one and it has space.
+    /// Reports a step on the channel `steps`. Does nothing if there is no channel or it is full.
     fn report_step(&self, step: impl FnOnce() -> S2sConnectStep) {
         if let Some(steps) = &self.steps {
             let _ = steps.try_send(step());
@@ -428,9 +434,9 @@ impl<T: OutboxToken + Unpin> OutgoingNegotiation<T> {
     }
 }
 
-/// Whether the other hosts of the domain need not be tried, because they would probably fail with
-/// the same error. If a host has only closed the stream, for example because it is stopping,
-/// another host may still open one.
+/// Whether the domain's other hosts would probably fail with the same error, so that they need not
+/// be tried. Returns `false` if the host merely closed the stream, for example because it is
+/// shutting down.
 fn refuses_domain(error: &S2sLinkError) -> bool {
     match error {
         S2sLinkError::Stream(error) => !matches!(error, S2sStreamError::ClosedByPeer(_)),
@@ -458,8 +464,8 @@ async fn next_finished<'a, F: Future>(
     .await
 }
 
-/// Logs the error of a socket, and returns [`S2sLinkError::ConnectionLost`] instead: the cause does
-/// not help the senders of the waiting stanzas.
+/// Logs a socket error and converts it to [`S2sLinkError::ConnectionLost`]. The cause is left out,
+/// because it is of no use to the senders of the waiting stanzas.
 fn connection_lost(error: io::Error) -> S2sLinkError {
     debug!(%error, "a connection to another server ended");
     S2sLinkError::ConnectionLost

@@ -9,20 +9,22 @@ use webpki::anchor_from_trusted_cert;
 use crate::net::peer_certificate::{ReferenceIdentity, Roots, matches_identity, verify_chain};
 use crate::xmpp::jid::Domain;
 
-/// Maximum number of TLSA records of a server that are checked; further ones are ignored.
-/// Unmeasured default: during a key change there are two, or four if two types are published.
+/// Maximum number of TLSA records of a server that are checked; further ones are ignored. This is
+/// an unmeasured default. During a key change a server has two records, or four if it publishes two
+/// record types.
 pub const RECORDS_MAX: usize = 32;
 
 /// A TLSA record (RFC 6698 §2.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tlsa {
-    /// One of `PKIX_TA`, `PKIX_EE`, `DANE_TA` and `DANE_EE`: which certificate the record
-    /// describes, and whether a trusted authority must have signed the chain as well.
+    /// The certificate usage: `PKIX_TA`, `PKIX_EE`, `DANE_TA` or `DANE_EE`. It says which
+    /// certificate of the chain the record describes, and whether the chain must also lead to a
+    /// trusted authority.
     pub usage: u8,
     /// The part of the certificate that is compared: all of it (0), or the public key (1).
     pub selector: u8,
-    /// How the record contains the compared part of the certificate: in full (0), as a SHA-256 hash
-    /// (1) or as a SHA-512 hash (2).
+    /// The form in which the record holds the certificate or public key: in full (0), as a SHA-256
+    /// hash (1) or as a SHA-512 hash (2).
     pub matching: u8,
     /// The part of the certificate that `selector` names, or its hash.
     pub association: Vec<u8>,
@@ -62,8 +64,8 @@ pub enum DaneResult {
 /// Certificate usage of a TLSA record (RFC 7218 §2.1): the record names an authority in the chain,
 /// which this server must also trust.
 const PKIX_TA: u8 = 0;
-/// Certificate usage of a TLSA record: the record names the server's own certificate, which an
-/// authority that this server trusts must have signed.
+/// Certificate usage of a TLSA record: the record names the peer's own certificate. That
+/// certificate must also be signed by an authority that this server trusts.
 const PKIX_EE: u8 = 1;
 /// Certificate usage of a TLSA record: the record names an authority in the chain, which need not
 /// be trusted otherwise.
@@ -73,8 +75,8 @@ const DANE_TA: u8 = 2;
 const DANE_EE: u8 = 3;
 
 impl Tlsa {
-    /// Whether this server supports the values in the record, and the hash has the right length.
-    /// Other records are ignored (RFC 6698 §4.1).
+    /// Whether the record can be used: its parameters are supported, and its hash has the right
+    /// length. Unusable records are ignored (RFC 6698 §4.1).
     pub fn is_usable(&self) -> bool {
         let is_whole = match self.matching {
             0 => !self.association.is_empty(),

@@ -1,11 +1,14 @@
-//! Keeps stanzas to other servers in order. A flow consists of the stanzas from one address to
-//! another (see [`SourceFlow`]). Its route is a link of this node, or another node. A stanza is in
-//! transit from the time its route accepts it until the other server or node has received it. A
-//! flow changes its route only when none of its stanzas are in transit. Until then, new stanzas
-//! take the same route, or wait in the flow's queue if this route accepts no more stanzas. Stanzas
-//! that a route has returned are sent before the waiting ones.
+//! Keeps stanzas to other servers in order.
 //!
-//! All of this is needed with one link for a pair of domains too, because links end and move to
+//! A flow consists of the stanzas from one address to another (see [`SourceFlow`]). A flow's route
+//! is either a link, which is this node's connection to the other server, or another node. A stanza
+//! is in transit from the time its route accepts it until the other server or node has received it.
+//!
+//! A flow changes its route only when none of its stanzas are in transit. Until then, new stanzas
+//! take the same route. If that route accepts no more stanzas, they wait in the flow's queue.
+//! Stanzas that a route has returned undelivered are sent before the waiting ones.
+//!
+//! This is necessary even with only one link per pair of domains, because links end and move to
 //! other nodes. `util::flow_order` is not enough here: it neither holds stanzas nor takes them
 //! back. The routes themselves are behind the trait [`S2sRouteProvider`].
 
@@ -22,10 +25,11 @@ use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
 use crate::s2s::negotiation::DomainPair;
 
-/// Number of new flows after which idle flows are removed: those with neither waiting stanzas nor
-/// stanzas in transit. If a removed flow gets another stanza, its route is chosen again, with the
-/// same result unless a link was added or removed. This number of flows takes about 5 MB (not
-/// measured).
+/// Idle flows are removed each time this many new flows have been added. A flow is idle if it has
+/// no stanzas waiting or in transit. This many flows take about 5 MB (not measured).
+///
+/// If a removed flow gets another stanza, its route is chosen again. The result is the same unless
+/// a link was added or removed.
 const NEW_FLOWS_MAX: usize = 32_768;
 
 /// The route by which a stanza leaves this node.
@@ -72,17 +76,18 @@ pub trait S2sRouteProvider<T> {
         flow: SourceFlow,
     ) -> Result<S2sRoute, S2sLinkErrorKind>;
 
-    /// Whether further stanzas of a flow may take `route`, on which earlier stanzas of the flow
-    /// were sent.
+    /// Whether a flow that has been using `route` may continue to use it.
     fn is_route_usable(&self, pair: &DomainPair, route: S2sRoute) -> bool;
 
     /// Whether a stanza of this size, in bytes, may take this route.
     fn accepts_size(&self, pair: &DomainPair, route: S2sRoute, bytes: usize) -> bool;
 
-    /// Sends a stanza. If the route accepts no more stanzas, it may still be sending earlier
-    /// stanzas of the same flow, and the refused stanza must not overtake them. Therefore the
-    /// implementation keeps a clone of the token's `FlowTransit` until the route has sent all its
-    /// stanzas.
+    /// Sends a stanza on `route`.
+    ///
+    /// A route that accepts no more stanzas may still be sending earlier stanzas of the same flow,
+    /// and the refused stanza must not overtake them. The implementation must then keep a clone of
+    /// the token's `FlowTransit` until the route has sent everything. The clone keeps the flow in
+    /// transit, so that it cannot change its route.
     ///
     /// # Errors
     /// Returns the stanza if the route accepts no more stanzas or is full.
@@ -94,8 +99,7 @@ pub trait S2sRouteProvider<T> {
     ) -> Result<(), OutboxError<TransitToken<T>>>;
 }
 
-/// The flows whose stanzas this node sends or forwards to other servers, with the stanzas that
-/// wait.
+/// The queues of all flows that this node sends or forwards to other servers.
 #[derive(Debug)]
 pub struct FlowQueues<T> {
     queues: DashMap<SourceFlow, FlowQueue<T>>,
@@ -113,7 +117,8 @@ pub struct FlowQueues<T> {
 
 #[derive(Debug)]
 struct FlowQueue<T> {
-    /// The route of the last stanza; `None`: the next stanza needs a newly chosen route.
+    /// The route that the last stanza took. If it is `None`, a route must be chosen for the next
+    /// stanza.
     route: Option<S2sRoute>,
     transit: Weak<FlowTransit>,
     /// The waiting stanzas, in order.
@@ -146,8 +151,8 @@ impl<T> Default for FlowQueue<T> {
 }
 
 impl<T> FlowQueues<T> {
-    /// Creates empty queues. `flow_bytes_max`: how many bytes may wait in one flow; `bytes_max`:
-    /// how many in all flows together.
+    /// Creates empty queues. At most `flow_bytes_max` bytes may wait in one flow, and at most
+    /// `bytes_max` bytes in all flows together.
     pub fn new(flow_bytes_max: usize, bytes_max: usize) -> Self {
         let (queues, ready) = (DashMap::new(), Arc::default());
         let (new_count, waiting_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -155,8 +160,9 @@ impl<T> FlowQueues<T> {
         Self { queues, ready, new_count, waiting_bytes, flow_bytes_max, bytes_max, is_closed }
     }
 
-    /// Sends a stanza, or queues it if earlier stanzas of its flow must be sent first. If too many
-    /// bytes wait, this stanza is refused, and not an older one: the flow must have no gap.
+    /// Sends a stanza, or queues it if earlier stanzas of its flow must be sent first. If the queue
+    /// is full, the new stanza is refused. Dropping an older stanza instead would leave a gap in
+    /// the flow.
     ///
     /// # Errors
     /// [`UnsentS2sStanza`]: the stanza, and why it was not sent.
@@ -190,8 +196,9 @@ impl<T> FlowQueues<T> {
         result
     }
 
-    /// Waits until there are flows that have waiting stanzas and none in transit, and returns them.
-    /// The caller then calls [`Self::resume_flow`] for each. Only one task at a time may call this.
+    /// Waits until at least one flow is ready, and returns all ready flows. A flow is ready if it
+    /// has waiting stanzas and none in transit. The caller then calls [`Self::resume_flow`] for
+    /// each flow. Only one task at a time may call this method.
     pub async fn next_ready(&self) -> Vec<SourceFlow> {
         self.ready.next().await
     }
@@ -248,8 +255,8 @@ impl<T> FlowQueues<T> {
         self.queues.iter().filter(|queue| queue.transit.strong_count() > 0).count()
     }
 
-    /// Stops sending: from now on all stanzas wait until the process ends. They are never
-    /// acknowledged, so the nodes and clients that have sent them send them again.
+    /// Stops sending. From now on, all stanzas stay queued until the process exits. They are never
+    /// acknowledged, so their senders (other nodes or clients) will send them again.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }

@@ -27,7 +27,7 @@ pub struct IncomingStreamEntry {
     pub address: SocketAddr,
     /// When the stream was first authenticated.
     pub since: Instant,
-    /// The TLS version and the cipher suite; `None`: the stream has no TLS.
+    /// The TLS version and the cipher suite, or `None` if the stream has no TLS.
     pub tls: Option<(&'static str, &'static str)>,
     /// Notified when the stream must end.
     pub close_signal: Notify,
@@ -48,7 +48,7 @@ pub struct IncomingStreamGuard {
 
 impl IncomingStreamTable {
     /// Adds a stream on which the peer has authenticated its first domain. The stream stays in the
-    /// table until the returned guard is dropped. `tls`: the TLS version and the cipher suite.
+    /// table until the returned guard is dropped. `tls` holds the TLS version and the cipher suite.
     pub fn register(
         self: &Arc<Self>,
         address: SocketAddr,

@@ -28,8 +28,8 @@ pub struct S2sLink<T> {
     pub outbox: Outbox<T>,
     /// Which side opened the stream.
     pub initiator: StreamInitiator,
-    /// If this link replaces one whose connection was lost: how to resume the stream. `None`: a new
-    /// stream is opened.
+    /// The data for resuming the stream, if this link replaces one whose connection was lost. If it
+    /// is `None`, a new stream is opened.
     pub(super) resume: Option<S2sLinkResumption>,
     /// Notified when the link must end.
     pub close_signal: Notify,
@@ -70,11 +70,11 @@ pub struct S2sLinkProperties {
     pub since: Instant,
     /// The address of the other server.
     pub address: SocketAddr,
-    /// How the server that has opened the stream has authenticated itself.
+    /// How the initiator of the stream, which may be this server or the peer, authenticated itself.
     pub proof: S2sProof,
     /// Whether the other server's certificate is valid for its domain.
     pub has_valid_certificate: bool,
-    /// The TLS version and the cipher suite; `None`: the stream has no TLS.
+    /// The TLS version and the cipher suite, or `None` if the stream has no TLS.
     pub tls: Option<(&'static str, &'static str)>,
     /// Whether the stream carries stanzas in both directions.
     pub is_bidirectional: bool,
@@ -115,8 +115,9 @@ impl<T> S2sLink<T> {
         }
     }
 
-    /// Prepares a link that replaces a lost one. `backlog`: the stanzas that the peer may not have
-    /// received; they are sent first. `resume`: how to resume the stream of the lost connection.
+    /// Prepares a link that replaces one whose connection was lost. `backlog` holds the stanzas
+    /// that the peer may not have received; they are sent first. If `resume` is set, the new link
+    /// tries to resume the old stream.
     pub(super) fn with_backlog(
         mut self,
         backlog: Vec<OutboxItem<T>>,
@@ -140,8 +141,8 @@ impl<T> S2sLink<T> {
         *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = Some(properties);
     }
 
-    /// Whether the other server accepts stanzas of this size. `true` until the link is open,
-    /// because the server's limit is not known yet.
+    /// Whether the other server accepts stanzas of this size. Always returns `true` until the link
+    /// is open, because the server's limit is not known yet.
     pub fn accepts_size(&self, bytes: usize) -> bool {
         // most stanzas are small
         if bytes <= stanza_limit::SMALLEST {
@@ -159,9 +160,9 @@ impl<T> S2sLink<T> {
         }
     }
 
-    /// Records whether the rate limit pauses reading from this stream. Also counts each pause in
-    /// the metric `S2S_THROTTLED`, unless the other server has opened the stream: then
-    /// `IncomingStreamEntry::note_paused` counts it.
+    /// Records whether the rate limit is pausing reads from this stream. If this node opened the
+    /// stream, each new pause is also counted in the metric `S2S_THROTTLED`. For streams that the
+    /// peer opened, `IncomingStreamEntry::note_paused` does the counting.
     pub fn note_read_paused(&self, is_paused: bool) {
         let has_started =
             self.is_read_paused.swap(is_paused, Ordering::Relaxed) != is_paused && is_paused;
@@ -175,8 +176,9 @@ impl<T> S2sLink<T> {
         self.is_write_paused.load(Ordering::Relaxed) || self.is_read_paused.load(Ordering::Relaxed)
     }
 
-    /// Takes the first `count` stanzas out of the queue: those that were already sent on the stream
-    /// that is being resumed. Only the task that writes to the link may call this.
+    /// Removes and returns the first `count` stanzas of the queue. When a stream is resumed, this
+    /// retrieves the stanzas that were already sent on the lost connection. Only the task that
+    /// writes to the link may call this.
     pub(super) fn take_first(&self, count: usize) -> Vec<OutboxItem<T>> {
         let mut first = VecDeque::new();
         let mut cx = Context::from_waker(Waker::noop());

@@ -1,4 +1,5 @@
-//! Why there is no link to another server, and the errors that the senders of waiting stanzas get.
+//! The reasons why a link (a connection for sending stanzas to another server) is unavailable, and
+//! the stanza errors that senders get as a result.
 
 use std::io;
 use std::sync::Arc;
@@ -34,8 +35,9 @@ pub enum S2sLinkError {
     ConnectionLost,
 }
 
-/// Why there is no link to another server: the kind of an [`S2sLinkError`], or why this node has
-/// not tried to open a link. Other nodes are sent only this kind, not the whole error.
+/// The reason why a stanza cannot be sent to another server. It is either the category of an
+/// [`S2sLinkError`], or a reason why this node did not try to send. Other nodes are told only this
+/// value, not the full error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S2sLinkErrorKind {
     /// No server was found for the domain, or links to other servers are disabled.
@@ -81,8 +83,8 @@ impl S2sLinkErrorKind {
         self as u8
     }
 
-    /// The kind with this number. An unknown number, which a newer version has sent, is read as
-    /// [`Self::Refused`].
+    /// Decodes a number received from another node. An unknown number, sent by a newer version, is
+    /// read as [`Self::Refused`].
     pub fn from_code(code: u8) -> Self {
         Self::ALL.into_iter().find(|kind| kind.code() == code).unwrap_or(Self::Refused)
     }
@@ -116,8 +118,9 @@ impl S2sLinkErrorKind {
     }
 }
 
-/// The maximum pause before a server is tried again: `first` after one failure, doubled with each
-/// further consecutive failure, up to `longest` (RFC 6120 §3.3).
+/// The maximum pause before the next attempt to connect to a server (RFC 6120 §3.3). After one
+/// failure, the result is `first`. It doubles with each further consecutive failure, up to
+/// `longest`.
 pub(super) fn retry_pause_max(failure_count: u32, first: Duration, longest: Duration) -> Duration {
     let factor = 1u32.checked_shl(failure_count.saturating_sub(1)).unwrap_or(u32::MAX);
     first.saturating_mul(factor.max(1)).min(longest)

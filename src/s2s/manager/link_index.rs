@@ -1,6 +1,9 @@
-//! The links of this node that accept stanzas, indexed by the text of their two domains. Whenever
-//! another node opens a link, this node looks for a link of its own between the same domains.
-//! Because there can be thousands of such lookups, they do not parse the domains.
+//! An index of this node's links that still accept stanzas. A link is a connection that carries
+//! stanzas from one local domain to one remote domain.
+//!
+//! Whenever another node opens a link, this node looks for a link of its own between the same
+//! domains. There can be thousands of such lookups, so the index is keyed by strings, which need no
+//! parsing.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +27,8 @@ impl<T> Default for S2sLinkIndex<T> {
 }
 
 impl<T> S2sLinkIndex<T> {
-    /// The link between two domains, which must be normalised.
+    /// Returns the link from the domain `ours` to the domain `theirs`. Both names must be
+    /// normalised.
     pub(super) fn find(&self, ours: &str, theirs: &str) -> Option<&Arc<S2sLink<T>>> {
         self.lists.get(theirs)?.iter().find(|link| link.pair.ours.as_str() == ours)
     }
@@ -64,8 +68,8 @@ impl<T> S2sLinkIndex<T> {
         self.lists.values().flatten()
     }
 
-    /// The number of links whose stream this node has opened: those that `links_per_node_max`
-    /// limits. The number of streams that other servers open is limited by their listener.
+    /// The number of links whose stream this node opened. `links_per_node_max` limits this number.
+    /// Streams that other servers open are limited by the listener instead.
     pub(super) fn opened_count(&self) -> usize {
         self.opened_count
     }

@@ -1,6 +1,7 @@
-//! Applies the rate limit of a server to a link: for writing, and also for reading if the link
-//! carries stanzas in both directions. Outgoing stanzas above the rate wait in the link's queue,
-//! whose limits apply. Incoming stanzas above the rate wait unread in the kernel.
+//! Applies the rate limits for another server to a link, which is a connection for sending stanzas
+//! to that server. Writing is limited, and on a bidirectional link so is reading. Outgoing stanzas
+//! that exceed the rate wait in the link's queue, subject to the queue's limits. Incoming stanzas
+//! that exceed the rate wait unread in the kernel.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -23,8 +24,8 @@ impl S2sLinkRateLimiter {
         Self { rate, limiter: StreamRateLimiter::default() }
     }
 
-    /// Until when the rate limit pauses sending from the link's queue; `None`: there is no pause.
-    /// Also records in `link` whether stanzas wait for the end of a pause.
+    /// Returns the time until which the rate limit pauses sending, or `None` if there is no pause.
+    /// Also records in `link` whether the pause is holding back any queued stanzas.
     pub fn write_paused_until<T>(&self, link: &S2sLink<T>) -> Option<Instant> {
         let paused_until = self.paused_until();
         if !self.rate.is_unlimited() {
@@ -33,8 +34,7 @@ impl S2sLinkRateLimiter {
         paused_until
     }
 
-    /// Until when the rate limit pauses the link in this limiter's direction, reading or writing;
-    /// `None`: there is no pause.
+    /// Returns the time until which this limiter pauses traffic, or `None` if there is no pause.
     pub fn paused_until(&self) -> Option<Instant> {
         if self.rate.is_unlimited() { None } else { self.limiter.next_allowed_at() }
     }
@@ -45,8 +45,8 @@ impl S2sLinkRateLimiter {
         if self.rate.is_unlimited() { usize::MAX } else { 1 }
     }
 
-    /// Counts stanzas that are being sent to the domain `theirs`. All streams of that domain share
-    /// one meter, which is in `rates`.
+    /// Counts outgoing stanzas towards the rate limit of the domain `theirs`. `rates` holds one
+    /// traffic counter per domain, shared by all streams of that domain.
     pub fn count_stanzas<T>(
         &mut self,
         rates: &TrafficMeters,
@@ -60,8 +60,8 @@ impl S2sLinkRateLimiter {
         self.count_traffic(rates, theirs, bytes, u32::try_from(stanzas.len()).unwrap_or(u32::MAX));
     }
 
-    /// Counts bytes and stanzas that are being sent or were received. All streams of the domain
-    /// `theirs` share one meter, which is in `rates`.
+    /// Counts sent or received traffic towards the rate limit of the domain `theirs`. `rates` holds
+    /// one traffic counter per domain, shared by all streams of that domain.
     pub fn count_traffic(
         &mut self,
         rates: &TrafficMeters,

@@ -1,7 +1,10 @@
-//! Decides which link of the cluster carries a stanza, and which links stay open if several nodes
-//! open links for the same pair of domains at the same time. Pure functions: every node decides the
-//! same from the same rows of the link table, which lists the links of all nodes. `flow_queues`
-//! keeps the stanzas of a flow in order.
+//! Decides which node's link carries a stanza to another server. Also decides which links stay open
+//! if several nodes open one for the same pair of domains at the same time.
+//!
+//! A link is one node's connection from a local domain to a remote domain. The link table has a row
+//! for each link in the cluster. The functions here are pure, so nodes that see the same rows reach
+//! the same decision. A flow consists of the stanzas from one address to another; `flow_queues`
+//! keeps them in order.
 
 use std::hash::Hasher;
 
@@ -51,9 +54,9 @@ impl FlowId {
     }
 }
 
-/// Chooses the node whose link carries a flow: one of the links that stay open
-/// (`kept_link_owners`), or a link that this node opens if more are allowed. `rows` are the links
-/// of all nodes for the flow's pair of domains.
+/// Chooses the node whose link carries a flow. The candidates are the nodes whose links stay open
+/// (`kept_link_owners`). If another link is allowed, this node is also a candidate, and opens a
+/// link if chosen. `rows` lists the links of all nodes for the flow's pair of domains.
 ///
 /// # Errors
 /// No node has a link, and this node does not open one, because earlier attempts have failed.
@@ -78,8 +81,9 @@ pub fn choose_link(
     }
 }
 
-/// Why this node (`me`) need not try to open a link. It tries if only one other node could not
-/// reach the server, because the cause may be that node's own network.
+/// Returns an earlier failure that makes it pointless for this node (`me`) to open a link, or
+/// `None` if it should try. If just one other node found the server unreachable, that failure is
+/// ignored, because the cause may be that node's own network.
 fn known_failure(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> Option<S2sLinkErrorKind> {
     let own = rows.iter().filter(|row| row.owner == me).find_map(link_failure);
     let mut others = rows.iter().filter(|row| row.owner != me).filter_map(link_failure);
@@ -87,8 +91,8 @@ fn known_failure(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> Option<S2sLinkE
     own.or(first.filter(|kind| *kind != S2sLinkErrorKind::Unreachable || second.is_some()))
 }
 
-/// Whether another node should try to reach a server that this node (`me`) could not reach: only
-/// if no other node has failed as well.
+/// Whether another node should try to reach a server that this node (`me`) could not reach. Returns
+/// `true` only if no other node has failed as well.
 pub fn needs_second_attempt(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> bool {
     rows.iter().all(|row| row.owner == me || link_failure(row).is_none())
 }
@@ -98,9 +102,9 @@ pub fn keeps_own_link(rows: &[TableEntry<S2sLinkRow>], context: LinkSelectionCon
     kept_link_owners(rows, context).contains(&context.me)
 }
 
-/// The nodes whose links stay open, at most `links_max`. Open links are preferred to those that are
-/// being opened, and then lower node ids to higher ones. Links of nodes that are about to leave
-/// come last.
+/// Returns the nodes whose links stay open, at most `links_max` of them. Nodes that are about to
+/// leave the cluster rank last. Otherwise, open links rank before links that are still being
+/// opened. Ties go to the lower node id.
 fn kept_link_owners(
     rows: &[TableEntry<S2sLinkRow>],
     context: LinkSelectionContext<'_>,

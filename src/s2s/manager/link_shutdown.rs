@@ -1,7 +1,8 @@
-//! Ends links to other servers. When the connection of a link has ended, this node reopens or
-//! removes the link. A reopened link first sends the stanzas that are left. If the link is removed,
-//! these stanzas return to `flow_queues` and are routed again. A flow consists of the stanzas from
-//! one address to another; those flows that used the link wait for its end.
+//! Ends links to other servers. A link carries stanzas from one local domain to one remote domain.
+//! When its connection has ended, this node reopens or removes the link. A reopened link first
+//! sends the remaining stanzas. If the link is removed, these stanzas return to `flow_queues` and
+//! are routed again. To preserve order, later stanzas between the same addresses (the same flow)
+//! wait until the link has ended.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -12,7 +13,7 @@ use crate::s2s::manager::links::{S2sLinkTable, S2sLinks};
 use crate::s2s::manager::transit::TransitToken;
 
 impl<T> S2sLinkTable<T> {
-    /// Makes a link accept no more stanzas. Those in its queue stay there, and can still be sent.
+    /// Stops a link from accepting new stanzas. Stanzas already in its queue can still be sent.
     pub(super) fn drain(&mut self, link: &Arc<S2sLink<TransitToken<T>>>) {
         if self.links.contains(link) {
             self.links.remove(&link.pair);
@@ -22,10 +23,10 @@ impl<T> S2sLinkTable<T> {
 }
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// Reopens a link after its connection has ended, if there are unsent stanzas or a stream to
-    /// resume; otherwise removes the link. The new connection first sends the stanzas in
-    /// `unwritten`, then those in the link's queue. A stream is resumed even without unsent
-    /// stanzas, because the peer may have stanzas to send again.
+    /// Reopens or removes a link whose connection has ended. The link is reopened if there are
+    /// unsent stanzas or if `resume` is set. Resuming is useful even without unsent stanzas,
+    /// because the peer may have stanzas to resend. The new connection first sends the stanzas in
+    /// `unwritten`, then those in the link's queue.
     pub(super) fn reopen_link(
         self: &Arc<Self>,
         link: &Arc<S2sLink<TransitToken<T>>>,
@@ -65,8 +66,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.return_stanzas(link, unwritten);
     }
 
-    /// Removes a link that has ended, but not its row in the cluster's table of links. The stanzas
-    /// in `unwritten` and in the link's queue return to `flow_queues`.
+    /// Removes an ended link from this node, but leaves its row in the cluster's table of links.
+    /// The stanzas in `unwritten` and in the link's queue return to `flow_queues` to be routed
+    /// again.
     pub(super) fn return_stanzas(
         &self,
         link: &Arc<S2sLink<TransitToken<T>>>,

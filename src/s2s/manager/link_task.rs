@@ -1,5 +1,6 @@
-//! The task of a link, which opens, serves and ends the link. Also opens the short streams that
-//! only verify a dialback key.
+//! The task that opens, serves and ends a link. A link is a connection that carries stanzas from
+//! one local domain to one remote domain. This module also opens the short-lived streams that only
+//! verify a dialback key.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,16 +27,16 @@ use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sEnvironment, S2sPol
 use crate::util::metrics;
 use crate::util::supervision::spawn;
 
-/// If a link with unsent stanzas is lost within this time after it was opened, it counts as failed,
-/// and this node pauses before it opens the link again. Unmeasured default.
+/// Minimum lifetime of a healthy link. If a link is lost sooner and still has unsent stanzas, it
+/// counts as failed, and this node pauses before reopening it. This is an unmeasured default.
 const LINK_LIFETIME_MIN: Duration = Duration::from_secs(10);
 
-/// How long it may take to close a stream that was opened only to verify a dialback key. Unmeasured
-/// default.
+/// How long it may take to close a stream that was opened only to verify a dialback key. This is an
+/// unmeasured default.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long the authoritative server of a domain may take to verify a dialback key. Unmeasured
-/// default: the server that has sent the key usually waits longer than this for the result.
+/// How long the authoritative server of a domain may take to verify a dialback key. This is an
+/// unmeasured default, shorter than the sender of the key usually waits for the result.
 const DIALBACK_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
@@ -170,15 +171,15 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         }
     }
 
-    /// Opens the channel for stanzas that the other server sends on this link. `None`: the router
-    /// no longer accepts such channels.
+    /// Opens the channel for stanzas that the other server sends on this link. Returns `None` if
+    /// the router no longer accepts such channels.
     async fn open_receive_channel(&self) -> Option<mpsc::Sender<Box<ReceivedS2sStanza>>> {
         let (sender, receiver) = mpsc::channel(STANZAS_MAX);
         self.received_sink.channels.send(receiver).await.ok().map(|()| sender)
     }
 
-    /// Ends a link that has failed: publishes the failure to all nodes, and has the waiting stanzas
-    /// routed again. This node does not open the link again until a pause is over.
+    /// Ends a link that has failed: publishes the failure to all nodes, and reroutes the waiting
+    /// stanzas. This node does not open the link again until a pause is over.
     fn fail_link(
         &self,
         link: &Arc<S2sLink<TransitToken<T>>>,

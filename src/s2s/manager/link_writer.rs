@@ -1,5 +1,7 @@
-//! Serves a link that this node has opened: writes the stanzas in its queue, handles what the peer
-//! sends, and at the end returns the stanzas that the peer may not have received.
+//! Serves a link that this node has opened. A link is a connection that carries stanzas from one
+//! local domain to one remote domain. The writer sends the stanzas in the link's queue and handles
+//! what the peer sends. When the link ends, the writer returns the stanzas that the peer may not
+//! have received.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -30,14 +32,14 @@ use crate::s2s::negotiation::outgoing::{
 use crate::xml::framer::{Frame, Framer};
 use crate::xmpp::error::{StreamCondition, StreamError};
 
-/// Maximum size of protocol elements, such as acknowledgements, that wait to be sent. If more wait,
-/// the peer is not reading, and the connection counts as lost. Unmeasured default, as for streams
-/// that other servers open.
+/// Maximum total size of the protocol elements, such as acknowledgements, that may be queued for
+/// sending. Exceeding it means that the peer is not reading, so the connection counts as lost. This
+/// is an unmeasured default, the same as for incoming streams.
 const ELEMENTS_BYTES_MAX: usize = 64 << 10;
 
-/// Time limit for each of the three steps in which this node closes a stream: it waits until the
-/// peer has acknowledged all stanzas, sends the end of the stream, and reads the last stanzas of
-/// the peer. Unmeasured default.
+/// Timeout for each of the three steps of closing a stream: waiting for the peer to acknowledge all
+/// stanzas, sending the closing tag, and reading the peer's last stanzas. This is an unmeasured
+/// default.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The end of a stream without an error.
@@ -64,8 +66,8 @@ pub(super) struct S2sLinkTimeouts {
     pub(super) idle: Duration,
     /// How long the peer may take to acknowledge stanzas.
     pub(super) ack: Duration,
-    /// When the link ends because the peer's certificate expires; `None`: its expiry does not
-    /// matter.
+    /// The time at which the link must end because the peer's certificate expires. It is `None` if
+    /// the expiry does not matter.
     pub(super) certificate_expiry: Option<Instant>,
 }
 
@@ -78,19 +80,19 @@ pub(super) struct S2sLinkWriter<'a, T> {
     machine: OutgoingS2sMachine,
     peer_trust: S2sPeerTrust,
     sender: S2sStreamSender<TransitToken<T>>,
-    /// The channel to the router for stanzas that the peer sends. `None`: the peer may not send
-    /// stanzas, or they are no longer accepted.
+    /// The channel that passes the peer's stanzas to the router. It is `None` if the peer may not
+    /// send stanzas on this link, or if this node no longer accepts them.
     to_router: Option<mpsc::Sender<Box<ReceivedS2sStanza>>>,
-    /// The id with which this node can resume the stream after a lost connection; `None`: the
-    /// stream cannot be resumed.
+    /// The id for resuming the stream if the connection is lost, or `None` if the stream cannot be
+    /// resumed.
     resume_id: Option<String>,
     timeouts: S2sLinkTimeouts,
     /// Applies the rate limit to stanzas that are sent to the peer.
     write_limiter: S2sLinkRateLimiter,
     /// Applies the rate limit to stanzas that are received from the peer.
     read_limiter: S2sLinkRateLimiter,
-    /// The servers from which this server reads slowly, because recipients of their stanzas have
-    /// full queues. `None` while the link ends: then reading is not slowed.
+    /// The remote domains whose streams are read slowly, because they send to recipients with full
+    /// queues. Set to `None` while the link is closing, so that reading is no longer slowed.
     slowed: Option<&'a ThrottledDomains>,
 }
 
@@ -129,8 +131,8 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         }
     }
 
-    /// Asks the peer to acknowledge stanzas if it supports this. On a resumed stream, sends the
-    /// stanzas again that the peer has not received.
+    /// Enables acknowledgements (XEP-0198) if the peer supports them. On a resumed stream, resends
+    /// the stanzas that the peer has not received.
     fn start_acks(&mut self, acks: AckSupport) -> Result<(), S2sLinkEnd> {
         match (acks, &self.link.resume) {
             (AckSupport::None, _) | (AckSupport::Resumed(_), None) => {}
@@ -250,15 +252,15 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         accepted
     }
 
-    /// The time until which this node must not read from the peer; `None`: it may read.
+    /// Returns the time until which reading from the peer is paused, or `None` if it is not paused.
     fn read_paused_until(&self) -> Option<Instant> {
         let theirs = self.link.pair.theirs.as_str();
         let slowed = self.slowed.and_then(|slowed| slowed.next_read_at(theirs));
         self.read_limiter.paused_until().max(slowed)
     }
 
-    /// Handles the elements that the peer has sent. Returns `None` if all are handled. If a limit
-    /// pauses the stream before that, returns the time at which the pause ends.
+    /// Handles the complete elements in the read buffer, and returns `None` when none are left. If
+    /// a rate limit or flow control pauses reading first, returns the time at which the pause ends.
     async fn handle_received(&mut self) -> Result<Option<Instant>, S2sLinkEnd> {
         loop {
             if let Some(paused_until) = self.read_paused_until() {
@@ -350,9 +352,11 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         })
     }
 
-    /// Ends the stream. The reason `end` decides whether stanzas are still sent and read. Returns
-    /// the stanzas that the peer may not have received, in their order, and how to resume the
-    /// stream; `None`: it cannot be resumed.
+    /// Closes the stream. `end` is the reason, and determines whether remaining stanzas are still
+    /// sent and read.
+    ///
+    /// Returns the stanzas that the peer may not have received, in order. If the stream can be
+    /// resumed, also returns the data needed to resume it.
     pub(super) async fn finish(
         mut self: Box<Self>,
         end: &S2sLinkEnd,
@@ -405,14 +409,14 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         (undelivered, resume)
     }
 
-    /// The parameters for resuming the stream; `None`: it cannot be resumed.
+    /// The parameters for resuming the stream, or `None` if it cannot be resumed.
     fn resume_params(&self) -> Option<S2sResumeParams> {
         let (id, handled) = (self.resume_id.clone()?, self.machine.handled()?);
         Some(S2sResumeParams { id, handled, acknowledged: self.sender.acknowledged()? })
     }
 
-    /// If stream management is enabled, puts an acknowledgement of the peer's stanzas before the
-    /// last bytes of the stream.
+    /// Returns `last_bytes`, the bytes that close the stream. If stream management is enabled, a
+    /// final acknowledgement of the peer's stanzas is prepended.
     fn with_last_ack(&self, last_bytes: Bytes) -> Bytes {
         match self.machine.handled() {
             Some(handled) => [&ack::answer(handled)[..], &last_bytes].concat().into(),

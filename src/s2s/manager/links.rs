@@ -1,7 +1,10 @@
-//! The table of this node's links to other servers, and of pairs of domains whose link has failed.
-//! Stanzas wait in the queue of a link until it is open, and are routed again if it fails.
+//! The table of this node's links to other servers. A link is a connection that carries stanzas
+//! from one local domain to one remote domain. Stanzas wait in a link's queue until the link is
+//! open, and are routed again if it fails. The table also records the pairs of domains whose link
+//! has failed.
 //!
-//! The router decides which node's link carries a stanza, by the rules in `link_selection`.
+//! Each node publishes its links and failures as rows in the cluster's table of links. The router
+//! uses these rows and the rules in `link_selection` to decide which node's link carries a stanza.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -37,21 +40,22 @@ use crate::util::supervision::spawn;
 pub(super) const LINK_NUMBER_BIT: u64 = 1 << 63;
 
 /// Maximum number of links that are being opened at the same time. Further links wait, at most for
-/// `queue_time_max`. Unmeasured default: each needs DNS lookups and a TLS handshake.
+/// `queue_time_max`. The limit exists because opening a link takes DNS lookups and a TLS handshake.
+/// The value is an unmeasured default.
 const OPENING_MAX: usize = 256;
 
 /// Maximum number of dialback verifications at the same time. Further verifications wait; their
-/// time limit includes the wait. Unmeasured default.
+/// time limit includes the wait. This is an unmeasured default.
 const DIALBACKS_MAX: usize = 64;
 
-/// Maximum number of pairs of domains whose failed link is recorded. This number of pairs takes
-/// about 1 MB (not measured). If there are more, a further failure is not recorded, and a link for
-/// its pair may be opened again at once.
+/// Maximum number of domain pairs for which a link failure is recorded. This many records take
+/// about 1 MB (not measured). Further failures are not recorded, so those links may be reopened
+/// without a pause.
 const FAILED_MAX: usize = 10_000;
 
-/// Limit for the total size of the stanzas that wait for this node's links, as a multiple of
-/// `queue_bytes_max`. Above it, this node opens no further link. The stanzas in `flow_queues` are
-/// counted separately, with the same limit. Unmeasured default.
+/// Limit on the total size of all stanzas queued for this node's links, as a multiple of
+/// `queue_bytes_max`. While the limit is exceeded, this node opens no new links. A separate limit
+/// of the same size applies to the stanzas in `flow_queues`. This is an unmeasured default.
 const FULL_QUEUES_MAX: usize = 256;
 
 /// The links of this node to other servers. `T` is the type of delivery tokens: each stanza has
@@ -83,8 +87,9 @@ pub struct S2sLinks<T> {
 pub(super) struct S2sLinkTable<T> {
     pub(super) links: S2sLinkIndex<TransitToken<T>>,
     pub(super) failed: HashMap<DomainPair, FailedS2sLink>,
-    /// Links that accept no further stanzas but still send earlier ones, by number. Each has a list
-    /// of the flows that wait for its end.
+    /// The links that accept no new stanzas but are still sending earlier ones, by link number.
+    /// Each value lists the flows (sequences of stanzas between two addresses) that are waiting for
+    /// that link to end.
     pub(super) draining: HashMap<u64, Vec<Arc<FlowTransit>>>,
     pub(super) is_stopping: bool,
 }
@@ -104,7 +109,8 @@ pub struct FailedS2sLink {
 }
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// A table without links. Stanzas that other servers send on its links go to `received_sink`.
+    /// Creates an empty table. Stanzas that other servers send back on the links go to
+    /// `received_sink`.
     pub fn new(
         trust: Arc<Trust>,
         resolver: Arc<S2sResolver>,
@@ -137,17 +143,19 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         &self.trust
     }
 
-    /// The rows of the cluster's table of links for a pair of domains: links of all nodes that are
-    /// open or being opened, and failures.
+    /// Returns the rows for `pair` in the cluster's table of links. Each row describes one node's
+    /// link, which is open, being opened or has failed.
     pub fn rows(&self, pair: &DomainPair) -> SmallVec<[TableEntry<S2sLinkRow>; 2]> {
         let mut rows = self.cluster.tables().s2s_links.find(pair.theirs.as_str());
         rows.retain(|entry| *entry.row.ours == *pair.ours.as_str());
         rows
     }
 
-    /// Queues a stanza for the link with this number, and returns the link. If the link accepts no
-    /// more stanzas but still sends earlier ones, the stanza's flow (all stanzas from one address
-    /// to another) has to wait until the link has ended.
+    /// Queues a stanza on the link with this number, and returns the link.
+    ///
+    /// A link that is closing refuses the stanza, but may still be sending earlier ones. To
+    /// preserve order, all stanzas with the same sender and recipient then wait until that link has
+    /// ended.
     ///
     /// # Errors
     /// [`OutboxError`], with the stanza, if the link accepts no more stanzas or its queue is full.
@@ -183,8 +191,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         }
     }
 
-    /// Whether a stanza of this size may take a route. `true` for a route to another node, which
-    /// checks the size itself.
+    /// Whether a stanza of this size may take a route. Always returns `true` for a route to another
+    /// node, which checks the size itself.
     pub fn accepts_size(&self, pair: &DomainPair, route: S2sRoute, bytes: usize) -> bool {
         let S2sRoute::Link(number) = route else { return true };
         // most stanzas are small
@@ -265,9 +273,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
             .put_row(link.number, EphemeralRow::S2sLink(S2sLinkRow { ours, theirs, state }));
     }
 
-    /// Publishes to all nodes that a link is open. Does nothing if this node has already given up
-    /// the link in favour of a link of another node. Otherwise the other node might give up its own
-    /// link as well.
+    /// Announces to all nodes that a link is open. Does nothing if this node has already given up
+    /// the link in favour of another node's link. In that case, an announcement could make the
+    /// other node give up its link too.
     pub(super) fn publish_open(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
         // `close_if_redundant` decides under the same lock, and so either before this or after it
         let table = self.lock();
@@ -309,8 +317,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.lock().failed.remove(pair);
     }
 
-    /// Handles changes of link rows: if another node has opened a link for the same pair of domains
-    /// as this node, one of the two links may have to end.
+    /// Handles changes in the cluster's table of links. If another node has opened a link for the
+    /// same pair of domains as this node, one of the two links may have to end.
     pub fn handle_row_changes(self: &Arc<Self>, changes: &[RowChange]) {
         let me = self.cluster.me().id;
         let rows = changes.iter().filter(|change| change.owner != me);
@@ -326,8 +334,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         own_links.iter().for_each(|link| self.close_if_redundant(link));
     }
 
-    /// Ends a link if other nodes have links for the same domains, and the rule in `link_selection`
-    /// does not keep the link of this node.
+    /// Closes `link` if it is redundant: other nodes have links for the same pair of domains, and
+    /// the rule in `link_selection` prefers their links.
     pub(super) fn close_if_redundant(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
         let leaving = self.leaving_nodes();
         // locked until the link has left the table: see `publish_open`
@@ -357,9 +365,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         table.failed.iter().map(|(pair, failed)| (pair.clone(), failed.clone())).collect()
     }
 
-    /// Ends the links that this node has opened to a domain, after sending their queues. Returns
-    /// the number of these links. Also forgets earlier failures, so that new links can be opened at
-    /// once.
+    /// Closes the links that this node has opened to the domain `theirs`, and returns their number.
+    /// Each link first sends its queued stanzas. Recorded failures for the domain are cleared, so
+    /// that new links can be opened immediately.
     pub fn close_links_to(&self, theirs: &str) -> usize {
         self.lock().failed.retain(|pair, failed| {
             let is_match = pair.theirs.as_str() == theirs;
@@ -381,7 +389,7 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         link.close_signal.notify_one();
     }
 
-    /// Ends all links after sending their queues, because the node is stopping.
+    /// Closes all links because the node is stopping. Each link first sends its queued stanzas.
     pub fn stop(&self) {
         self.lock().is_stopping = true;
         self.all().iter().for_each(|link| self.close_link(link));

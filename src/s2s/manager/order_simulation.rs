@@ -1,6 +1,9 @@
 //! Simulation of `flow_queues` on three nodes: links end and break, nodes forward stanzas to each
 //! other in envelopes, and some nodes are lost. All stanzas must arrive in order, and exactly once
 //! unless a node was lost.
+//!
+//! A link is a node's connection to the other server. An envelope is a message between two nodes. A
+//! flow consists of the stanzas from one address to another.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -74,7 +77,7 @@ struct FlowSimNode {
     id: NodeId,
     links: BTreeMap<u64, FlowSimLink>,
     envelopes: BTreeMap<u64, FlowSimEnvelope>,
-    /// Stanzas that this node had sent to nodes that were lost, and has to route again.
+    /// Stanzas that this node must route again, because the node to which it sent them was lost.
     returned: VecDeque<OutboxItem<TransitToken<FlowSimToken>>>,
     acknowledged: Arc<Mutex<Vec<u64>>>,
 }
@@ -219,9 +222,9 @@ impl FlowSimulation {
         }
     }
 
-    /// The node with this index handles one acknowledgement, and routes one returned stanza again.
-    /// If no stanza was returned, a random other node reads the next envelope that this node has
-    /// sent to it.
+    /// Performs one step of the exchange of envelopes for the node `index`. The node first handles
+    /// one acknowledgement. If it has a returned stanza, it then routes that stanza again.
+    /// Otherwise, a randomly chosen other node reads its next envelope from the node `index`.
     fn step_envelopes(&self, index: usize) {
         let mut node = self.nodes[index].borrow_mut();
         let acknowledged = node.acknowledged.lock().expect("no panic").pop();

@@ -1,5 +1,5 @@
-//! Decides to which addresses DNS may direct outgoing links. Every owner of a domain controls its
-//! DNS records, and must not be able to make this server connect to private networks.
+//! Decides which IP addresses from DNS this server may connect to. Anyone who owns a domain
+//! controls its DNS records, and must not be able to make this server connect to private networks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

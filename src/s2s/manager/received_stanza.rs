@@ -1,5 +1,6 @@
-//! Stanzas that other servers send on links opened by this node (XEP-0288). Each link has a
-//! channel, from which `s2s/link_input` passes its stanzas to the router.
+//! Stanzas that other servers send back on links opened by this node (XEP-0288). A link is a
+//! connection to another server. Each link has its own channel, from which `s2s/link_input` passes
+//! the stanzas to the router.
 
 use std::sync::Arc;
 
@@ -9,14 +10,14 @@ use crate::net::throttled_domains::ThrottledDomains;
 use crate::xml::limits::Limits;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of new links whose channels `s2s/link_input` has not accepted yet. Further links
-/// wait before they read stanzas. Unmeasured default: `s2s/link_input` accepts each channel at
-/// once.
+/// Capacity of the queue through which new links hand their channels to `s2s/link_input`. While the
+/// queue is full, further links wait before they read stanzas. This is an unmeasured default;
+/// `s2s/link_input` accepts each channel immediately.
 pub const CHANNELS_MAX: usize = 64;
 
-/// Maximum number of stanzas of one link that the router has not read yet. If there are more,
-/// reading from the link pauses. Unmeasured default; small, because the router processes each at
-/// once.
+/// Capacity of one link's channel to the router, in stanzas. While the channel is full, reading
+/// from the link pauses. This is an unmeasured default. It is small because the router processes
+/// each stanza immediately.
 pub(super) const STANZAS_MAX: usize = 16;
 
 /// What a link passes to the router when the other server has sent a stanza.
@@ -24,14 +25,15 @@ pub(super) const STANZAS_MAX: usize = 16;
 pub enum ReceivedS2sStanza {
     /// A stanza for a domain of this server; its `from` is authenticated.
     Stanza(Stanza),
-    /// An error reply for the other server, which has sent an invalid stanza.
+    /// An error reply to be sent to the other server, in answer to an invalid stanza.
     ErrorReply(Stanza),
 }
 
 /// What a link needs to receive stanzas and to pass them to the router.
 #[derive(Debug)]
 pub struct S2sStanzaSink {
-    /// Each link sends the receiving end of its own channel here, for the router.
+    /// Hands new channels to the router. Each link creates its own channel and sends the receiving
+    /// end here.
     pub channels: mpsc::Sender<ReceivedS2sStanzas>,
     /// The size limits for stanzas.
     pub limits: Limits,
@@ -41,5 +43,5 @@ pub struct S2sStanzaSink {
 }
 
 /// The receiving end of one link's channel, which is open until the link ends. The stanzas are
-/// boxed, because a channel allocates space for 32 items whatever its limit.
+/// boxed, because a channel allocates space for 32 items even if its capacity is smaller.
 pub type ReceivedS2sStanzas = mpsc::Receiver<Box<ReceivedS2sStanza>>;

@@ -23,24 +23,24 @@ use crate::xmpp::jid::Domain;
 /// The port of servers that have no SRV record (RFC 6120 §14.7).
 const DEFAULT_PORT: u16 = 5269;
 
-/// The timeout of one DNS query. A query that fails is repeated at most twice. Unmeasured default:
-/// the lookups of SRV records and of addresses must end within the time that a stanza waits
-/// (`queue_time_max`).
+/// The timeout of one DNS query. A query that fails is repeated at most twice. This is an
+/// unmeasured default. The SRV and address lookups together must finish within the timeout for
+/// opening a connection (`queue_time_max`).
 const DNS_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum number of hosts of one domain that are tried; further ones are ignored. Unmeasured
-/// default: no domain needs more.
+/// Maximum number of hosts of one domain that are tried; further ones are ignored. This is an
+/// unmeasured default, chosen to be more than any domain needs.
 const ENDPOINTS_MAX: usize = 16;
 
-/// Maximum number of addresses of one host that are tried; further ones are ignored. Unmeasured
-/// default: no host needs more.
+/// Maximum number of addresses of one host that are tried; further ones are ignored. This is an
+/// unmeasured default, chosen to be more than any host needs.
 const ADDRESSES_MAX: usize = 8;
 
-/// If DNS names a port below this one, this server does not connect to it, because such ports
-/// belong to other services (RFC 6335 §6).
+/// Ports below this number belong to other services (RFC 6335 §6). This server does not connect to
+/// such a port if DNS names it, except for `HTTPS_PORT`.
 const SYSTEM_PORTS: u16 = 1024;
 
-/// The only port below `SYSTEM_PORTS` that DNS may name: some XMPP servers use it to pass
+/// The only port below `SYSTEM_PORTS` that DNS may name: some XMPP servers use it to get through
 /// firewalls.
 const HTTPS_PORT: u16 = 443;
 
@@ -84,8 +84,8 @@ pub struct S2sResolver {
 pub struct SrvRecord {
     /// Lower priorities are tried first.
     pub priority: u16,
-    /// How often the record is chosen first among those of the same priority, relative to their
-    /// weights.
+    /// Relative weight among records of the same priority. A record with a higher weight is more
+    /// likely to be tried first.
     pub weight: u16,
     /// The host and port, and how TLS begins there.
     pub endpoint: S2sEndpoint,
@@ -221,8 +221,9 @@ impl S2sResolver {
         Ok(records.into_iter().filter_map(srv_record).take(4 * ENDPOINTS_MAX).collect())
     }
 
-    /// Looks up the DNS records of `name`. Returns the records, if there are any, and whether
-    /// DNSSEC has proved all of them. Errors name `domain`, the domain whose server is looked up.
+    /// Looks up the DNS records of `name`. Returns the records, which may be an empty list, and
+    /// whether DNSSEC has validated all of them. `domain` is the XMPP domain being resolved, and is
+    /// used only in errors.
     pub(super) async fn look_up(
         &self,
         domain: &Domain,

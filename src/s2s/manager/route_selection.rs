@@ -1,5 +1,6 @@
-//! Chooses the route of a stanza to another server: applies the rule in `link_selection` to the
-//! state of this node and to the link table, which lists the links of all nodes. `flow_queues`
+//! Chooses the route of a stanza to another server. A route is either a link (this node's
+//! connection to that server) or another node. This module applies the rule in `link_selection` to
+//! the state of this node and to the link table, which lists the links of all nodes. `flow_queues`
 //! decides when a flow (a sequence of stanzas that must stay in order) may change its route.
 
 use std::sync::Arc;
@@ -15,9 +16,10 @@ use crate::s2s::manager::links::S2sLinks;
 use crate::s2s::manager::transit::SourceFlow;
 use crate::s2s::negotiation::DomainPair;
 
-/// Maximum number of times that a stanza for another server is sent from node to node. Each time,
-/// it goes to a node that has a connection to the other server. If that connection is lost, the
-/// stanza is sent on. The last node opens a connection of its own. Unmeasured default.
+/// Maximum number of times that a stanza for another server is forwarded between nodes. A stanza is
+/// forwarded to a node that has a connection to that server, and forwarded again if the connection
+/// has been lost. When the limit is reached, the node that holds the stanza opens its own
+/// connection. This is an unmeasured default.
 const HOPS_MAX: u8 = 4;
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {

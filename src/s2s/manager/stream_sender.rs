@@ -1,7 +1,8 @@
-//! The sending side of one stream to another server. It holds the stanzas between the queue of a
-//! link and the socket. If the peer acknowledges stanzas (XEP-0198), it also holds the stanzas that
-//! are not acknowledged yet. At the end of the stream, it returns the stanzas that the peer may not
-//! have received.
+//! The sending side of one stream to another server. Stanzas come from the queue of a link, which
+//! collects all stanzas for one pair of domains. They then wait in the sender's outbox until they
+//! are written to the socket. If the peer acknowledges stanzas (XEP-0198), the sender also keeps
+//! each stanza until it is acknowledged. When the stream ends, the sender returns the stanzas that
+//! the peer may not have received.
 
 use std::time::Instant;
 
@@ -13,8 +14,8 @@ use crate::net::ack_window::{AckTooHigh, AckWindow};
 use crate::net::outbox::{Outbox, OutboxItem};
 use crate::xmpp::stanza::is_stanza;
 
-/// If this many bytes wait for the socket, no further stanzas are taken from the link's queue.
-/// Unmeasured default: enough to fill one write to the socket.
+/// If this many bytes wait for the socket, no further stanzas are taken from the link's queue. This
+/// is an unmeasured default, enough to fill one write to the socket.
 const OUTBOX_BYTES_MAX: usize = 64 << 10;
 
 /// The data that waits for a stream's socket, and the stanzas that wait for the peer's
@@ -25,9 +26,10 @@ pub struct S2sStreamSender<T> {
     outbox: Outbox<T>,
     /// The unacknowledged stanzas; `None` if the peer does not acknowledge stanzas.
     window: Option<AckWindow<OutboxItem<T>>>,
-    /// When this server requested the acknowledgement that it waits for; `None`: it waits for none.
+    /// The time of the pending acknowledgement request, or `None` if no request is pending.
     ack_requested_at: Option<Instant>,
-    /// Whether reading is paused, so that acknowledgements wait unread.
+    /// Whether reading from the stream is paused. During a pause, the peer's acknowledgements are
+    /// not seen.
     is_reading_paused: bool,
     /// While `outbox` has more bytes than this, [`Self::send_element`] refuses stream elements,
     /// such as acknowledgements.
@@ -59,9 +61,9 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Declares that the stream also carries stanzas, from a queue of at most `queue_bytes_max`
-    /// bytes. Raises the limit for stream elements accordingly, because stanzas and elements wait
-    /// in the same outbox.
+    /// Prepares the stream to carry stanzas from a link whose queue holds at most `queue_bytes_max`
+    /// bytes. This raises the outbox size above which `send_element` fails, because stanzas share
+    /// the outbox with other elements.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back
@@ -74,9 +76,9 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         self.window = Some(AckWindow::default());
     }
 
-    /// Resumes a stream over a new connection. `window` has the stanzas that were unacknowledged
-    /// when the old connection ended. The peer has received `h` stanzas in total, and gets the
-    /// remaining ones again.
+    /// Resumes a stream on a new connection. `window` holds the stanzas that were unacknowledged
+    /// when the old connection ended. `h` is the total number of stanzas that the peer has
+    /// received. Stanzas in `window` that the peer has not received are sent again.
     ///
     /// # Errors
     /// [`AckTooHigh`] if `h` exceeds the number of stanzas that were sent.
@@ -128,8 +130,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         self.window.is_some()
     }
 
-    /// Whether more stanzas may be taken from the link's queue. `queue_bytes_max`, the limit of
-    /// that queue, is also the limit for unacknowledged stanzas.
+    /// Whether more stanzas may be taken from the link's queue. Returns `false` if the outbox is
+    /// full, or if the unacknowledged stanzas add up to `queue_bytes_max` bytes or more.
     pub fn has_room(&self, queue_bytes_max: usize) -> bool {
         let unacknowledged = self.window.as_ref().map_or(0, AckWindow::bytes);
         self.outbox.len() < OUTBOX_BYTES_MAX && unacknowledged < queue_bytes_max
@@ -195,8 +197,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         self.is_reading_paused = is_paused;
     }
 
-    /// Since when this server has been waiting for an acknowledgement; `None`: it waits for none,
-    /// or reading is paused.
+    /// Returns the time at which this server started waiting for an acknowledgement. Returns `None`
+    /// if no acknowledgement is pending, or while reading is paused.
     pub fn waiting_for_ack_since(&self) -> Option<Instant> {
         self.ack_requested_at.filter(|_| !self.is_reading_paused)
     }
@@ -208,7 +210,7 @@ impl<T: OutboxToken> S2sStreamSender<T> {
     }
 
     /// Returns the stanzas that the peer may not have received, in order. Must be called when the
-    /// stream has ended. `unwritten`: items that were taken from `outbox` but not written.
+    /// stream has ended. `unwritten` holds the items that were taken from `outbox` but not written.
     pub fn take_undelivered(&mut self, mut unwritten: Vec<OutboxItem<T>>) -> Vec<OutboxItem<T>> {
         let queued = self.outbox.close();
         if let Some(mut window) = self.window.take() {

@@ -1,4 +1,5 @@
-//! Looks up the TLSA records of a server's host, as far as DNSSEC has proved them (RFC 7673 §3).
+//! Looks up the TLSA records of a server's host. Only records validated by DNSSEC are used
+//! (RFC 7673 §3).
 
 use hickory_resolver::proto::rr::{RData, RecordType};
 
@@ -11,8 +12,8 @@ impl S2sResolver {
     /// The TLSA records of a host; empty if there are none or DNSSEC does not prove them.
     ///
     /// # Errors
-    /// [`ResolveError`]: it is unknown whether there are any records. Then the host must not be
-    /// used, because an attacker may suppress them (RFC 6698 §4.1).
+    /// [`ResolveError`] if the lookup fails, so that it is unknown whether records exist. The host
+    /// must then not be used, because an attacker may be suppressing its records (RFC 6698 §4.1).
     pub async fn tlsa_records(
         &self,
         domain: &Domain,

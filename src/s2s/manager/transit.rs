@@ -1,6 +1,7 @@
 //! Tracks which flows have stanzas in transit to another server. A flow is a sequence of stanzas
-//! that must stay in order. Each stanza carries a [`TransitToken`]; as long as a token of a flow
-//! exists, the flow is in transit.
+//! that must stay in order. A stanza is in transit from the time it is queued on a connection until
+//! the other server, or another node, has received it. Each such stanza carries a [`TransitToken`],
+//! so a flow is in transit as long as one of its tokens exists.
 
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +14,8 @@ use crate::cluster::node::NodeId;
 use crate::net::ack_tracker::OutboxToken;
 use crate::s2s::manager::link_selection::FlowId;
 
-/// The part of a flow that comes from one source: from this node's own clients, or from another
-/// node. Its stanzas stay in order.
+/// The stanzas of one flow that reach this node from one source, which is either this node's own
+/// clients or another node. These stanzas are kept in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceFlow {
     /// The flow to which this `SourceFlow` belongs.
@@ -22,9 +23,9 @@ pub struct SourceFlow {
     /// The node that has forwarded the stanzas to this node; this node itself if they come from its
     /// own clients.
     pub source: NodeId,
-    /// How often the stanzas were forwarded between nodes. Stanzas that pass a node twice belong to
-    /// another `SourceFlow` the second time. Otherwise they would have to wait for themselves,
-    /// because they are still in transit from the first time.
+    /// The number of times the stanzas have been forwarded between nodes. Because of this field, a
+    /// stanza that visits a node twice belongs to a different `SourceFlow` the second time.
+    /// Otherwise the stanza would wait for itself, as it is still in transit from its first visit.
     pub hops: u8,
 }
 
@@ -38,12 +39,13 @@ pub struct TransitToken<T> {
     pub(super) transit: Option<Arc<FlowTransit>>,
 }
 
-/// The state of a flow that has stanzas in transit, shared by these stanzas. It is dropped when
-/// none of them is in transit any more; then the waiting stanzas of the flow may be sent.
+/// State shared by all stanzas of a flow that are in transit. It is dropped when the last of them
+/// is no longer in transit, which allows the flow's waiting stanzas to be sent.
 #[derive(Debug)]
 pub(super) struct FlowTransit {
     pub(super) flow: SourceFlow,
-    /// Whether further stanzas of the flow wait until none of its stanzas is in transit.
+    /// Whether stanzas are waiting for this state to be dropped. If so, dropping it adds the flow
+    /// to `ready`.
     is_awaited: AtomicBool,
     /// Whether forwarding a stanza of the flow to another node has failed, for example because that
     /// node was lost.
@@ -61,7 +63,7 @@ pub(super) struct ReadyFlows {
 }
 
 impl<T> TransitToken<T> {
-    /// How often the stanza was forwarded between nodes.
+    /// The number of times the stanza has been forwarded between nodes.
     pub fn hops(&self) -> u8 {
         self.transit.as_ref().map_or(0, |transit| transit.flow.hops)
     }

@@ -22,8 +22,9 @@ use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy};
 use crate::xmpp::jid::Domain;
 
-/// Maximum time until a stream ends because of the peer's certificate, even if the certificate
-/// expires later. Unmeasured default, longer than any stream lives.
+/// Upper bound on the remaining validity of a peer's certificate, used when scheduling the end of a
+/// stream. A certificate that is valid for longer is treated as expiring after this time. This is
+/// an unmeasured default, longer than any stream lives.
 const VALIDITY_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// Returns whether this server serves a domain at the moment.
@@ -45,8 +46,8 @@ pub struct Trust {
     /// Domains blocked by commands or through the API. `None` in `jabiru check`, which runs no
     /// node.
     pub blocked_servers: Option<Arc<BlockTable>>,
-    /// The TLS configurations of outgoing connections, by local domain and by how TLS begins. At
-    /// most two for each local domain.
+    /// Cached TLS configurations for outgoing connections, by local domain and TLS mode (STARTTLS
+    /// or direct TLS). There are at most two for each local domain.
     client_configs: Mutex<HashMap<(Domain, S2sTlsMode), Arc<ClientConfig>>>,
 }
 

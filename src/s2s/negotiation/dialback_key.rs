@@ -23,14 +23,14 @@ impl DialbackSecrets {
         Self(secrets)
     }
 
-    /// The key with which `originating` authenticates to `receiving`, on the stream to which
-    /// `receiving` gave the id `id`.
+    /// Returns the dialback key that authenticates the domain `originating` to the domain
+    /// `receiving`. `id` is the stream id that the receiving server assigned.
     pub fn key(&self, receiving: &Domain, originating: &Domain, id: &str) -> String {
         self.0.first().map(|secret| key(secret, receiving, originating, id)).unwrap_or_default()
     }
 
-    /// Whether this cluster made the key `presented`, with which `originating` authenticates to
-    /// `receiving` on the stream `id`.
+    /// Whether `presented` is a dialback key that this cluster generated to authenticate
+    /// `originating` to `receiving` on the stream `id`.
     pub fn is_own_key(
         &self,
         presented: &str,

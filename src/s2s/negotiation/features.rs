@@ -24,8 +24,8 @@ pub struct S2sFeatures {
     pub bidi: bool,
     /// Stream management.
     pub acks: bool,
-    /// The largest stanza in bytes that the offering server accepts (XEP-0478); `None`: it
-    /// announces no limit.
+    /// The largest stanza that the offering server accepts, in bytes (XEP-0478). It is `None` if
+    /// the server announces no limit.
     pub stanza_bytes_max: Option<usize>,
 }
 

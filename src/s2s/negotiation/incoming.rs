@@ -27,8 +27,9 @@ pub enum IncomingS2sEvent<'a> {
     Secured,
     /// Result of [`IncomingS2sAction::VerifyKey`], with its request.
     KeyVerified(DialbackRequest, DialbackResult),
-    /// Result of [`IncomingS2sAction::Resume`]: the stream's id, and how many stanzas were received
-    /// on it; `None`: it cannot be resumed.
+    /// Result of [`IncomingS2sAction::Resume`]. The values are the stream's id and the number of
+    /// stanzas that we received on that stream. The number is `None` if the stream cannot be
+    /// resumed.
     Resumed(String, Option<u32>),
 }
 
@@ -53,8 +54,8 @@ pub enum IncomingS2sAction {
     Stanza(Stanza),
     /// Route this error stanza, which answers an invalid stanza of the peer.
     ErrorReply(Stanza),
-    /// Our stanzas for this pair of domains may be sent on this stream (XEP-0288). None may be
-    /// larger than this size in bytes.
+    /// Our stanzas for this pair of domains may be sent on this stream (XEP-0288). The second value
+    /// is the largest stanza that the peer accepts, in bytes.
     Bidirectional(DomainPair, usize),
     /// The peer has enabled stream management (XEP-0198), and counts all stanzas that we send after
     /// this action. If the stream can be resumed, the value is its id.
@@ -175,9 +176,10 @@ impl IncomingS2sMachine {
         });
     }
 
-    /// The bytes to write if the stream has to end for an external reason, such as invalid XML or a
-    /// timeout. If no stream header was sent, the bytes begin with one, in which `from` is our
-    /// domain (RFC 6120 §4.9.1.2).
+    /// Returns the bytes that end the stream with `error`. The caller uses this for errors that
+    /// arise outside the state machine, such as invalid XML or a timeout. If we have not sent our
+    /// stream header yet, the bytes begin with one (RFC 6120 §4.9.1.2). `from` is our domain for
+    /// that header.
     pub fn fail(&self, error: &StreamError, from: &str, environment: &dyn S2sEnvironment) -> Bytes {
         let header = match self.state {
             State::Open(_) | State::Over => Bytes::new(),
@@ -202,7 +204,8 @@ impl IncomingS2sMachine {
         Some(DomainPair { ours: open.ours.clone(), theirs: open.certified.clone()? })
     }
 
-    /// Number of stanzas received since stream management was enabled; `None`: it is not enabled.
+    /// Number of stanzas received since stream management was enabled, or `None` if it is not
+    /// enabled.
     pub fn handled(&self) -> Option<u32> {
         match &self.state {
             State::Open(open) => open.handled,

@@ -17,7 +17,7 @@ use crate::xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM, TLS};
 pub enum HeaderVersion {
     /// `version='1.0'`.
     One,
-    /// No version, for a peer whose header has none, or one below 1.0.
+    /// No `version` attribute. Used if the peer's header has no version, or a version below 1.0.
     None,
 }
 
@@ -64,7 +64,7 @@ pub fn success() -> Bytes {
 }
 
 /// `<bidi/>`: asks the peer to send its own stanzas on this stream too (XEP-0288 §2.2).
-/// `stanza_bytes_max`: the largest stanza that we accept (XEP-0478 §3.2).
+/// `stanza_bytes_max` is the size of the largest stanza that we accept (XEP-0478 §3.2).
 pub fn bidi(stanza_bytes_max: usize) -> Bytes {
     format!("<bidi xmlns='{BIDI}'>{}</bidi>", stanza_limit::write(stanza_bytes_max)).into()
 }
@@ -80,14 +80,14 @@ pub fn verify(pair: &DomainPair, id: &str, key: &str) -> Bytes {
     dialback("verify", pair, Some(id), None, |out| escape_text(key, out))
 }
 
-/// Our answer to a dialback key that the server of `pair.theirs` has sent. `Err`: why the key was
-/// not verified.
+/// Our answer to a dialback key that the server of `pair.theirs` has sent. If `verdict` is `Err`,
+/// it gives the reason why the key could not be verified.
 pub fn result_answer(pair: &DomainPair, verdict: Result<DialbackResult, StanzaCondition>) -> Bytes {
     answer("result", pair, None, verdict)
 }
 
-/// Our answer to a server that asks whether we made a dialback key for the stream `id`. `Err`: why
-/// we cannot tell.
+/// Our answer to a server that asks whether we made a dialback key for the stream `id`. If
+/// `verdict` is `Err`, it gives the reason why we cannot tell.
 pub fn verify_answer(
     pair: &DomainPair,
     id: &str,
@@ -96,9 +96,9 @@ pub fn verify_answer(
     answer("verify", pair, Some(id), verdict)
 }
 
-/// Parses an answer of the server of `pair.theirs` about a dialback key. `name` is `result` or
-/// `verify`, as in the request. `Some(None)`: the answer is about another pair; `None`: the element
-/// is not such an answer.
+/// Parses the answer to a dialback request that we sent to the server of `pair.theirs`. `name` is
+/// the element name of the request, `result` or `verify`. Returns `None` if `raw` is not such an
+/// answer. Returns `Some(None)` if the answer is for a different pair of domains.
 pub fn read_answer(raw: &Raw, name: &str, pair: &DomainPair) -> Option<Option<DialbackResult>> {
     let result_type = raw.attribute("type").filter(|_| raw.is(name, DIALBACK, SERVER))?;
     let is = |name: &str, expected: &Domain| domain_attribute(raw, name).as_ref() == Some(expected);

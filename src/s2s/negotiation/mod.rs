@@ -64,7 +64,7 @@ pub enum S2sChannel {
 pub trait S2sEnvironment {
     /// Whether we serve this domain.
     fn serves(&self, domain: &str) -> bool;
-    /// The requirements for the server of `theirs`; `None`: that server is blocked.
+    /// Returns the requirements for the server of `theirs`, or `None` if that server is blocked.
     fn policy(&self, theirs: &Domain) -> Option<S2sPolicy>;
     /// Whether the certificate of this connection's peer is valid for this domain now.
     fn has_valid_certificate(&self, theirs: &Domain) -> bool;
@@ -72,7 +72,8 @@ pub trait S2sEnvironment {
     fn dialback_secrets(&self) -> DialbackSecrets;
     /// A new stream id, unpredictable and unique.
     fn new_stream_id(&self) -> String;
-    /// For how many seconds a stream can be resumed after its connection was lost; 0: not at all.
+    /// For how many seconds a stream can be resumed after its connection is lost. Zero disables
+    /// resumption.
     fn resume_seconds_max(&self) -> u64;
     /// The largest stanza that we accept from other servers, in bytes.
     fn stanza_bytes_max(&self) -> usize;
@@ -99,7 +100,7 @@ impl S2sPolicy {
 }
 
 impl DialbackResult {
-    /// Parses the `type` of a dialback answer. Any other type than `valid` and `invalid` means that
+    /// Parses the `type` of a dialback answer. Any type other than `valid` and `invalid` means that
     /// the key could not be verified.
     pub fn read(result_type: &str) -> Self {
         match result_type {

@@ -152,8 +152,8 @@ impl OutgoingS2sMachine {
         }
     }
 
-    /// Sets the earlier stream that the machine asks the peer to resume; `None`: the machine starts
-    /// a new stream.
+    /// Makes the machine ask the peer to resume the earlier stream that `params` describes. If
+    /// `params` is `None`, the machine starts a new stream.
     pub fn with_resume(mut self, params: Option<S2sResumeParams>) -> Self {
         self.peer_direction.resume = params;
         self
@@ -190,8 +190,8 @@ impl OutgoingS2sMachine {
         }
     }
 
-    /// Number of stanzas received from the peer since stream management was enabled; `None`: it is
-    /// not enabled.
+    /// Number of stanzas received from the peer since stream management was enabled, or `None` if
+    /// it is not enabled.
     pub fn handled(&self) -> Option<u32> {
         self.peer_direction.handled
     }

@@ -26,12 +26,12 @@ pub(super) struct AcceptedS2sStream {
     pub(super) pairs: Vec<(DomainPair, DialbackState)>,
     pub(super) failures: u32,
     pub(super) is_challenged: bool,
-    /// The largest stanza, in bytes, that the peer accepts from us on this stream (XEP-0288).
-    /// `None`: the peer has not asked for our stanzas, or [`Self::enable_bidi`] has already passed
-    /// the size to the caller.
+    /// The largest stanza that the peer accepts from us, in bytes. It is set when the peer requests
+    /// a bidirectional stream (XEP-0288), and reset to `None` when [`Self::enable_bidi`] reports it
+    /// to the caller.
     pub(super) accepted_bytes_max: Option<usize>,
-    /// Number of stanzas received since the peer enabled stream management (XEP-0198); `None`: it
-    /// is not enabled.
+    /// Number of stanzas received since the peer enabled stream management (XEP-0198), or `None` if
+    /// it is not enabled.
     pub(super) handled: Option<u32>,
 }
 
@@ -156,8 +156,8 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Answers a request to resume a stream. `handled`: how many stanzas were received on that
-    /// stream; `None`: it cannot be resumed.
+    /// Answers the peer's request to resume the stream `id`. `handled` is the number of stanzas
+    /// that we received on that stream, or `None` if the stream cannot be resumed.
     pub(super) fn handle_resume_result(
         mut self,
         id: &str,
@@ -207,9 +207,9 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Lets the caller send our stanzas for an authenticated pair of domains on this stream, if the
-    /// peer accepts them. Only the first call has an effect, because a stream carries our stanzas
-    /// for one pair only.
+    /// If the peer has requested a bidirectional stream, tells the caller that it may send our
+    /// stanzas for `pair` on this stream. `pair` must be authenticated. This happens at most once,
+    /// because a stream carries our stanzas for only one pair of domains.
     pub(super) fn enable_bidi(&mut self, pair: DomainPair, out: &mut Vec<IncomingS2sAction>) {
         if let Some(bytes_max) = self.accepted_bytes_max.take() {
             out.push(IncomingS2sAction::Bidirectional(pair, bytes_max));

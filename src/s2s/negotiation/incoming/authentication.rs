@@ -15,16 +15,16 @@ use crate::xmpp::error::{StanzaCondition, StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 
 /// Maximum number of domain pairs on a stream; further ones are refused with `resource-constraint`.
-/// Unmeasured default.
+/// This is an unmeasured default.
 const PAIRS_MAX: usize = 50;
 
 /// Maximum number of failed attempts to authenticate on a stream. One more closes the stream (RFC
 /// 6120 §6.4.5 for SASL).
 const FAILURES_MAX: u32 = 5;
 
-/// Maximum length in bytes of a dialback key that a peer sends, and of the stream id with which
-/// another server asks about one of our keys. Unmeasured default: XEP-0220 sets no limit; our own
-/// keys have 64 characters, and our ids 32.
+/// Maximum length, in bytes, of a dialback key from a peer, and of the stream id in a
+/// `<db:verify/>` request. This is an unmeasured default, as XEP-0220 sets no limit. Our own keys
+/// have 64 characters, and our stream ids have 32.
 const KEY_BYTES_MAX: usize = 1024;
 
 /// The two domains of a dialback element.
