@@ -1,5 +1,5 @@
-//! Creates all modules, from the lowest to the highest, and connects them. No other file knows all
-//! modules.
+//! Starts and runs the server. This file creates all modules in dependency order and connects them.
+//! It is the only file that knows about all modules.
 
 mod abuse;
 pub mod acme_certificates;
@@ -91,8 +91,8 @@ use crate::util::drain::{self, ShutdownTrigger};
 use crate::util::supervision::{self, spawn_critical};
 use crate::xmpp::jid::Domain;
 
-/// How often the files with TLS certificates and with the cluster's cookies (the secrets that all
-/// nodes share) are checked for changes.
+/// How often the TLS certificate files and the cookie file are checked for changes. The cookie file
+/// holds the secrets that all nodes of the cluster share.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The file with the database of the durable tables, in the data directory.
@@ -101,8 +101,9 @@ const STORE_FILE: &str = "store.redb";
 /// A running server, with the modules that are needed to reload its configuration and to stop it.
 struct RunningServer {
     config: Config,
-    /// The configuration as it was read, with the changes that reloads have put into effect. The
-    /// next reload compares the new configuration with it.
+    /// The baseline with which the next reload compares the new configuration. It starts as the
+    /// configuration that was read at startup. Each reload updates the settings that it has
+    /// applied.
     configured: Config,
     origin: ConfigOrigin,
     set_log_level: SetLogLevel,
@@ -114,8 +115,8 @@ struct RunningServer {
     trigger: ShutdownTrigger,
 }
 
-/// Runs the server until a signal or the operator stops it. The configuration is reloaded from
-/// `origin`.
+/// Runs the server until a signal or the operator stops it. When a reload is requested, the
+/// configuration is read again from `origin`.
 ///
 /// # Errors
 /// [`ServerStartError`]: why the server could not start, or had to stop.
@@ -413,10 +414,12 @@ pub async fn serve(
 }
 
 impl RunningServer {
-    /// Waits until the server has to stop, and stops it. Meanwhile, reloads the configuration on
-    /// request, and reads certificates and cookies again when their files change. `mesh`: the task
-    /// that handles events of the cluster; if it ends, this process has to exit. `hang_up`: the
-    /// signal SIGHUP, which requests a reload.
+    /// Runs until the server has to stop, and then shuts it down. While running, it reloads the
+    /// configuration on request. It also reloads the certificates and the cluster's shared secrets
+    /// (cookies) when their files change.
+    ///
+    /// `mesh` is the task that handles cluster events. If that task ends, the process has to exit.
+    /// `hang_up` receives SIGHUP, which requests a reload.
     async fn run(
         mut self,
         mut mesh: tokio::task::JoinHandle<Option<cluster_events::ProcessExitReason>>,

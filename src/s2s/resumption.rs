@@ -1,5 +1,6 @@
-//! Resumption of another server's stream on a new connection, and the use of the stream for this
-//! server's stanzas.
+//! Resumes an incoming server-to-server stream on a new connection (XEP-0198). Also lets such a
+//! stream carry this server's stanzas to the peer (XEP-0288). A stream that carries this server's
+//! stanzas for a pair of domains is called a link.
 
 use tokio::time::{sleep, timeout};
 
@@ -10,9 +11,11 @@ use crate::s2s::negotiation::{DomainPair, S2sEnvironment, S2sProof};
 use crate::s2s::reverse_direction::{ReverseDirection, SuspendedS2sStream};
 
 impl S2sConnection<'_> {
-    /// Handles the start of stream management. `id`: the peer can resume the stream with this id;
-    /// `None`: it cannot. If it can, earlier streams between the same domains that have lost their
-    /// connection cannot be resumed any more.
+    /// Makes this stream resumable when the peer enables stream management. `id` is the resumption
+    /// id. Does nothing if `id` is `None`, or if the peer has not authenticated by certificate.
+    ///
+    /// This stream replaces any disconnected streams between the same domains, so those can no
+    /// longer be resumed.
     pub(super) fn enable_stream_management(&mut self, id: Option<String>) {
         let (Some(id), Some(pair)) = (id, self.machine.certified_pair()) else {
             return;
@@ -24,9 +27,10 @@ impl S2sConnection<'_> {
         self.resumption_entry = self.listener.resumption_table.insert(id, pair);
     }
 
-    /// Resumes an earlier stream between the domains in `pair` on this connection, if this node has
-    /// the stream's state. Otherwise tells the peer that the stream cannot be resumed. `h`: number
-    /// of stanzas that the peer has received on the earlier stream.
+    /// Handles the peer's request to resume the earlier stream `id` between the domains in `pair`.
+    /// If this node has that stream's state, the stream continues on this connection. Otherwise the
+    /// peer is told that resumption has failed. `h` is the number of stanzas that the peer received
+    /// on the earlier stream.
     pub(super) async fn resume(
         &mut self,
         pair: DomainPair,
@@ -78,8 +82,9 @@ impl S2sConnection<'_> {
         true
     }
 
-    /// Uses this stream for stanzas to the peer, unless this node already has a link for the pair
-    /// of domains. `stanza_bytes_max`: size of the largest stanza that the peer accepts.
+    /// Starts to send this server's stanzas to the peer on this stream, unless this node already
+    /// has a link for the pair of domains. `stanza_bytes_max` is the size of the largest stanza
+    /// that the peer accepts.
     pub(super) fn send_on_this_stream(&mut self, pair: &DomainPair, stanza_bytes_max: usize) {
         let properties = self.link_properties(pair, stanza_bytes_max);
         let is_used = self.reverse.attach_link(pair, properties);

@@ -1,7 +1,10 @@
-//! The direction from this server to the peer on a stream that the peer has opened. It carries
-//! elements that are not stanzas, such as acknowledgements. If the stream is bidirectional
-//! (XEP-0288), it also carries this server's stanzas to the peer, and serves as a link
-//! (`s2s::manager::link`).
+//! The direction from this server to the peer on a stream that the peer has opened. It always
+//! carries elements that are not stanzas, such as acknowledgements.
+//!
+//! If the stream is bidirectional (XEP-0288), it can also carry a link (`s2s::manager::link`). A
+//! link is a route for this server's stanzas between one pair of domains, with a queue of the
+//! stanzas that wait to be sent. To retire a link is to stop adding stanzas to it, so that it can
+//! end.
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -23,8 +26,9 @@ use crate::s2s::manager::transit::TransitToken;
 use crate::s2s::negotiation::DomainPair;
 use crate::session_manager::delivery_token::DeliveryToken;
 
-/// Maximum size of the elements, such as acknowledgements, that wait for the peer. Above it, the
-/// stream is closed. Unmeasured default.
+/// Maximum total size in bytes of the non-stanza elements, such as acknowledgements, that are
+/// queued for the peer. If this size is exceeded, the stream is closed. This is an unmeasured
+/// default.
 const PROTOCOL_BYTES_MAX: usize = 64 << 10;
 
 /// The direction from this server to the peer, on a stream that the peer has opened.
@@ -32,11 +36,11 @@ pub(super) struct ReverseDirection {
     links: Arc<S2sLinks<DeliveryToken>>,
     sender: S2sStreamSender<TransitToken<DeliveryToken>>,
     link: Option<Arc<S2sLink<TransitToken<DeliveryToken>>>>,
-    /// What is needed to try [`Self::attach_link`] again after it has returned `false`: the pair of
-    /// domains, and the size of the largest stanza that the peer accepts.
+    /// The pair of domains and the peer's stanza size limit from a call of [`Self::attach_link`]
+    /// that returned `false`. They are kept so that the call can be retried.
     refused_pair: Option<(DomainPair, usize)>,
-    /// Whether the link accepts no more stanzas. It then ends when the peer has received the
-    /// earlier ones.
+    /// Whether the link has stopped accepting new stanzas. Such a link ends once the peer has
+    /// received all stanzas that were already sent.
     is_retired: bool,
     rate_limiter: S2sLinkRateLimiter,
 }
@@ -52,8 +56,8 @@ pub(super) struct SuspendedS2sStream {
 
 /// An event that the task of the stream must handle.
 pub(super) enum ReverseEvent {
-    /// Stanzas from the link's queue that are to be written now. Empty if only a pause by the rate
-    /// limit has ended.
+    /// Stanzas from the link's queue, to be written now. The list is empty if the event only
+    /// signals that the rate limiter's pause is over.
     Stanzas(VecDeque<OutboxItem<TransitToken<DeliveryToken>>>),
     /// The link has to end, for example because another node has a link for the same domains. The
     /// stream stays open.
@@ -69,7 +73,7 @@ impl ReverseDirection {
         Self { links, sender, link: None, refused_pair: None, is_retired: false, rate_limiter }
     }
 
-    /// The outbox from which the connection writes.
+    /// The queue of output that waits to be written to the connection.
     pub(super) fn outbox(&self) -> &Outbox<TransitToken<DeliveryToken>> {
         self.sender.outbox()
     }
@@ -82,9 +86,9 @@ impl ReverseDirection {
         self.sender.send_element(bytes)
     }
 
-    /// Uses this stream for stanzas from this server to the peer. Called when the pair of domains
-    /// was authenticated and the peer accepts stanzas. Returns `false` if the stream cannot be used
-    /// for them, because the pair already has a link or this node is stopping.
+    /// Attaches a link to this stream, so that the stream carries this server's stanzas to the
+    /// peer. Called once the pair of domains is authenticated and the peer has agreed to receive
+    /// stanzas. Returns `false` if the pair already has a link, or if this node is stopping.
     pub(super) fn attach_link(&mut self, pair: &DomainPair, properties: S2sLinkProperties) -> bool {
         let stanza_bytes_max = properties.stanza_bytes_max;
         self.link = self.links.adopt_incoming_stream(pair, properties);
@@ -100,15 +104,15 @@ impl ReverseDirection {
         self.link.is_some()
     }
 
-    /// If [`Self::attach_link`] has returned `false`, returns what the caller needs to try again:
-    /// the pair of domains, and the size of the largest stanza that the peer accepts. Returns this
-    /// only once.
+    /// Takes the values needed to retry a failed call of [`Self::attach_link`]: the pair of domains
+    /// and the peer's stanza size limit. Returns `None` if no call has failed, or if the values
+    /// were already taken.
     pub(super) fn take_refused_pair(&mut self) -> Option<(DomainPair, usize)> {
         self.refused_pair.take()
     }
 
-    /// Continues a resumed stream, with its link and the stanzas that the peer may not have
-    /// received.
+    /// Takes over the link and the unacknowledged stanzas of `suspended`, the stream that the peer
+    /// is resuming. `h` is the number of stanzas that the peer has received on that stream.
     ///
     /// # Errors
     /// [`AckTooHigh`] if the peer acknowledges more than was sent.
@@ -140,7 +144,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Records, for operators, whether the rate limit pauses reading from the stream.
+    /// Records whether the rate limiter has paused reading from the stream, so that operators can
+    /// see this in the link's status.
     pub(super) fn note_unread(&self, is_unread: bool) {
         if let Some(link) = &self.link {
             link.note_read_paused(is_unread);
@@ -153,19 +158,20 @@ impl ReverseDirection {
         self.sender.note_reading_paused(is_paused);
     }
 
-    /// Starts to count the stanzas that are sent, for stream management. The peer counts them from
-    /// the same point.
+    /// Starts counting outgoing stanzas for stream management (XEP-0198). The peer starts its own
+    /// count at the same point in the stream.
     pub(super) fn enable_counting(&mut self) {
         self.sender.enable_acks();
     }
 
-    /// Number of stanzas sent to the peer since stream management was enabled; 0 without it.
+    /// Number of stanzas sent to the peer since stream management was enabled, or 0 if it is not
+    /// enabled.
     pub(super) fn sent(&self) -> u32 {
         self.sender.sent()
     }
 
-    /// Handles an acknowledgement of `h` stanzas. Returns whether the link has ended because the
-    /// peer has now received all its stanzas.
+    /// Handles the peer's acknowledgement of `h` stanzas. Returns `true` if this has ended the
+    /// link, which happens when the link is retired and all of its stanzas are acknowledged.
     ///
     /// # Errors
     /// [`AckTooHigh`] if `h` exceeds the number of sent stanzas.
@@ -231,8 +237,8 @@ impl ReverseDirection {
         self.sender.send_stanzas(remaining);
     }
 
-    /// Sends the stanzas that still wait in the link's queue, and ends the link as soon as the peer
-    /// has received them. Returns whether the link has ended already.
+    /// Retires the link and sends the stanzas that remain in its queue. The link ends as soon as
+    /// the peer has received them. Returns `true` if the link has ended during this call.
     ///
     /// # Errors
     /// Errors of the socket; the connection cannot be used afterwards.
@@ -258,14 +264,14 @@ impl ReverseDirection {
         true
     }
 
-    /// Ends the stream with `last_bytes`, which are written after the elements that still wait.
+    /// Ends the stream. The queued elements are written first, followed by `last_bytes`.
     pub(super) fn finish(&self, last_bytes: Bytes) {
         self.sender.outbox().finish(last_bytes);
     }
 
-    /// Ends the stream with `last_bytes`. If the stream carries a link, the elements that still
-    /// wait are not written but returned, because the peer no longer reads. Their stanzas can then
-    /// be routed again.
+    /// Ends the stream with `last_bytes` when the peer no longer reads. If the stream carries a
+    /// link, the queued elements are returned instead of written, so that the stanzas among them
+    /// can be rerouted. Otherwise this works like `finish` and returns an empty list.
     pub(super) fn abort(&self, last_bytes: Bytes) -> Vec<OutboxItem<TransitToken<DeliveryToken>>> {
         match &self.link {
             Some(_) => self.sender.outbox().abort(last_bytes),
@@ -276,8 +282,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Stops taking stanzas from the link's queue. They wait there until the stream has ended, and
-    /// are then routed again.
+    /// Stops sending stanzas from the link's queue. The stanzas stay in the queue until the stream
+    /// has ended, and are then rerouted.
     pub(super) fn stop_sending(&mut self) {
         if let Some(link) = self.link.as_ref().filter(|_| !self.is_retired) {
             self.is_retired = true;

@@ -1,5 +1,7 @@
-//! Stanzas for other servers. A stanza is sent over a connection that any node of the cluster has
-//! to the other server. If there is none, this node opens one.
+//! Routes stanzas to other servers. If any node of the cluster has a connection to the recipient's
+//! server, the stanza is sent over that connection. Otherwise this node opens one.
+//!
+//! A flow is the sequence of stanzas from one bare JID to another, which must stay in order.
 
 use std::sync::Arc;
 
@@ -31,7 +33,8 @@ use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::namespaces::{CLIENT, SERVER};
 use crate::xmpp::stanza::Stanza;
 
-/// The service for all domains that this cluster does not serve. It is the router's last one.
+/// Handles the stanzas for all domains that this cluster does not serve. The router tries it last,
+/// after the services for chat rooms and components.
 #[derive(Debug)]
 pub struct RemoteServers {
     router: Arc<Router>,
@@ -115,8 +118,8 @@ impl RemoteServers {
         }
     }
 
-    /// Sends stanzas that had to wait until earlier stanzas with the same sender and recipient were
-    /// acknowledged. Runs for ever.
+    /// Background task that sends held-back stanzas as soon as they may be sent. A stanza is held
+    /// back if it must wait for the acknowledgement of earlier stanzas in its flow. Never returns.
     pub async fn resume_remote_flows(self: Arc<Self>) {
         loop {
             for flow in self.links.flow_queues.next_ready().await {
@@ -130,8 +133,9 @@ impl RemoteServers {
         }
     }
 
-    /// Sends a stanza again that another node has not accepted, if necessary on another route. It
-    /// is sent before later stanzas to the same server.
+    /// Requeues a stanza that this node forwarded to another node, but that the other node did not
+    /// accept. The stanza may take a different route next time. It is sent ahead of later stanzas
+    /// to the same server.
     fn reroute_to_remote_server(&self, stanza: Bytes, envelope_token: EnvelopeToken) {
         let pair = match Stanza::parse_bytes(stanza.clone()) {
             Ok(stanza) => domain_pair(&stanza),
@@ -223,7 +227,8 @@ fn flow_id(stanza: &Stanza) -> FlowId {
     FlowId::new(from, to)
 }
 
-/// The domains between which a stanza is sent; `None`: an address is missing or invalid.
+/// Returns the domains of a stanza's sender and recipient, or `None` if either address is missing
+/// or invalid.
 fn domain_pair(stanza: &Stanza) -> Option<DomainPair> {
     let (from, to) = (stanza.from.as_ref()?, stanza.to.as_ref()?);
     let (ours, theirs) = (Domain::parse(from.domain()), Domain::parse(to.domain()));

@@ -1,5 +1,5 @@
-//! Ends a stream that another server has opened: writes the last bytes, accepts stanzas that are
-//! still arriving, and routes again the stanzas that the peer has not received.
+//! Ends a stream that another server has opened. This module writes the closing bytes, accepts
+//! stanzas that are still arriving, and reroutes the stanzas that the peer has not received.
 
 use bytes::Bytes;
 use tokio::time::timeout;
@@ -51,8 +51,9 @@ impl S2sConnection<'_> {
         self.reverse.end(unwritten);
     }
 
-    /// Accepts further stanzas until the peer closes its stream. Without stream management they
-    /// would be lost (RFC 6120 §4.4); a peer with stream management sends them again.
+    /// Keeps reading until the peer closes its stream (RFC 6120 §4.4). Without stream management,
+    /// the stanzas that still arrive are routed, because they would otherwise be lost. With stream
+    /// management they are ignored, because the peer will resend them.
     async fn read_until_close(
         &mut self,
         connection: &mut StreamConnection<TransitToken<DeliveryToken>>,
@@ -90,8 +91,8 @@ impl S2sConnection<'_> {
         }
     }
 
-    /// Ends the stream with an error, which is written after the elements that still wait. Stanzas
-    /// that arrive afterwards can still be processed.
+    /// Ends the stream with a stream error, which is written after the elements that are already
+    /// queued. Stanzas that arrive afterwards can still be processed.
     pub(super) fn refuse(&mut self, error: &StreamError) {
         debug!(%error, "stream refused");
         metrics::count(metrics::S2S_CLOSED, error.condition.word());
@@ -110,7 +111,8 @@ impl S2sConnection<'_> {
         self.reverse.finish(self.final_bytes(last_bytes));
     }
 
-    /// Puts a final acknowledgement before the last bytes, if stream management is enabled.
+    /// Returns `last_bytes`, the bytes that close the stream. If stream management is enabled, they
+    /// are preceded by a final acknowledgement.
     fn final_bytes(&self, last_bytes: Bytes) -> Bytes {
         match self.machine.handled() {
             Some(handled) => [&ack::answer(handled)[..], &last_bytes].concat().into(),

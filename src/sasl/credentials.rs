@@ -1,5 +1,8 @@
-//! Salted keys, which are stored instead of a password (RFC 5802 §3). This module only computes
-//! them.
+//! Salted keys, which are stored instead of a password (RFC 5802 §3). This module computes the keys
+//! but does not store them.
+//!
+//! Decoy credentials are made-up keys that no password matches. They stand in for an account that
+//! does not exist, so that clients cannot find out which accounts exist.
 
 use std::fmt;
 
@@ -13,25 +16,26 @@ use zeroize::{Zeroize, Zeroizing};
 use crate::sasl::hash::HashFunction;
 use crate::sasl::salted_password;
 
-/// Length of a salt in bytes. RFC 5802 sets no length; 16 random bytes never repeat.
+/// Length of a salt in bytes. RFC 5802 specifies no length. With 16 random bytes, salts do not
+/// repeat in practice.
 pub const SALT_BYTES: usize = 16;
 
 /// Maximum length of a password in bytes. A longer one is refused before it is hashed, because
 /// hashing takes time.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// Length in bytes of [`Credentials::fingerprint`], which distinguishes the passwords that an
-/// account has had. With 16 bytes, no two of them have the same fingerprint.
+/// Length in bytes of a [`Credentials::fingerprint`]. 16 bytes are enough to give each password
+/// that an account has ever had a different fingerprint.
 const FINGERPRINT_BYTES: usize = 16;
 
-/// An allowed iteration count of the password hash. Stored keys with any other count cannot be
-/// decoded.
+/// An iteration count for the password hash, guaranteed to be within the allowed range. Decoding
+/// stored keys fails if their count is outside that range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Iterations(u32);
 
-/// An iteration count that is too low to protect the password, or so high that a client needs
-/// seconds.
+/// Error for an iteration count outside the allowed range. A lower count would not protect the
+/// password, and a higher one would take a client seconds to compute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the iteration count must be from 4096 to 1000000")]
 pub struct InvalidIterations;
@@ -39,13 +43,13 @@ pub struct InvalidIterations;
 /// The SCRAM keys of a password for one hash function. Zeroized on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScramKeys {
-    /// Random, new for each password.
+    /// A random salt, generated anew for each password.
     pub salt: Vec<u8>,
     /// Iteration count of the password hash.
     pub iterations: Iterations,
     /// Verifies the client's proof.
     pub stored_key: Vec<u8>,
-    /// Makes the server's proof for the client.
+    /// The key with which the server proves its identity to the client.
     pub server_key: Vec<u8>,
 }
 
@@ -56,14 +60,14 @@ pub struct Credentials {
     sha256: ScramKeys,
     /// The account is disabled.
     pub is_disabled: bool,
-    /// The keys for SCRAM-SHA-512; `None`: the account has none. They are encoded separately, by
-    /// [`Self::encode_sha512`], because nodes of the first version can decode only the other
-    /// fields.
+    /// The keys for SCRAM-SHA-512, if the account has any. Serde skips this field, because nodes
+    /// that run the first version of this server could not decode it. [`Self::encode_sha512`]
+    /// encodes the keys separately.
     #[serde(skip)]
     sha512: Option<Box<ScramKeys>>,
 }
 
-/// Keys for SCRAM-SHA-512 as they are encoded. New fields may only be appended.
+/// The serialized form of the keys for SCRAM-SHA-512. New fields may only be appended.
 #[derive(Serialize, Deserialize)]
 struct Sha512Keys {
     /// The value of [`Credentials::fingerprint`] when the keys were made. If the fingerprint has
@@ -86,7 +90,7 @@ pub enum InvalidPassword {
 }
 
 impl InvalidPassword {
-    /// The reason as a text.
+    /// A human-readable description of the reason.
     pub fn text(self) -> &'static str {
         match self {
             Self::Empty => "the password is empty",
@@ -103,7 +107,8 @@ impl Iterations {
     /// Minimum iteration count of RFC 7677 §4.
     const MIN: u32 = 4096;
 
-    /// The highest count that a phone computes within a second. Unmeasured default.
+    /// Maximum iteration count. This is an unmeasured default, chosen so that a phone can compute
+    /// the hash within a second.
     const MAX: u32 = 1_000_000;
 
     /// The iteration count.
@@ -158,8 +163,8 @@ impl Credentials {
         })
     }
 
-    /// Credentials without keys, for accounts whose passwords another service checks: no password
-    /// matches them.
+    /// Creates credentials that have no keys and match no password. They are used for accounts
+    /// whose passwords are checked by an external service.
     pub fn without_keys() -> Self {
         let none = || ScramKeys {
             salt: Vec::new(),
@@ -170,8 +175,8 @@ impl Credentials {
         Self { sha1: none(), sha256: none(), is_disabled: false, sha512: None }
     }
 
-    /// Credentials from keys that were imported from another server. `None`: there is no complete
-    /// set of keys for SHA-1 or SHA-256.
+    /// Creates credentials from keys that were imported from another server. Returns `None` unless
+    /// the keys for SHA-1 or those for SHA-256 are complete.
     pub fn from_keys(keys: impl IntoIterator<Item = (HashFunction, ScramKeys)>) -> Option<Self> {
         let mut credentials = Self::without_keys();
         for (hash, keys) in keys {
@@ -186,8 +191,8 @@ impl Credentials {
         .then_some(credentials)
     }
 
-    /// Whether both credentials were made from the same password and salt. This tells whether an
-    /// import or a registration is only a repetition, and whether a password has changed.
+    /// Whether `self` and `other` were made from the same password and salt. Callers use this to
+    /// recognise a repeated import or registration, and to detect a password change.
     pub fn shares_keys_with(&self, other: &Self) -> bool {
         let is_same = |hash| match (self.keys(hash), other.keys(hash)) {
             (Some(own), Some(other)) => bool::from(own.stored_key.ct_eq(&other.stored_key)),
@@ -206,9 +211,10 @@ impl Credentials {
         fingerprint
     }
 
-    /// Decoy credentials for an account that does not exist, so that a login to it looks like one
-    /// with a wrong password. For the same name and `secret`, every node always computes the same
-    /// ones. `name` must be normalised, so that all spellings of a name give the same result.
+    /// Creates decoy credentials for an account that does not exist, so that a login attempt fails
+    /// in the same way as with a wrong password. The same `name` and `secret` always give the same
+    /// credentials, on every node. `name` must be normalised, so that all spellings of a name give
+    /// the same result.
     pub fn decoy(name: &str, secret: &[u8], iterations: Iterations) -> Self {
         let mut salt = decoy_bytes(HashFunction::Sha256, "salt", name, secret);
         salt.truncate(SALT_BYTES);
@@ -221,9 +227,9 @@ impl Credentials {
         }
     }
 
-    /// Adds decoy keys for SCRAM-SHA-512 if there are none. So a client cannot distinguish an
-    /// account without such keys from one that does not exist. `name` and `secret` are as for
-    /// [`Self::decoy`].
+    /// Adds decoy keys for SCRAM-SHA-512 if the account has no real ones. To a client that uses
+    /// this mechanism, the account then looks like an account that does not exist. `name` and
+    /// `secret` have the same meaning as in [`Self::decoy`].
     #[must_use]
     pub fn with_decoy_sha512(mut self, name: &str, secret: &[u8]) -> Self {
         if self.sha512.is_none()
@@ -236,9 +242,12 @@ impl Credentials {
         self
     }
 
-    /// The salt and the iteration count of the account's keys; `None`: it has no keys. Keys for
-    /// SCRAM-SHA-512 must be made with the same values. Otherwise, a client could tell the account
-    /// from a decoy, which has the same values for all hash functions.
+    /// Returns the salt and the iteration count of the account's keys, or `None` if the account has
+    /// no keys.
+    ///
+    /// Keys for SCRAM-SHA-512 must be made with these same values. Decoy credentials use one salt
+    /// and one count for all hash functions, so different values would reveal that the account is
+    /// real.
     pub fn salt(&self) -> Option<(&[u8], Iterations)> {
         self.main_keys().map(|keys| (&keys.salt[..], keys.iterations))
     }
@@ -253,10 +262,12 @@ impl Credentials {
         }
     }
 
-    /// Adds the keys for SCRAM-SHA-512, made from `salted`: the `SaltedPassword` of RFC 5802 §3
-    /// that a client has computed from the password and [`Self::salt`]. Returns `false` and adds no
-    /// keys if `salted` has the wrong length or the account has no keys for another hash function.
-    /// Whether `salted` is right cannot be checked.
+    /// Adds the keys for SCRAM-SHA-512 without knowing the password. `salted` is the
+    /// `SaltedPassword` (RFC 5802 §3) that the client has computed from the password and
+    /// [`Self::salt`]. The server cannot verify that value.
+    ///
+    /// Returns `false` and adds nothing if `salted` has the wrong length, or if the account has no
+    /// keys for SHA-1 or SHA-256.
     pub fn add_salted_sha512(&mut self, salted: &[u8]) -> bool {
         let hash = HashFunction::Sha512;
         let Some((salt, iterations)) = self.salt().filter(|_| salted.len() == hash.length()) else {
@@ -275,22 +286,22 @@ impl Credentials {
         encoded.expect("the keys have only fields that postcard knows")
     }
 
-    /// Adds the keys that [`Self::encode_sha512`] has encoded. Keys of an earlier password are
-    /// ignored: they may still be stored, because nodes of older versions do not update them when a
-    /// password changes.
+    /// Restores the keys for SCRAM-SHA-512 from the output of [`Self::encode_sha512`]. Keys that
+    /// belong to an earlier password are ignored. Such keys can remain in storage because older
+    /// versions of this server do not update them when the password changes.
     pub fn decode_sha512(&mut self, encoded: &[u8]) {
         let decoded = postcard::take_from_bytes::<Sha512Keys>(encoded).ok().map(|(keys, _)| keys);
         let current = decoded.filter(|decoded| decoded.password == self.fingerprint());
         self.sha512 = current.map(|current| current.keys);
     }
 
-    /// The keys from which [`Self::salt`] and [`Self::fingerprint`] are taken: those for
-    /// SCRAM-SHA-256, or for SCRAM-SHA-1 if only these were imported.
+    /// Returns the keys for SCRAM-SHA-256, or the keys for SCRAM-SHA-1 if an imported account has
+    /// only those. [`Self::salt`] and [`Self::fingerprint`] are based on the returned keys.
     fn main_keys(&self) -> Option<&ScramKeys> {
         self.keys(HashFunction::Sha256).or_else(|| self.keys(HashFunction::Sha1))
     }
 
-    /// The keys for one hash function; `None`: the account has none, or a part of them is missing.
+    /// Returns the keys for one hash function, or `None` if they are missing or incomplete.
     pub fn keys(&self, hash: HashFunction) -> Option<&ScramKeys> {
         let keys = match hash {
             HashFunction::Sha1 => &self.sha1,
@@ -404,10 +415,12 @@ pub fn check_password(password: &str) -> Result<(), InvalidPassword> {
     prepare_password(password).map(drop)
 }
 
-/// Prepares a password for hashing, as clients do: with SASLprep (RFC 5802 §2.2). SASLprep refuses
-/// characters newer than Unicode 3.2. A password that SASLprep refuses is prepared with its
-/// successor `OpaqueString` (RFC 8265 §4.2), then normalised to NFKC, because many clients do only
-/// this normalisation. SASLprep is always tried first, because existing keys were made with it.
+/// Normalises a password for hashing, in the same way as clients do.
+///
+/// SASLprep (RFC 5802 §2.2) is tried first, because existing keys were made with it. However, it
+/// refuses characters newer than Unicode 3.2. If it refuses the password, its successor
+/// `OpaqueString` (RFC 8265 §4.2) is used instead. That result is then normalised to NFKC, because
+/// many clients apply only NFKC.
 fn prepare_password(password: &str) -> Result<Zeroizing<String>, InvalidPassword> {
     check_password_length(password)?;
     if let Ok(prepared) = stringprep::saslprep(password)

@@ -17,7 +17,7 @@ pub enum SaslFailure {
     EncryptionRequired,
     /// The message is not valid base64.
     IncorrectEncoding,
-    /// The client requested another account's address.
+    /// The client asked to be authorized as another account.
     InvalidAuthzid,
     /// The mechanism is unknown or not offered.
     InvalidMechanism,
@@ -35,12 +35,12 @@ pub enum SaslFailure {
     ChannelBindingNotSeen,
 }
 
-/// Why a login was refused by another service, which manages the accounts of the domain.
+/// Why a login failed for an account that an external service manages, such as an LDAP directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaslRefusal {
     /// What the client is told.
     pub failure: SaslFailure,
-    /// Whether there is no such account, for the log.
+    /// Whether the account does not exist. This is used only for logging.
     pub is_unknown: bool,
 }
 
@@ -67,7 +67,7 @@ impl SaslFailure {
         }
     }
 
-    /// The reason in the log and in metrics.
+    /// The label for this failure in the log and in metrics.
     pub fn log_reason(self) -> &'static str {
         match self {
             Self::UnsupportedChannelBinding | Self::ChannelBindingNotSeen => "channel-binding",
@@ -75,10 +75,10 @@ impl SaslFailure {
         }
     }
 
-    /// Whether the failure counts towards the limit of attempts. A failure does not count if the
-    /// client cannot have guessed a password: the client aborted, used an expired token, or could
-    /// not be served. A refused channel binding does not count either, because some clients try it
-    /// with each mechanism before they log in without channel binding.
+    /// Whether the failure counts towards the limit on login attempts. Failures that cannot be
+    /// password guesses do not count: an aborted exchange, an expired token, or a temporary server
+    /// failure. Channel binding failures do not count either, because some clients try channel
+    /// binding with every mechanism before they log in without it.
     pub fn counts_as_attempt(self) -> bool {
         !matches!(
             self,

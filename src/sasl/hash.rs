@@ -1,4 +1,4 @@
-//! The hash functions of SCRAM behind one type.
+//! One type for all hash functions that SCRAM can use.
 
 use hmac::{Hmac, Mac};
 use sha1::Sha1;

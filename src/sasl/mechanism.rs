@@ -14,7 +14,7 @@ pub enum Mechanism {
     Scram {
         /// The hash function.
         hash: HashFunction,
-        /// `-PLUS`: with channel binding.
+        /// Whether this is the `-PLUS` variant, which uses channel binding.
         is_bound: bool,
     },
     /// `PLAIN` (RFC 4616); only with TLS.

@@ -14,8 +14,9 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::sasl::failure::SaslFailure;
 
-/// Maximum length in bytes of a decoded message from a client; the login fails with a longer one.
-/// Unmeasured default; the longest real messages contain a name, a nonce and channel binding data.
+/// Maximum length in bytes of a client's SASL message after base64 decoding. A longer message makes
+/// the login fail. This is an unmeasured default: the longest real messages contain only a name, a
+/// nonce and channel binding data.
 const MESSAGE_BYTES_MAX: usize = 8 * 1024;
 
 /// Decodes the text of `<auth/>` or `<response/>`. An empty element contains no message (`None`),

@@ -13,11 +13,12 @@ use crate::xmpp::jid::BareJid;
 
 /// The client's message in PLAIN or OAUTHBEARER.
 pub struct PlainMessage {
-    /// The requested authorization identity; empty: the address of the account in `name`.
+    /// The requested authorization identity. If it is empty, the client acts as the account in
+    /// `name`.
     pub authorization: String,
     /// The name of the account.
     pub name: String,
-    /// Whether this is a message of OAUTHBEARER; then `password` is the token.
+    /// Whether the mechanism is OAUTHBEARER. If so, `password` holds the token.
     pub is_bearer: bool,
     password: Zeroizing<String>,
 }
@@ -26,7 +27,8 @@ pub struct PlainMessage {
 /// that serves other clients.
 pub struct PlainPasswordCheck {
     credentials: Credentials,
-    /// The account, if it is to get keys for SCRAM-SHA-512.
+    /// The account's address, if keys for SCRAM-SHA-512 should be added to the account after a
+    /// successful check.
     upgradable: Option<BareJid>,
     password: Zeroizing<String>,
 }
@@ -82,8 +84,9 @@ impl PlainMessage {
         parse().ok_or(SaslFailure::MalformedRequest)
     }
 
-    /// Prepares the check of the password against the account's credentials. `upgradable`: the
-    /// account, if it is to get keys for SCRAM-SHA-512 when the password is right.
+    /// Prepares the check of the password against the account's credentials. If keys for
+    /// SCRAM-SHA-512 should be added to the account after a successful check, pass its address as
+    /// `upgradable`.
     pub fn into_check(
         self,
         credentials: Credentials,
@@ -92,7 +95,7 @@ impl PlainMessage {
         PlainPasswordCheck { credentials, upgradable, password: self.password }
     }
 
-    /// Prepares the check of the password or token by another service.
+    /// Turns the message into a login for `account` that an external service will check.
     pub fn into_login(self, account: BareJid) -> PasswordLogin {
         PasswordLogin { account, password: self.password }
     }
@@ -104,9 +107,12 @@ impl PlainPasswordCheck {
         self.credentials.matches(&self.password)
     }
 
-    /// The account, and its credentials with new keys for SCRAM-SHA-512. To be called after
-    /// [`Self::run`] has returned `true`. Takes as long as `run`. `None`: the account has such keys
-    /// already, is to get none, or is disabled.
+    /// Derives keys for SCRAM-SHA-512 from the password, and returns the account with its updated
+    /// credentials. Call this only after [`Self::run`] has returned `true`. It takes as long as
+    /// `run`.
+    ///
+    /// Returns `None` if no upgrade was requested, if the account already has such keys, or if the
+    /// account is disabled.
     pub fn into_upgrade(mut self) -> Option<(BareJid, Credentials)> {
         let account = self.upgradable.take()?;
         if self.credentials.is_disabled || self.credentials.keys(HashFunction::Sha512).is_some() {

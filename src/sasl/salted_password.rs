@@ -1,7 +1,9 @@
-//! `Hi()` of RFC 5802 §2.2, which computes the `SaltedPassword` and is PBKDF2 (RFC 8018 §5.2).
-//! Nearly all of the time for hashing a password is spent here. So the key of HMAC is processed
-//! only once, and each iteration starts from the resulting hash states: an iteration calls the
-//! compression function only twice.
+//! Computes the `SaltedPassword` of SCRAM with the function `Hi()` (RFC 5802 §2.2), which is PBKDF2
+//! (RFC 8018 §5.2).
+//!
+//! Hashing a password spends nearly all of its time here. To save time, the HMAC key is processed
+//! only once, and every iteration starts from the saved hash states. An iteration then needs only
+//! two calls of the compression function.
 
 use std::slice;
 
@@ -31,18 +33,18 @@ const SHA256_INITIAL: [u32; 8] = [
     0x5be0_cd19,
 ];
 
-/// A computation of `Hi()` in progress. `WORDS`: the length of a hash, in words of 32 bits.
-/// Zeroized on drop.
+/// A computation of `Hi()` in progress. `WORDS` is the length of a hash in 32-bit words. The state
+/// is zeroized on drop.
 struct SaltedPassword<const WORDS: usize> {
     compress: fn(&mut [u32; WORDS], &[Block]),
     /// State of the inner hash of HMAC after it has processed the key (RFC 2104 §4).
     inner: [u32; WORDS],
     /// State of the outer hash of HMAC after it has processed the key.
     outer: [u32; WORDS],
-    /// The last hash, followed by the padding that makes it the final block of the next message to
-    /// hash. The padding never changes, because all these messages have the same length.
+    /// The input for the next call of `compress`: the most recent hash, followed by the SHA
+    /// padding. The padding never changes, because every hashed message has the same length.
     block: Block,
-    /// The exclusive or of the results of all iterations so far.
+    /// The XOR of the results of all iterations so far.
     result: [u32; WORDS],
 }
 
@@ -61,9 +63,9 @@ impl HashFunction {
     }
 }
 
-/// Returns [`HashFunction::pbkdf2`] for SHA-1 and for SHA-256. Each step of one computation needs
-/// the result of its previous step, so the two computations take turns: the processor works on one
-/// while it waits for a result of the other.
+/// Computes [`HashFunction::pbkdf2`] for both SHA-1 and SHA-256, and returns the results in that
+/// order. The two computations are interleaved for speed. Each step depends on the previous step of
+/// the same computation, so the processor can work on one hash while it waits for the other.
 pub(super) fn sha1_and_sha256(
     password: &[u8],
     salt: &[u8],

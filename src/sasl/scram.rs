@@ -18,9 +18,11 @@ use crate::xmpp::jid::BareJid;
 pub struct ChannelBindings {
     /// The accounts that the client's certificate names (XEP-0178).
     pub certified_accounts: Vec<BareJid>,
-    /// The data of `tls-exporter` (RFC 9266); `None`: not available on this connection.
+    /// The channel binding data for `tls-exporter` (RFC 9266), if it is available on this
+    /// connection.
     pub exporter: Option<Vec<u8>>,
-    /// The data of `tls-server-end-point` (RFC 5929); `None`: not available on this connection.
+    /// The channel binding data for `tls-server-end-point` (RFC 5929), if it is available on this
+    /// connection.
     pub end_point: Option<Vec<u8>>,
 }
 
@@ -28,7 +30,8 @@ pub struct ChannelBindings {
 pub struct ClientFirst {
     /// The name of the account, decoded.
     pub name: String,
-    /// The requested authorization identity; empty: the address of the account in `name`.
+    /// The requested authorization identity. If it is empty, the client acts as the account in
+    /// `name`.
     pub authorization: String,
     hash: HashFunction,
     /// The GS2 header and the channel binding data: the expected value of `c=` in the client's
@@ -36,8 +39,8 @@ pub struct ClientFirst {
     channel_binding: Vec<u8>,
     bare: String,
     nonce: String,
-    /// The offered mechanisms and types of channel binding, of which the challenge will contain a
-    /// hash (XEP-0474); `None`: it will contain none.
+    /// The mechanisms and channel binding types that the server has offered. If this is set, the
+    /// challenge includes a hash of it, as protection against downgrades (XEP-0474).
     offer: Option<String>,
 }
 
@@ -70,8 +73,8 @@ impl ChannelBindings {
 }
 
 impl ClientFirst {
-    /// Parses the client's first message. `is_bound`: the mechanism is a `-PLUS` one; `bindings`:
-    /// the offered channel bindings.
+    /// Parses the client's first message. `is_bound` is true if the client chose a `-PLUS`
+    /// mechanism. `bindings` are the channel bindings that the server has offered.
     ///
     /// # Errors
     /// [`SaslFailure::MalformedRequest`]; [`SaslFailure::UnsupportedChannelBinding`];
@@ -132,9 +135,9 @@ impl ClientFirst {
         self.hash
     }
 
-    /// Adds a hash of the offered mechanisms and types of channel binding to the challenge, so that
-    /// the client notices if an attacker has hidden some of them (XEP-0474). `bindings`: `None` if
-    /// no channel binding is offered.
+    /// Enables downgrade protection (XEP-0474). The challenge will include a hash of the offered
+    /// mechanisms and channel binding types, so the client notices if an attacker has hidden any of
+    /// them. `bindings` is `None` if no channel binding is offered.
     #[must_use]
     pub fn with_offer(
         self,
@@ -149,8 +152,8 @@ impl ClientFirst {
         Self { offer: Some(offer), ..self }
     }
 
-    /// Returns the state after the challenge, and the challenge. `server_nonce`: the server's part
-    /// of the nonce.
+    /// Creates the server's challenge, and returns it together with the next state. `server_nonce`
+    /// is the server's part of the nonce.
     ///
     /// # Errors
     /// [`SaslFailure::TemporaryAuthFailure`] if the account has no valid keys for this hash

@@ -12,8 +12,8 @@ use crate::sasl::hash::HashFunction;
 use crate::sasl::scram::ChannelBindings;
 use crate::xmpp::jid::BareJid;
 
-/// A mechanism of the `HT` family with SHA-256. Serialized in durable tables: new variants may only
-/// be added at the end.
+/// A hashed token (`HT`) mechanism with SHA-256. Values of this type are stored on disk, so new
+/// variants may only be added at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenMechanism {
     /// Without channel binding.
@@ -50,7 +50,7 @@ pub struct FastTokenLogin {
     pub count: Option<u64>,
     /// Whether the token is to be revoked after this login.
     pub invalidates_token: bool,
-    /// The client requests a new token for this mechanism.
+    /// If the client requests a new token, the mechanism with which it wants to use that token.
     pub requested_token: Option<TokenMechanism>,
 }
 

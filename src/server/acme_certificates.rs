@@ -40,8 +40,9 @@ fn is_federated(config: &Config) -> bool {
     config.s2s_manager.enabled && listeners.iter().any(|addresses| !addresses.is_empty())
 }
 
-/// The domains whose certificates `CertificateWatch` checks: those of the service and, if other
-/// servers can connect, those of chat rooms.
+/// Returns the domains whose certificates `CertificateWatch` monitors. These are the domains of the
+/// user accounts. If other servers can connect to this node, the chat room domains are included
+/// too.
 pub fn certificate_domains(config: &Config) -> Vec<Domain> {
     let mut domains = config.domains();
     if is_federated(config) {
@@ -50,9 +51,12 @@ pub fn certificate_domains(config: &Config) -> Vec<Domain> {
     domains
 }
 
-/// The domains for which the cluster obtains certificates by ACME, unless `[acme]` names others:
-/// those of the service, those of chat rooms and components if other servers can connect, and the
-/// hosts in the URLs for web clients and uploaded files.
+/// Returns the default list of domains for which the cluster obtains ACME certificates. The
+/// `[acme]` section can override it.
+///
+/// The list contains the domains of the user accounts, and the hosts in the WebSocket, BOSH and
+/// upload URLs. If other servers can connect to this node, it also contains the chat room and
+/// component domains.
 pub fn acme_domains(config: &Config) -> Vec<Domain> {
     let mut domains = certificate_domains(config);
     if is_federated(config) {

@@ -1,6 +1,7 @@
-//! Asks the cluster whether this node may start, before the node joins gossip. A node that was
+//! Admission: before this node joins the cluster's gossip protocol, it asks the cluster whether it
+//! may start. It asks its seeds, the nodes whose addresses it knows at startup. A node that was
 //! removed from the cluster waits until `jabiru join` readmits it. While it waits, it answers
-//! commands and `/readyz`.
+//! operator commands and `/readyz`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,8 +31,8 @@ use crate::store::node_registry::{NodeRegistry, Removal};
 /// because the command that readmits it may be run on another node.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// This node's identity, keys, protocol version, store and health: what the node needs to ask for
-/// admission.
+/// Everything that this node needs to ask for admission: its identity, keys, protocol version,
+/// store and health status.
 pub(super) struct StartupContext<'a> {
     pub(super) me: &'a ClusterNode,
     pub(super) keyring: &'a Arc<Keyring>,
@@ -40,12 +41,12 @@ pub(super) struct StartupContext<'a> {
     pub(super) health: &'a ProcessHealth,
 }
 
-/// The result of the admission, with which the node continues its start.
+/// What a node needs to continue its startup once it has been admitted.
 pub(super) struct AdmittedStartup {
     /// The node's bound listeners.
     pub(super) listeners: BoundListeners,
-    /// Checks whether other nodes exist before this node begins a new cluster. `None` if the node
-    /// has been in a cluster before.
+    /// Searches for other nodes before this node creates a new cluster. `None` if this node has
+    /// been a cluster member before.
     pub(super) surveyor: Option<Surveyor>,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct AdmittedStartup {
 struct SeedAdmission<'a> {
     context: &'a StartupContext<'a>,
     seeds: &'a [String],
-    /// The removal of this node from the cluster, if its own store has a record of that.
+    /// The record of this node's removal from the cluster, if the local store has one.
     removal: Option<Removal>,
 }
 
@@ -67,9 +68,11 @@ enum StartupDecision {
 }
 
 impl StartupContext<'_> {
-    /// Waits until this node may start. Returns `None` if the operator stops the node while it
-    /// waits, and an error if the node must not start. Adds to the seeds in `config` the address of
-    /// the node that has admitted this node.
+    /// Waits until this node may start. If another node admits this one, that node's address is
+    /// added to the seeds in `config`.
+    ///
+    /// Returns `None` if the operator stops the node while it waits. Returns an error if the node
+    /// must not start.
     pub(super) async fn wait_for_admission(
         &self,
         config: &mut Config,

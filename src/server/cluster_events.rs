@@ -1,5 +1,6 @@
-//! Passes events of the cluster to the modules that handle them: envelopes, table changes and
-//! requests of other nodes.
+//! Passes cluster events to the modules that handle them. The events include envelopes (messages
+//! between nodes, which mostly carry a stanza), changes to replicated tables, and requests from
+//! other nodes.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ pub enum ProcessExitReason {
         "this node was removed from the cluster; started again it waits until `jabiru join SEED` brings it back"
     )]
     Removed,
-    /// Gossip has stopped, for this reason.
+    /// The gossip protocol, which detects nodes that join or fail, has stopped. The value is the
+    /// reason.
     #[error("gossip has stopped ({0}): this node would not notice nodes that join or fail")]
     GossipStopped(String),
     /// The essential task with this name has panicked, or has ended too early.
@@ -44,8 +46,8 @@ pub struct ClusterEventModules {
     pub durable: Arc<DurableTables>,
 }
 
-/// The JID of the session that a change adds or updates; empty: the change does neither. Tests
-/// select by this JID the change at which they cause a fault.
+/// Returns the JID of the session that `change` adds or updates, or an empty slice for any other
+/// change. Tests use this JID to choose the change at which a fault is injected.
 fn session_address(change: &RowChange) -> &[u8] {
     match &change.new {
         Some(EphemeralRow::Session(row)) => row.jid.as_bytes(),
@@ -53,9 +55,9 @@ fn session_address(change: &RowChange) -> &[u8] {
     }
 }
 
-/// Handles events until the process has to exit, and returns the reason. Returns `None` if the
-/// channel of events has closed. `handle_other_request` gets the requests that `modules` do not
-/// handle.
+/// Handles cluster events until the process has to exit, and returns the reason for exiting.
+/// Returns `None` if the event channel has closed. Requests from other nodes that `modules` cannot
+/// handle are passed to `handle_other_request`.
 pub async fn dispatch_events(
     modules: ClusterEventModules,
     mut events: ClusterEvents,

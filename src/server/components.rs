@@ -47,7 +47,7 @@ pub(super) fn new_registry(
 /// Creates the handler of component connections.
 ///
 /// # Errors
-/// Only if the crypto provider lacks TLS 1.2 or 1.3.
+/// Fails only if the crypto provider does not support TLS 1.2 or 1.3.
 pub(super) fn new_handler(
     config: &Config,
     secrets: BTreeMap<Domain, Vec<ComponentSecret>>,

@@ -1,5 +1,5 @@
-//! The data directory, and the generation of this node: a number in its node id that grows with
-//! each start.
+//! Sets up the data directory and keeps track of this node's generation. The generation is a number
+//! in the node id that increases each time the node starts.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -17,7 +17,8 @@ use crate::store::DurableTables;
 use crate::store::backup::replace_file;
 use crate::util::unix_time::now_millis;
 
-/// The file with the generation of the last start, in the data directory.
+/// Name of the file in the data directory that stores the generation from the node's most recent
+/// start.
 const GENERATION_FILE: &str = "generation";
 
 /// The folder of uploaded files, in the data directory.
@@ -34,8 +35,9 @@ pub(super) fn create_data_directory(path: &Path) -> Result<(), ServerStartError>
         .map_err(|source| ServerStartError::DataDirectory { path: path.to_owned(), source })
 }
 
-/// Checks that the path of the data directory is a directory or can become one. Creates nothing and
-/// ignores permissions, because `jabiru check` may run as another user than the server.
+/// Checks that `path` is a directory, or that a directory could be created there. This function
+/// creates nothing. It does not check permissions, because `jabiru check` may run as a different
+/// user from the server.
 pub(super) fn check_data_directory(path: &Path) -> Result<(), ServerStartError> {
     let to_error = |source| ServerStartError::DataDirectory { path: path.to_owned(), source };
     let path = std::path::absolute(path).map_err(to_error)?;
@@ -57,9 +59,9 @@ pub(super) fn check_data_directory(path: &Path) -> Result<(), ServerStartError> 
     Ok(())
 }
 
-/// Returns a new node id. Its generation is greater than that of all earlier starts, even if the
-/// clock was set back. The generation is on the disk before the node uses it, so this is also true
-/// after a power failure.
+/// Returns a new node id whose generation is higher than at any earlier start, even if the clock
+/// was set back. The generation is written to disk before the node uses it, so this guarantee also
+/// holds after a power failure.
 pub(super) fn next_node_id(data_dir: &Path) -> Result<NodeId, ServerStartError> {
     let path = data_dir.join(GENERATION_FILE);
     let last = std::fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());

@@ -1,5 +1,5 @@
-//! Settings of the durable tables, which every node has on its disk, and which of them are merged
-//! field by field after a network split.
+//! Settings for the durable tables, which are replicated to the disk of every node. The settings
+//! also say which tables have their rows merged field by field after a network split.
 
 use crate::config::Config;
 use crate::features::muc;
@@ -7,11 +7,11 @@ use crate::session_manager::accounts;
 use crate::store::events::DurableSettings;
 use crate::store::fields::FieldCodec;
 
-/// How rows are split into fields, for the tables that are merged field by field after a network
-/// split.
+/// One codec for each table that is merged field by field after a network split. A codec splits a
+/// row into its fields and joins them again.
 const FIELD_CODECS: &[FieldCodec] = &[accounts::FIELDS, muc::fields::FIELDS];
 
-/// The settings of the durable tables: those of the section `[cluster]`, and [`FIELD_CODECS`].
+/// Builds the settings for the durable tables from the `[cluster]` section and [`FIELD_CODECS`].
 pub(super) fn durable_settings(config: &Config) -> DurableSettings {
     let defaults = DurableSettings::default();
     let tombstones_kept = config.cluster.tombstones_kept.get();

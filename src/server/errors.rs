@@ -1,4 +1,5 @@
-//! Errors that keep the server from starting, or end it, with texts for the operator.
+//! Errors that prevent the server from starting or force it to stop. Their messages are written for
+//! the operator.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use crate::cluster::node::NodeNameError;
 use crate::cluster::proof::AdmissionVerdict;
 use crate::server::cluster_events;
 
-/// An error that keeps the server from starting, or ends it.
+/// An error that prevents the server from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerStartError {
     /// There is no valid cookie, the secret that all nodes of the cluster share.
@@ -17,7 +18,7 @@ pub enum ServerStartError {
     /// A certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] crate::net::pem::TlsError),
-    /// A file of `[acme]` cannot be used.
+    /// A file named in the `[acme]` section cannot be used.
     #[error("{0}")]
     Acme(String),
     /// TLS cannot be set up.
@@ -29,7 +30,7 @@ pub enum ServerStartError {
     /// The trusted certificate authorities cannot be read.
     #[error(transparent)]
     Roots(#[from] crate::net::peer_certificate::RootsError),
-    /// The authorities for certificates of clients cannot be read.
+    /// The certificate authorities for client certificates cannot be read.
     #[error(transparent)]
     ClientAuthorities(#[from] crate::c2s::client_certificates::ClientAuthoritiesError),
     /// The DNS resolver for finding other servers cannot be set up: the system has no DNS servers
@@ -50,7 +51,7 @@ pub enum ServerStartError {
     /// The database cannot be opened.
     #[error(transparent)]
     Store(#[from] crate::store::engine::embedded::StoreOpenError),
-    /// The durable tables cannot be read.
+    /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
     Durable(#[from] crate::store::DurableError),
     /// The data directory cannot be used.
@@ -80,7 +81,8 @@ pub enum ServerStartError {
     Secret {
         /// The domain of the component.
         domain: String,
-        /// What is wrong with the secret, as the end of the error message.
+        /// What is wrong with the secret, phrased to complete the error message, such as "is
+        /// empty".
         what: String,
     },
     /// An external authentication service cannot be used.
@@ -94,8 +96,8 @@ pub enum ServerStartError {
     Signal(#[source] std::io::Error),
 }
 
-/// What the operator can do if another node refuses to let this node into the cluster. The text
-/// ends the error message, and is empty if there is no advice.
+/// Returns advice for the operator when another node refuses to let this node into the cluster. The
+/// text is appended to the error message. It is empty if there is no advice for `verdict`.
 fn advice(verdict: AdmissionVerdict) -> &'static str {
     match verdict {
         AdmissionVerdict::NameTaken => {

@@ -1,4 +1,6 @@
-//! Creates the modules for other servers: the s2s manager and the handler of incoming connections.
+//! Creates the modules for federation with other servers: the s2s manager and the handler of
+//! incoming connections. The s2s manager maintains the links, which are the streams that carry this
+//! server's stanzas to other servers.
 
 use std::sync::Arc;
 
@@ -23,12 +25,12 @@ use crate::server::errors::ServerStartError;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::util::supervision::spawn_critical;
 
-/// The modules for other servers, before their tasks are started.
+/// The federation modules after they are created, but before their tasks are started.
 pub(super) struct Federation {
     pub(super) links: Arc<S2sLinks<DeliveryToken>>,
     pub(super) incoming_streams: Arc<IncomingStreamTable>,
-    /// For each link that this node has opened, a channel with the stanzas that the other server
-    /// sends on the link (XEP-0288).
+    /// Yields one channel for each link that this node opens. That channel delivers the stanzas
+    /// that the other server sends back over the link (XEP-0288).
     pub(super) received_stanzas: mpsc::Receiver<received_stanza::ReceivedS2sStanzas>,
 }
 
@@ -75,7 +77,7 @@ impl Federation {
     /// incoming connections.
     ///
     /// # Errors
-    /// When TLS cannot be set up.
+    /// Fails if TLS cannot be set up.
     pub(super) fn start(
         self,
         config: &Config,

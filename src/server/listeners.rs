@@ -1,5 +1,5 @@
-//! Listeners for clients, other servers and components. They are bound before anything else starts,
-//! and accept connections last.
+//! Listeners for clients, other servers and components. Their ports are bound at the very beginning
+//! of startup, but connections are accepted only once everything else is running.
 
 use std::fmt::Debug;
 use std::future::pending;
@@ -24,8 +24,8 @@ use crate::store::readiness::wait_until_joined;
 use crate::util::drain::ShutdownWatch;
 use crate::util::supervision::spawn_critical;
 
-/// A bound listener, the transport of its connections, and the source of their clients' addresses:
-/// the socket, or a load balancer that sends them.
+/// A tuple of a bound listener, the transport that its connections use, and the source of each
+/// client's IP address. The address comes either from the socket or from a load balancer.
 pub(super) type BoundListener<P = ListenerTlsMode> = (Listener, P, ClientAddressSource);
 
 /// All bound listeners of this node, except those for other nodes and for operators.
@@ -108,9 +108,11 @@ fn bind_stream_listeners(
     Ok(listeners)
 }
 
-/// Accepts clients. While this node takes no new clients or takes long to join the cluster, it
-/// tells clients the address of another node. If it knows no such address, it closes its ports for
-/// streams. The ports for web clients stay open, because they also serve files.
+/// Starts accepting client connections on `listeners`.
+///
+/// If this node is not taking new clients, or is slow to join the cluster, it redirects clients to
+/// another node. If it has no address to redirect them to, it closes its XMPP stream ports instead.
+/// The HTTP ports for web clients stay open in that case, because they also serve files.
 pub(super) fn serve_clients(
     listeners: Vec<BoundListener<C2sTransport>>,
     c2s: &Arc<C2sListener>,
@@ -135,8 +137,8 @@ pub(super) fn serve_clients(
     }
 }
 
-/// Accepts connections of other servers or of components. `peer_kind`: what the log calls these
-/// peers.
+/// Starts accepting connections from other servers or from components. `peer_kind` is the name for
+/// these peers in the log.
 pub(super) fn serve_connections<P, H>(
     listeners: Vec<BoundListener<P>>,
     (peer_kind, handler): (&'static str, &Arc<H>),
@@ -153,15 +155,17 @@ pub(super) fn serve_connections<P, H>(
     }
 }
 
-/// A future that completes if this node takes long to join the cluster. It returns `true` if the
-/// node can accept clients to tell them the address of another node, and `false` if it knows no
-/// such address.
+/// A future that completes if this node is slow to join the cluster. Its output is `true` if the
+/// node knows the address of another node and can redirect clients there. Otherwise its output is
+/// `false`.
 type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;
 
-/// Accepts connections on one listener, as soon as this node has joined the cluster. Earlier
-/// connections wait in the kernel. If the node cannot join, or if `slow_join` returns `false`, the
-/// port is closed until the node has joined: clients and load balancers then use other nodes. The
-/// port is also closed while `closed` is true.
+/// Spawns a task that accepts connections on one listener once this node has joined the cluster.
+/// Until then, connections wait in the kernel's backlog.
+///
+/// If the node cannot join, or if `slow_join` yields `false`, the port is closed until the node has
+/// joined. This makes clients and load balancers use other nodes. The port is also closed whenever
+/// `closed` is true.
 fn serve_unless_closed<P, H>(
     (closed, slow_join): (watch::Receiver<bool>, SlowJoin),
     (listener, transport, address_source): BoundListener<P>,

@@ -24,8 +24,8 @@ use crate::server::errors::ServerStartError;
 use crate::util::supervision::spawn_critical;
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// The extensions for registration, commands, file upload and server information, as they are
-/// configured. `disk_space` checks whether the disk has space for an uploaded file.
+/// Creates the extensions for registration, ad-hoc commands, file upload and server information
+/// from the configuration. `disk_space` checks whether the disk has space for an uploaded file.
 pub fn operator_extensions(
     config: &Config,
     disk_space: &Arc<DiskSpace>,
@@ -49,9 +49,9 @@ pub fn operator_extensions(
     extensions
 }
 
-/// All domains to which the configuration refers. An extension that answers at a subdomain, such as
-/// `upload.DOMAIN`, does not use a name in this list, because a component or another server may
-/// have it.
+/// Returns all domains that the configuration mentions. Extensions that answer at a subdomain, such
+/// as `upload.DOMAIN`, avoid these names, because the names may belong to a component or another
+/// server.
 pub(super) fn reserved_domains(config: &Config) -> BTreeSet<Box<str>> {
     let servers = config.s2s_manager.hosts.keys().chain(config.s2s_manager.domains.keys());
     let mut domains = config.domains();
@@ -61,14 +61,15 @@ pub(super) fn reserved_domains(config: &Config) -> BTreeSet<Box<str>> {
     domain_names(&domains)
 }
 
-/// Base URL for uploads and downloads: the configured one, or else that of the port for web
-/// clients. `None` if there is neither.
+/// Returns the base URL for uploads and downloads. This is `[upload] url` if that is set, and
+/// otherwise the base URL for web clients. Returns `None` if neither is available.
 fn upload_base_url(config: &Config) -> Option<DomainBaseUrl> {
     config.upload.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config))
 }
 
-/// Base URL for web clients: the host of the configured WebSocket URL, or else each domain with the
-/// port for web clients. `None` if there is neither.
+/// Returns the base URL for web clients. If a WebSocket URL is configured, the base URL uses its
+/// host. Otherwise each XMPP domain has its own base URL, made of the domain and the port for web
+/// clients. Returns `None` if there is neither a WebSocket URL nor such a port.
 fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
     let web = &config.c2s.websocket;
     if let Some(url) = &web.service_url {
@@ -115,7 +116,8 @@ pub(super) fn invitation_policy(config: &Config) -> RegistrationPolicy {
     }
 }
 
-/// Binds the ports of the HTTP API. `true` marks a port with TLS.
+/// Binds the ports of the HTTP API. Each listener is returned with a flag that is `true` if the
+/// port uses TLS.
 ///
 /// # Errors
 ///

@@ -16,8 +16,8 @@ use crate::server::startup_checks::check;
 use crate::session_manager::groups;
 use crate::util::error_chain::error_chain;
 
-/// Keys that take effect when the configuration is reloaded, besides the section `[abuse]`. All
-/// others need a restart.
+/// The configuration keys that a reload applies without a restart. A reload also applies the whole
+/// `[abuse]` section. All other keys need a restart.
 const RELOADABLE_KEYS: [&str; 6] =
     ["group", "log.level", "s2s_manager.allow", "s2s_manager.block", "server.stop_time_max", "tls"];
 
@@ -60,8 +60,8 @@ impl ReloadSummary {
 }
 
 impl RunningServer {
-    /// Reads the configuration again, with all files that it names. If there is a mistake, nothing
-    /// changes.
+    /// Reloads the configuration and all files that it names. If any of them is invalid, the
+    /// running configuration stays unchanged.
     pub(super) fn reload(&mut self) -> ControlResponse {
         match self.reload_config() {
             Ok(reloaded) => {
@@ -125,9 +125,9 @@ impl RunningServer {
         Ok(reloaded)
     }
 
-    /// Reads changed certificate files. If that fails, the old certificates stay. No warning is
-    /// logged here, because an operator may just be replacing the files one after the other.
-    /// `CertificateWatch` reports a fault that lasts.
+    /// Reloads the certificate files after they have changed. If that fails, the old certificates
+    /// stay in use. A failure is not logged as a warning, because the operator may be in the middle
+    /// of replacing the files. If the problem persists, `CertificateWatch` reports it.
     pub(super) fn reload_certificates(&self) {
         match self.certificates.reload() {
             Ok(()) => info!("certificates read again"),

@@ -1,5 +1,6 @@
-//! Files in the data directory that this node reads when it restarts: the addresses of the other
-//! nodes, so that it finds them without its seeds, and the history of the cluster's events.
+//! Files in the data directory that preserve state across a restart. One holds the addresses of the
+//! other nodes, so that this node can find them even without the seed addresses in its
+//! configuration. Another holds the history of cluster events.
 
 use std::fs;
 use std::io;
@@ -25,7 +26,7 @@ const EVENTS_FILE: &str = "events";
 /// them.
 const NODES_MAX: usize = 64;
 
-/// How often this node checks whether the addresses of the other nodes have changed. They are then
+/// How often this node checks whether the addresses of the other nodes have changed and need to be
 /// saved.
 const NODES_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -95,8 +96,8 @@ pub(super) fn write_events(history: &ClusterHistory, data_dir: &Path) {
     }
 }
 
-/// Replaces a file. If this process is killed meanwhile, the file has either its old or its new
-/// text.
+/// Replaces a file atomically. Even if this process is killed, the file contains either the old or
+/// the new text.
 fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let mut next = path.as_os_str().to_owned();
     next.push(".new");

@@ -17,8 +17,9 @@ use crate::store::readiness::wait_until_joined;
 /// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Reports that the start is complete, as soon as this node serves clients, or as soon as it is
-/// clear that it cannot do so without an operator's help.
+/// Reports to the service manager that startup is complete. This happens once the node serves
+/// clients. It happens earlier if it becomes clear that the node cannot serve clients without an
+/// operator's help.
 pub(super) async fn report_start(cluster: Arc<Cluster>) {
     tokio::select! {
         () = wait_until_joined(&cluster) => {}
@@ -35,9 +36,9 @@ pub(super) fn report_waiting(reason: &str) {
     notify(&format!("READY=1\nSTATUS=does not serve clients: {}", reason.replace('\n', " ")));
 }
 
-/// Reports that this node stops, and asks the service manager to wait up to `time_max` for that:
-/// with a long `[server] stop_time_max`, a stop may take longer than the service's
-/// `TimeoutStopSec`.
+/// Reports that this node is stopping, and asks the service manager to wait up to `time_max` for it
+/// to exit. This is needed because a long `[server] stop_time_max` can make the shutdown exceed the
+/// service's `TimeoutStopSec`.
 pub(super) fn report_stopping(time_max: Duration) {
     notify(&format!("STOPPING=1\nSTATUS=stops\nEXTEND_TIMEOUT_USEC={}", time_max.as_micros()));
 }

@@ -1,4 +1,6 @@
-//! Stops the node without losing the stanzas that only this node has.
+//! Stops the node without losing the stanzas that only this node has. The node first disconnects
+//! its clients and finishes its pending work. Then it closes its links (its connections to other
+//! servers) and leaves the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +14,12 @@ use crate::router::UnfinishedWork;
 use crate::server::{RunningServer, saved_state, service_manager};
 use crate::util::drain::ShutdownResult;
 
-/// Maximum time of a stop after the clients have disconnected, or after `[server] stop_time_max` if
-/// some have not. Stanzas that disks, other nodes and other servers have not accepted by then are
-/// lost. Together with the default `stop_time_max` of 10 s, this is less than the `TimeoutStopSec`
-/// of `config/jabiru.service`.
+/// Time limit for the part of the shutdown that follows disconnecting the clients. It starts when
+/// the last client has disconnected, or at the latest after `[server] stop_time_max`. Stanzas that
+/// have not been stored or handed to another node or server within this limit are lost.
+///
+/// This limit plus the default `stop_time_max` of 10 s is less than the `TimeoutStopSec` in
+/// `config/jabiru.service`.
 const STOP_AFTER_CLIENTS_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The part of [`STOP_AFTER_CLIENTS_TIME_MAX`] that is reserved for closing the links to other
@@ -26,19 +30,23 @@ const S2S_CLOSE_TIME_RESERVED: Duration = Duration::from_secs(4);
 /// the database.
 const LEAVE_TIME_RESERVED: Duration = Duration::from_secs(3);
 
-/// Maximum time for the last answers to commands and the end of the Tokio runtime.
+/// Time allowed at the very end of the shutdown for answering pending operator commands and
+/// stopping the Tokio runtime.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long clients may take to disconnect if this node was removed, was replaced by a node of the
-/// same name, or has lost gossip.
+/// How long clients may take to disconnect when this node stops because it is no longer part of the
+/// cluster. That happens if the node was removed, if a node with the same name has replaced it, or
+/// if its gossip protocol has stopped.
 const FAULT_DISCONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How often a stopping node checks whether it still has work to finish.
 const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Disconnects clients, waits until their stanzas are delivered, and leaves the cluster. Returns a
-/// summary for the operator. `is_well` is false if the node is no longer part of the cluster. Then
-/// it can deliver nothing, and the stop is short.
+/// summary for the operator.
+///
+/// `is_well` is false if the node is no longer part of the cluster. Such a node cannot deliver
+/// stanzas, so the shutdown does not wait for that.
 pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     let sessions = server.sessions.count();
     info!(sessions, "stopping");
@@ -90,7 +98,8 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
 /// Waits until this node has no work left that would be lost if it stopped.
 async fn wait_for_pending_work(admin: &Admin) {
     wait_until_idle(admin).await;
-    // some stanzas may have waited for earlier ones, and only then for an instance of a component
+    // flush again: stanzas that were waiting behind earlier ones may have reached a component's
+    // queue only after the first flush
     admin.component_service.flush_component_queues();
     wait_until_idle(admin).await;
 }
@@ -101,10 +110,11 @@ async fn wait_until_idle(admin: &Admin) {
     }
 }
 
-/// Waits until all links to other servers are closed, and other nodes have taken over the stanzas
-/// that were left on the links. Then closes this node's queues for other servers. A stanza that
-/// another node still forwards to this node is then neither sent nor acknowledged, and the other
-/// node routes it again when this node is gone.
+/// Waits until all links to other servers are closed, and other nodes have taken over the links'
+/// remaining stanzas. Then closes this node's queues for other servers.
+///
+/// If another node forwards a stanza to this node after that, the stanza is neither sent nor
+/// acknowledged. The forwarding node reroutes the stanza once this node is gone.
 async fn wait_for_s2s_links(admin: &Admin) {
     let links = &admin.s2s_links;
     while links.active_count() > 0

@@ -51,7 +51,7 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// Describes faults of certificates that do not keep the server from starting.
+/// Returns a warning for each certificate problem that does not prevent the server from starting.
 pub fn certificate_warnings(config: &Config) -> Vec<String> {
     let Ok(certificates) = acme_certificates::read_certificates(config) else { return Vec::new() };
     let watch = CertificateWatch::new(Arc::new(certificates), certificate_domains(config));
@@ -95,8 +95,8 @@ pub(super) fn read_component_secrets(
     Ok(secrets_by_domain)
 }
 
-/// The addresses at which clients reach this node directly. They are empty if they are not
-/// configured.
+/// Returns the public address and WebSocket URL at which clients can reach this particular node.
+/// Each is empty if it is not configured.
 pub(super) fn client_endpoint(config: &Config) -> ClientEndpoint {
     let c2s = &config.c2s;
     ClientEndpoint {

@@ -19,19 +19,20 @@ use crate::net::tls::Certificates;
 /// The topic of the requests between nodes for ticket keys.
 const TOPIC: u8 = 30;
 
-/// Interval of the requests to a node that has answered. Unmeasured default: a node shares each key
-/// hours before it uses the key.
+/// How often the ticket keys of each other node are refreshed. This is an unmeasured default. It
+/// can be long because a node shares each key hours before it starts to use that key.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Interval of the requests to a node that did not answer. Until the node answers, a client that
-/// has a ticket of that node needs a full handshake with this node. Unmeasured default.
+/// How often a request for ticket keys is retried if the other node did not answer. Until that node
+/// answers, clients with tickets that it issued need a full handshake with this node. This is an
+/// unmeasured default.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a node may take to answer. Unmeasured default.
+/// How long a node may take to answer a request for its ticket keys. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Answers another node's request for this node's ticket keys, and returns `None`. Returns requests
-/// with other topics unanswered.
+/// If `request` asks for this node's ticket keys, answers it and returns `None`. Any other request
+/// is returned to the caller unanswered.
 pub(super) fn answer_key_request(
     certificates: &Certificates,
     request: NodeRequest,
@@ -43,8 +44,9 @@ pub(super) fn answer_key_request(
     None
 }
 
-/// Requests the ticket keys of each new node at once, and those of all nodes every
-/// [`REQUEST_INTERVAL`]. Returns when this node has left the cluster.
+/// Keeps the other nodes' ticket keys up to date on this node. The keys of a new node are fetched
+/// immediately, and the keys of all nodes are refreshed every [`REQUEST_INTERVAL`]. Returns when
+/// this node has left the cluster.
 pub(super) async fn fetch_keys(certificates: Arc<Certificates>, cluster: Arc<Cluster>) {
     let mut members = cluster.watch_members();
     let mut known: HashSet<NodeId> = HashSet::new();

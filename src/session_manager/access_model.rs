@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::session_manager::contact::Contact;
 
-/// The access model of a PEP node decides who may read it. Stored on disk and sent between nodes of
-/// the cluster.
+/// The access model of a PEP node, which decides who may read the PEP node. Values of this type are
+/// stored on disk and sent within the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessModel {
     /// Any account may read the PEP node.
@@ -25,8 +25,8 @@ pub enum AccessModel {
 }
 
 impl AccessModel {
-    /// Whether another account may read the PEP node. `reader` is that account as a contact of the
-    /// owner.
+    /// Whether an account other than the owner may read the PEP node. `reader` describes that
+    /// account's relationship to the owner, such as its roster entry and presence subscription.
     pub fn admits(&self, reader: &Contact) -> bool {
         match self {
             Self::Open => true,
@@ -38,8 +38,8 @@ impl AccessModel {
         }
     }
 
-    /// Whether the account `reader`, a contact of the owner, is notified of new items without a
-    /// subscription to the PEP node. For that, `reader` must be allowed to read the PEP node and be
+    /// Whether the owner's contact `reader` is notified of new items automatically, without
+    /// subscribing to the PEP node. This requires that `reader` may read the PEP node and is
     /// subscribed to the owner's presence.
     pub fn notifies(&self, reader: &Contact) -> bool {
         reader.is_subscriber() && self.admits(reader)

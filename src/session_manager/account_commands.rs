@@ -1,7 +1,7 @@
-//! Administrative changes of one account. A command is sent to the account's home node, the one
-//! node that changes the account. It executes one command after the other, in the account queue,
-//! and answers when the reachable nodes have acknowledged the change, or a time limit has passed.
-//! The receiving side is `router::node_requests`.
+//! Administrative commands that change one account. Each command is sent to the account's home
+//! node, the only node that may change the account. The home node executes the account's commands
+//! one at a time. It answers once all reachable nodes have acknowledged the change, or after a time
+//! limit. The receiving side is `router::node_requests`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use crate::session_manager::subscription::SubscriptionState;
 use crate::store::change::{ChangeConfirmation, ChangeError};
 use crate::xmpp::jid::BareJid;
 
-/// Identifies, among all requests between nodes, those that carry account commands.
+/// The request type that identifies account commands among the requests between nodes.
 pub const TOPIC: u8 = 12;
 
-/// How long the home node may take to answer. Removing an account takes longest: it needs several
-/// transactions, and each may wait for slow nodes. Shorter than the timeout of the `jabiru`
-/// command.
+/// How long the home node may take to answer. The limit must allow for the slowest command,
+/// removing an account, which needs several transactions that may each wait for slow nodes. The
+/// limit is shorter than the timeout of the `jabiru` command-line tool.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(12);
 
 /// Pause before an unreachable home node is asked again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Maximum number of attempts to reach the home node. With the pauses between them, they last
-/// longer than the cluster needs to notice the loss of a node.
+/// Maximum number of attempts to reach the home node. The attempts and the pauses between them take
+/// longer in total than the cluster needs to detect a failed node.
 const TRIES_MAX: u32 = 4;
 
 /// A change of an account. New variants may only be appended, because other versions of this server
@@ -62,12 +62,13 @@ pub enum AccountCommand {
     /// Replace the account's vCard by this XML element, or delete the vCard if the element is
     /// empty.
     Vcard(Bytes),
-    /// Delete some of the account's oldest messages. The sender repeats the command until the count
-    /// in the answer is 0. The account may be a chat room.
+    /// Delete one batch of the account's oldest messages. The sender repeats the command until the
+    /// answer reports that 0 messages were deleted. The address may also be that of a chat room.
     DeleteOldMessages {
         /// Whether to delete archived messages or, if `false`, offline messages.
         is_archive: bool,
-        /// Only messages that were stored before this time are deleted, in microseconds since 1970.
+        /// The cutoff time in microseconds since 1970. Only messages that were stored earlier are
+        /// deleted.
         before: u64,
     },
 }
@@ -77,8 +78,8 @@ pub enum AccountCommand {
 pub struct AccountCommandDone {
     /// How many nodes have stored the change.
     pub confirmation: ChangeConfirmation,
-    /// Number of messages that the command has deleted. For commands that delete no messages: 1, or
-    /// 0 if nothing had to be changed.
+    /// For a command that deletes messages, the number of deleted messages. For any other command,
+    /// 1 if it changed something and 0 if there was nothing to change.
     pub count: u64,
 }
 
@@ -128,8 +129,9 @@ pub type AccountCommandResult = Result<AccountCommandDone, AccountCommandError>;
 /// Sends a command to the account's home node, and returns its answer.
 ///
 /// # Errors
-/// [`AccountCommandError`]. If the home node dies, the command is repeated at the account's next
-/// home node. An account that the first attempt has created is then reported as existing already.
+/// [`AccountCommandError`]. If the home node dies, the command is retried at the account's new home
+/// node. If the first attempt had already created the account, the retry fails with the error that
+/// the account exists.
 pub async fn send(
     cluster: &Arc<Cluster>,
     account: &BareJid,
@@ -157,8 +159,8 @@ pub async fn send(
 }
 
 /// Encodes a command and its account. If the command sets a password, the keys for SCRAM-SHA-512
-/// are appended, so that older versions of this server can still decode the command: they ignore
-/// the bytes after it.
+/// are appended after the encoded command. Older versions of this server ignore trailing bytes, so
+/// they can still decode the command.
 pub(super) fn encode(account: &BareJid, command: &AccountCommand) -> Vec<u8> {
     let mut body = postcard::to_stdvec(&(account, command)).expect("a command can be encoded");
     if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = command {

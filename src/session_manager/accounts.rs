@@ -1,9 +1,12 @@
-//! The accounts of this server, in the durable table `accounts`. Of each password, it has only
-//! salted keys. After a network split, an account's password, ban and removal are merged
-//! independently: of each, the latest change wins ([`FIELDS`]).
+//! The accounts of this server. They are stored in the durable table `accounts`, which every node
+//! has on its disk. The table holds salted keys, never the passwords themselves.
 //!
-//! Methods that change an existing row read it first. Therefore they must be called one after the
-//! other, at the account's home node: the one node that changes the account (see
+//! After a network split, conflicting versions of an account's row are merged field by field
+//! ([`FIELDS`]). The fields are the password, the ban and the removal mark. For each field, the
+//! latest change wins.
+//!
+//! Methods that change an existing row read it first, so they must not run concurrently. They must
+//! be called on the account's home node, the only node that may change the account (see
 //! `account_commands`).
 
 pub mod external_accounts;
@@ -68,9 +71,9 @@ pub(super) struct AccountRow {
     status: AccountStatus,
 }
 
-/// Whether an account is banned or being removed. Stored after the credentials in the account's
-/// row. Missing in rows that the first version of this server has written. New fields may only be
-/// appended.
+/// Whether an account is banned or being removed. This is stored after the credentials in the
+/// account's row. Rows written by the first version of this server do not contain it. New fields
+/// may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AccountStatus {
     ban: Option<AccountBan>,
@@ -79,8 +82,8 @@ struct AccountStatus {
     is_being_removed: bool,
 }
 
-/// A page of accounts in the order of their addresses, and the address at which the next page
-/// starts. That address is `None` on the last page. A page may be empty although others follow.
+/// One page of accounts, sorted by address, and the address at which the next page starts. That
+/// address is `None` on the last page. A page can be empty even if more pages follow.
 pub type AccountPage<T> = (Vec<T>, Option<String>);
 
 /// Why a password could not be hashed.
@@ -111,8 +114,8 @@ impl AccountRow {
         Self::decode_prefix(without_field_times(stored)).map(|(row, _)| row)
     }
 
-    /// Decodes a row. `None` if it is invalid. Also returns the bytes that a newer version of this
-    /// server has appended to it.
+    /// Decodes the row at the start of `stored`. Returns the row and any trailing bytes, which a
+    /// newer version of this server may have appended. Returns `None` if the row is invalid.
     fn decode_prefix(stored: &[u8]) -> Option<(Self, &[u8])> {
         let (credentials, rest): (Credentials, _) = postcard::take_from_bytes(stored).ok()?;
         let (mut status, rest): (AccountStatus, _) = match rest {
@@ -269,16 +272,16 @@ impl AccountStore {
         Ok(confirmation)
     }
 
-    /// Returns the change that creates an account, but does not make it: the caller makes it
-    /// together with the changes of the account's other rows.
+    /// Builds the database change that creates an account, without applying it. The caller applies
+    /// it together with the changes to the account's other rows.
     pub fn creation_change(&self, account: &BareJid, credentials: Credentials) -> DurableChange {
         let row = AccountRow { credentials, status: AccountStatus::default() };
         DurableChange::put(Table::Accounts, key(account), row.encode())
             .with_precondition(Precondition::Absent)
     }
 
-    /// Sets the account's password. The keys for SCRAM-SHA-512 are written in the same transaction:
-    /// without them, clients that choose this mechanism could not log in with the new password.
+    /// Sets the account's password. The keys for SCRAM-SHA-512 are written in the same transaction,
+    /// so that clients that choose this mechanism can log in with the new password.
     ///
     /// # Errors
     /// [`ChangeError`], for example if the account does not exist.
@@ -351,9 +354,9 @@ impl AccountStore {
         self.scan(from, |name, row| Some((name, row?.status.ban?)))
     }
 
-    /// The incarnation of an account. It differs from that of an earlier, deleted account with the
-    /// same name. `None` if the account does not exist, or if an older version of this server has
-    /// created it.
+    /// Returns the account's incarnation, an id that distinguishes it from earlier, deleted
+    /// accounts with the same name. Returns `None` if the account does not exist, or if it was
+    /// created by an older version of this server.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -361,9 +364,9 @@ impl AccountStore {
         self.durable.incarnation(account.as_str())
     }
 
-    /// A page of the accounts that were removed, to find data that they have left. Includes only
-    /// accounts whose tombstone (the mark of a deleted row) still exists. The page starts at the
-    /// address `from`.
+    /// Returns a page of removed accounts, starting at the address `from`. Callers use it to find
+    /// data that these accounts have left behind. An account is listed only as long as its
+    /// tombstone (the marker of a deleted row) exists.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -374,9 +377,8 @@ impl AccountStore {
         Ok((keys.into_iter().filter_map(text).collect(), next.and_then(text)))
     }
 
-    /// A page of the accounts that were created after a former account of the same name had been
-    /// removed, to find data that the former accounts have left. The page starts at the address
-    /// `from`.
+    /// Returns a page of the accounts that reuse the name of a removed account, starting at the
+    /// address `from`. Callers use it to find data that the removed accounts have left behind.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -410,8 +412,8 @@ impl AccountStore {
         Ok(self.read(account)?.map(|(_, row)| row))
     }
 
-    /// The row of an account, as stored and decoded. A change of the row needs the stored bytes to
-    /// find out which fields have changed. `None` if there is no row.
+    /// Returns an account's row both as raw bytes and in decoded form, or `None` if there is no
+    /// row. An update needs the raw bytes to determine which fields have changed.
     fn read(&self, account: &BareJid) -> Result<Option<(Bytes, AccountRow)>, StoreError> {
         let Some(stored) = self.durable.get(Table::Accounts, key(account))? else {
             return Ok(None);

@@ -26,7 +26,7 @@ pub mod topic {
     pub const ADDRESSES: u8 = 16;
 }
 
-/// How long a node may take to answer. Without its answer, the result lacks the data of that node.
+/// How long a node may take to answer. If it takes longer, its data is left out of the result.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of sessions in one [`topic::ADDRESSES`] request. Further sessions are sent in
@@ -71,8 +71,8 @@ pub async fn announce(cluster: &Arc<Cluster>, announcement: &Announcement) -> Al
     request_all(cluster, nodes, topic::ANNOUNCE, body.into()).await
 }
 
-/// The addresses from which the clients of sessions connect. Sessions whose node does not answer in
-/// time are missing from the result.
+/// Returns the IP address and port of the client of each session in `session_refs`. If a node does
+/// not answer in time, its sessions are missing from the result.
 pub async fn client_addresses(
     cluster: &Arc<Cluster>,
     session_refs: impl IntoIterator<Item = SessionRef>,
@@ -105,15 +105,16 @@ pub async fn client_addresses(
     addresses
 }
 
-/// How long [`wait_until_caught_up`] waits for a node before it returns without an answer.
+/// How long [`wait_until_caught_up`] waits for a node's answer before it gives up.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Waits until all other nodes have handled what this node has sent them before the call, but at
-/// most for `CATCH_UP_TIME_MAX`. Used for flow control: a fast sender waits for slow nodes.
+/// Waits until all other nodes have processed everything that this node sent them before this call.
+/// Gives up after `CATCH_UP_TIME_MAX`. This provides flow control: it makes a fast sender wait for
+/// slow nodes.
 ///
-/// A node handles requests and stanzas in the order of their arrival, so this function sends each
-/// node a request and waits for the answer. The request is [`topic::ADDRESSES`] without sessions,
-/// which every version can answer.
+/// A node handles requests and stanzas in order of arrival, so it is enough to send each node a
+/// request and wait for the answer. The request is an empty [`topic::ADDRESSES`] request, because
+/// every version of this server can answer that.
 pub async fn wait_until_caught_up(cluster: &Arc<Cluster>) {
     let no_sessions: Bytes =
         postcard::to_stdvec(&Vec::<SessionNumber>::new()).unwrap_or_default().into();
@@ -129,9 +130,9 @@ pub async fn wait_until_caught_up(cluster: &Arc<Cluster>) {
     while requests.join_next().await.is_some() {}
 }
 
-/// The answer to a [`topic::ADDRESSES`] request with the body `request`. `address` returns the
-/// address from which the client of a session of this node connects. Sessions for which it returns
-/// `None` are left out.
+/// Builds the answer to a [`topic::ADDRESSES`] request, whose body is `request`. For each requested
+/// session, `address` is called to get the client's IP address and port. If it returns `None`, the
+/// session is left out of the answer.
 pub fn answer_addresses(
     request: &[u8],
     address: impl Fn(SessionNumber) -> Option<SocketAddr>,

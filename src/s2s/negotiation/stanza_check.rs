@@ -13,14 +13,14 @@ use crate::xmpp::stanza::{ReadError, Stanza};
 pub(super) enum CheckedS2sStanza {
     /// A stanza with an authenticated sender, for one of our domains.
     Valid(Stanza),
-    /// An invalid stanza. Contains the error for the sender, unless the sender's address is invalid
-    /// or the stanza is itself an answer.
+    /// An invalid stanza. The value is the error reply for the sender. It is `None` if the sender's
+    /// address is invalid, or if the stanza is itself a response.
     Invalid(Option<Stanza>),
 }
 
-/// Parses and checks a stanza (RFC 6120 §8.1.1.2, §8.1.2.2). `ours`: our domain in the header of
-/// the stream. `may_send` tells whether the peer may send stanzas from an address to a domain of
-/// ours.
+/// Parses a stanza and checks its addresses (RFC 6120 §8.1.1.2, §8.1.2.2). `ours` is our domain in
+/// the stream header. `may_send(from, domain)` tells whether the peer may send stanzas from the
+/// address `from` to our domain `domain`.
 ///
 /// # Errors
 /// The error with which the stream has to be closed.
@@ -68,7 +68,8 @@ pub(super) fn check_stanza(
     Ok(CheckedS2sStanza::Valid(taken(stanza, SERVER, Depth::Content)))
 }
 
-/// The domain of an address, even if its other parts are invalid; `None`: the domain is invalid.
+/// Returns the domain of an address, even if the localpart or the resource is invalid. Returns
+/// `None` if the domain itself is invalid.
 fn domain_of(address: &str) -> Option<Domain> {
     let bare = address.split_once('/').map_or(address, |(bare, _)| bare);
     let domain = bare.split_once('@').map_or(bare, |(_, domain)| domain);

@@ -1,10 +1,10 @@
-//! Accounts that an external service manages, such as an LDAP directory (see `auth`). When such an
-//! account first logs in, or is first sent a stanza, this server creates a row for it in the table
-//! `accounts`. The row shows that the account exists, so the server can store messages for it. It
-//! has no keys, because the service checks the password.
+//! Accounts that an external service manages, such as an LDAP directory (see `auth`). This server
+//! creates a row for such an account in the table `accounts` when the account first logs in or
+//! first receives a stanza. The row records that the account exists, so that the server can store
+//! messages for it. The row has no password keys, because the service checks the password.
 //!
-//! All nodes store the service's answers for a configured time, in the table `last`, with the
-//! account as the first part of the key.
+//! The service's answers are cached on all nodes for a configured time. The cache is in the table
+//! named `last`, under keys that start with the account's address.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,49 +33,52 @@ use crate::util::metrics;
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::BareJid;
 
-/// The last answers of a service about an account are stored in a row of the table `last`. The
-/// row's key consists of the account's address and this suffix.
+/// Key suffix of the row that caches a service's answers about an account. The full key is the
+/// account's address followed by this suffix.
 const KEY_SUFFIX: &[u8] = b"directory";
 
-/// A refused login is answered at a multiple of this time after the request, so that the time does
-/// not show whether an account exists. Unmeasured default: longer than a directory needs.
+/// The response to a refused login is delayed until the elapsed time is a multiple of this step.
+/// This keeps the response time from revealing whether the account exists. The step is an
+/// unmeasured default, chosen to be longer than a directory needs to answer.
 const REFUSAL_TIME_STEP: Duration = Duration::from_millis(250);
 
-/// Minimum time before a service is asked again about an account that it did not know. Unmeasured
-/// default.
+/// After a service has reported that an account is unknown, the account is not looked up again for
+/// this long. This is an unmeasured default.
 const UNKNOWN_TIME: Duration = Duration::from_secs(60);
 
-/// Maximum number of remembered accounts that a service did not know. At this limit, all are
-/// forgotten.
+/// Maximum size of the cache of accounts that a service has reported as unknown. When the cache is
+/// full, it is cleared.
 const UNKNOWN_MAX: usize = 10_000;
 
-/// Maximum number of simultaneous lookups of recipients of stanzas. Further lookups wait, so that
-/// they do not delay logins. Unmeasured default.
+/// Maximum number of concurrent lookups that check whether the recipient of a stanza exists.
+/// Further lookups wait, so that they do not delay logins. This is an unmeasured default.
 const LOOKUPS_MAX: usize = 2;
 
-/// How long the lookup of a recipient may wait while `LOOKUPS_MAX` others run. After that, it
-/// fails. Unmeasured default.
+/// How long the lookup of a recipient may wait for its turn when `LOOKUPS_MAX` lookups are already
+/// running. After this time, the lookup fails. This is an unmeasured default.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// If a service accepts the same password again within this time, in seconds, the time of the later
-/// login is not stored. Unmeasured default.
+/// Minimum time in seconds between two writes that record a successful login with the same
+/// password. A login within this time leaves the stored timestamp unchanged. This is an unmeasured
+/// default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
-/// Minimum time, in seconds, between two checks whether a service still knows an account that has
-/// sessions. Unmeasured default.
+/// For an account with open sessions, the minimum time in seconds between two checks that its
+/// service still knows the account. This is an unmeasured default.
 const SESSION_CHECK_INTERVAL: u64 = 600;
 
-/// The external services, and the accounts that they did not know when this node asked.
+/// The external services, and this node's cache of the accounts that those services have reported
+/// as unknown.
 #[derive(Debug)]
 pub struct ExternalAccounts {
     services: AuthServices,
     lookups: Semaphore,
-    /// Accounts that a service did not know, and when this node asked the service.
+    /// The accounts that a service has reported as unknown, each with the time of that answer.
     unknown: DashMap<Box<str>, Instant, DefaultHashBuilder>,
 }
 
-/// The last answers of an external service about one of its accounts, as stored. New fields may
-/// only be appended.
+/// The stored row that caches an external service's most recent answers about one account. New
+/// fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ExternalAccountRow {
     /// Salted keys of the last password that the service has accepted. `None` if this server does
@@ -148,9 +151,10 @@ impl AccountStore {
         self.external.services.for_account(account)
     }
 
-    /// Whether an external service must be asked whether the account exists. That is not necessary
-    /// if this server has a row for the account, if no service manages it, or if the service did
-    /// not know it less than `UNKNOWN_TIME` ago. Reads only memory and the local store.
+    /// Whether the caller has to ask an external service to find out if the account exists. Returns
+    /// `false` if no service manages the account, or if this server already has a row for it. Also
+    /// returns `false` if the service reported the account as unknown within the last
+    /// `UNKNOWN_TIME`. This method reads only memory and the local store.
     pub fn needs_lookup(&self, account: &BareJid) -> bool {
         if self.auth_services().is_empty() || self.auth_service(account).is_none() {
             return false;
@@ -182,8 +186,8 @@ impl AccountStore {
         }
     }
 
-    /// Lets the external service that manages the account check its password. If the password is
-    /// right, this server creates a row for the account, unless there is one.
+    /// Checks a password with the external service that manages the account. If the password is
+    /// correct and the account has no row on this server yet, the row is created.
     ///
     /// # Errors
     /// [`SaslRefusal`]: the password is wrong or could not be checked, or the account is disabled.
@@ -309,13 +313,13 @@ impl AccountStore {
         }
     }
 
-    /// Checks that the account's external service, if it has one, still knows the account. The
-    /// service is asked only if its last confirmation is older than the `cache_time` in its section
-    /// `[[auth]]`.
+    /// Checks that the account still exists in its external service. Succeeds immediately if no
+    /// service manages the account. The service is asked only if its last confirmation is older
+    /// than the configured `[[auth]] cache_time`.
     ///
     /// # Errors
-    /// The failure to report to the client: `not-authorized` if the service no longer knows the
-    /// account.
+    /// Returns the failure to report to the client. It is `not-authorized` if the service no longer
+    /// knows the account.
     pub(super) async fn confirm(&self, account: &BareJid) -> Result<(), SaslFailure> {
         let Some(service) = self.auth_service(account) else { return Ok(()) };
         let row = self.external_row(account).map_err(|error| unreadable(error).failure)?;
@@ -342,8 +346,9 @@ impl AccountStore {
         }
     }
 
-    /// Whether a service no longer knows an account that has sessions. `false` if that is unknown.
-    /// The service is not asked if it has confirmed the account within `SESSION_CHECK_INTERVAL`.
+    /// Whether the account has disappeared from its external service. Called for accounts with open
+    /// sessions. Returns `false` if the answer cannot be determined. The service is not asked if it
+    /// has confirmed the account within the last `SESSION_CHECK_INTERVAL`.
     pub async fn has_gone(&self, account: &BareJid) -> bool {
         let Some(service) = self.auth_service(account) else { return false };
         let Ok(row) = self.external_row(account) else { return false };
@@ -354,8 +359,8 @@ impl AccountStore {
             && self.confirm(account).await == Err(SaslFailure::NotAuthorized)
     }
 
-    /// Sends a change of an account to the external service that manages the account, and returns
-    /// its answer. Returns `None` if this server manages the account.
+    /// Forwards an operation, such as a password change, to the external service that manages the
+    /// account, and returns the result. Returns `None` if this server manages the account itself.
     pub async fn forward(
         &self,
         account: &BareJid,
@@ -382,10 +387,10 @@ impl AccountStore {
         })
     }
 
-    /// The credentials that an account's login tokens depend on: when these credentials change, the
-    /// tokens become invalid. If an external service manages the account, the credentials are the
-    /// keys of the last password that the service has accepted. `None` if the account does not
-    /// exist.
+    /// Returns the credentials to which an account's login tokens are bound, or `None` if the
+    /// account does not exist. When these credentials change, the tokens become invalid. For an
+    /// externally managed account, the credentials are the keys of the last password that the
+    /// service accepted.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.

@@ -1,10 +1,12 @@
-//! Login tokens of the devices of an account (XEP-0484). Each device has a durable row, so every
-//! node accepts its token, and the token survives the loss of the node that issued it.
+//! Login tokens for the devices of an account (XEP-0484). Each device's tokens are stored in a row
+//! that is replicated to every node. So any node accepts a token, even if the node that issued it
+//! has failed.
 //!
-//! The rows are in the table `last`, with the account as the first part of the key. Server versions
-//! without login tokens leave such rows alone, and delete them together with the account. A stored
-//! token has a fingerprint of the password that the account had at the time of issue, so a new
-//! password invalidates the token, whichever node has stored the password.
+//! The rows are in the table named `last`, under keys that start with the account's address. Server
+//! versions without login tokens ignore these rows, but delete them together with the account.
+//!
+//! Each token is stored with a fingerprint of the account's password at the time of issue. A
+//! password change on any node therefore invalidates the token.
 
 use std::time::{Duration, SystemTime};
 
@@ -26,31 +28,32 @@ use crate::store::{Table, key_of};
 use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
-/// Start of the second part of the key of a device's row. The first part is the account.
+/// Marks a row as holding a device's tokens. The row's key consists of the account's address, this
+/// prefix, and a hash of the device's name.
 const PREFIX: &[u8] = b"token ";
 
 /// Number of random bytes in a token.
 const TOKEN_BYTES: usize = 24;
 
-/// How long a login waits until a new token is on disk. After that, the login continues without a
-/// new token. Unmeasured default.
+/// How long a login waits for a new token to be written to disk. After that, the login continues
+/// without a new token. This is an unmeasured default.
 const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of devices with a token for one account. When a further device gets a token, the
-/// device whose token expires first loses its token, and must log in with the password. Unmeasured
-/// default.
+/// Maximum number of devices per account that can hold a token. When one more device gets a token,
+/// the token that expires first is revoked, and its device must log in with the password. This is
+/// an unmeasured default.
 const DEVICES_MAX: usize = 64;
 
-/// When more than 1 / `RENEWED_AFTER` of a token's lifetime has passed, the next login replaces the
-/// token. So a device that is in use always has a token with a long remaining lifetime.
+/// A token is replaced at the next login once its age exceeds its lifetime divided by this number.
+/// This ensures that a device in regular use always has a token that is far from expiring.
 const RENEWED_AFTER: u32 = 8;
 
 /// The tokens of one device (XEP-0484 §5.1). New fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeviceTokens {
-    /// The token that was issued last. `None` once the client has logged in with it. Until the
-    /// client does so, the previous token stays valid too, because the client may not have received
-    /// the new one.
+    /// The most recently issued token, if the client has not used it yet. At its first use, it
+    /// moves to `current`. Until then the token in `current` stays valid too, because the client
+    /// may not have received the new token.
     new: Option<LoginToken>,
     /// The token with which the client last logged in. `None` if it has not used any.
     current: Option<LoginToken>,
@@ -82,11 +85,12 @@ pub struct IssuedLoginToken {
     pub expires: SystemTime,
 }
 
-/// The stored token to which the proof in a client's login belongs.
+/// The stored token that matches a client's login proof.
 #[derive(Debug, PartialEq, Eq)]
 struct MatchedToken {
     secret: String,
-    /// Whether finding the token has changed the device's row, so that it must be stored again.
+    /// Whether this login has changed the device's tokens or their counter, so that the device's
+    /// row must be written back.
     is_changed: bool,
     /// Whether the token is so old that the device must get a new one (`RENEWED_AFTER`).
     is_due: bool,
@@ -117,9 +121,11 @@ impl DeviceTokens {
         self.tokens().map(|token| token.expires).max().unwrap_or(0)
     }
 
-    /// Finds the token that a proof belongs to, and records its use. The first use of a new token
-    /// invalidates the previous one. `count` is the client's login counter, `password` the
-    /// fingerprint of the account's current credentials, and `now` the time in seconds since 1970.
+    /// Finds the token that matches `proof`, and records its use. The first use of a new token
+    /// invalidates the previous token.
+    ///
+    /// `count` is the client's login counter. `password` is the fingerprint of the account's
+    /// current credentials. `now` is the time in seconds since 1970.
     fn find(
         &mut self,
         proof: &TokenProof,
@@ -179,9 +185,9 @@ impl LoginToken {
 }
 
 impl AccountStore {
-    /// Verifies a device's proof that it has a token. Returns the server's own proof that it knows
-    /// the token, and a new token if the client requests one or the old one must be replaced.
-    /// `lifetime` is that of the new token.
+    /// Authenticates a login with a token. On success, returns the server's proof that it also
+    /// knows the token, and possibly a new token. A new token is issued if the client requests one,
+    /// or if the old token is due for renewal. `lifetime` is how long the new token is valid.
     ///
     /// # Errors
     /// The failure to report to the client.
@@ -244,9 +250,11 @@ impl AccountStore {
         }
     }
 
-    /// Issues a token to a device that has authenticated. The previous token stays valid until the
-    /// new token is used. `None` if the new token cannot be stored in time, or if the account's
-    /// external service must check the password at each login.
+    /// Issues a token to a device that has authenticated. The device's previous token stays valid
+    /// until the new token is used.
+    ///
+    /// Returns `None` if the new token cannot be stored in time. Also returns `None` if an external
+    /// service, such as an LDAP directory, must check the account's password at every login.
     pub async fn issue_token(
         &self,
         account: &BareJid,
@@ -306,9 +314,9 @@ impl AccountStore {
     }
 }
 
-/// Waits until a change is stored, or returns an error after `ISSUE_TIME_MAX`, so that a login is
-/// not delayed for longer. The change may still be made after the error: a token that the client
-/// has not received does no harm.
+/// Waits for `change` to be stored, but returns an error after `ISSUE_TIME_MAX` so that a login is
+/// not delayed any longer. The change may still be stored after the timeout. That is harmless: at
+/// worst, a token is stored that the client never receives.
 pub(super) async fn within_login_time(
     change: impl Future<Output = Result<ChangeConfirmation, ChangeError>>,
 ) -> Result<ChangeConfirmation, ChangeError> {
@@ -316,8 +324,8 @@ pub(super) async fn within_login_time(
     timeout(ISSUE_TIME_MAX, change).await.map_err(late)?
 }
 
-/// The key of a device's row. The name that a client gives its device is hashed, because it may be
-/// long, and private.
+/// Returns the key of a device's row. The device name is hashed, because the client chooses it and
+/// it may be long or contain private information.
 fn key(account: &BareJid, device: &str) -> Vec<u8> {
     key_of(account.as_str(), &[PREFIX, &HashFunction::Sha256.digest(device.as_bytes())].concat())
 }

@@ -1,14 +1,14 @@
-//! The accounts' keys for SCRAM-SHA-512. Nodes of older versions cannot decode an account's row
-//! with these keys in it, so they are not in the table `accounts` but in the table `last`, with the
-//! account as the first part of the key, like login tokens.
+//! Stores the accounts' keys for SCRAM-SHA-512. Older versions of this server could not decode a
+//! row of the table `accounts` that contained these keys. The keys are therefore stored in the
+//! table named `last`, like login tokens, in rows whose key starts with the account's address.
 //!
-//! If `[sasl]` enables SCRAM-SHA-512 ([`AccountStore::with_sha512_keys`]), an account gets its keys
-//! when the server sees the password: when it is set, and when a client logs in with PLAIN. A
-//! client that logs in with another SCRAM mechanism can send the keys (XEP-0480). A new password
-//! invalidates the keys of the old one, whichever node has set it.
+//! If `[sasl]` enables SCRAM-SHA-512 ([`AccountStore::with_sha512_keys`]), the server derives the
+//! keys when it sees the password. That happens when the password is set, and when a client logs in
+//! with PLAIN. A client that logs in with another SCRAM mechanism can also send the keys
+//! (XEP-0480). A password change on any node invalidates the old password's keys.
 //!
-//! Each password has a row of its own for keys from a login. So a login that ends while the
-//! password is changed cannot replace the keys of the new password.
+//! Keys that are obtained during a login are stored in a separate row for each password. A login
+//! that overlaps with a password change therefore cannot overwrite the new password's keys.
 
 use tracing::info;
 
@@ -23,8 +23,8 @@ use crate::store::{Table, key_of};
 use crate::xmpp::jid::BareJid;
 
 impl AccountStore {
-    /// The credentials for a login. `None` if the account does not exist. They include the keys for
-    /// SCRAM-SHA-512 if `[sasl]` enables this mechanism and the account has keys for it.
+    /// Returns the credentials for a login, or `None` if the account does not exist. If `[sasl]`
+    /// enables SCRAM-SHA-512, the credentials include any keys that the account has for it.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -74,8 +74,8 @@ impl AccountStore {
         }
     }
 
-    /// The row changes that replace an account's keys for SCRAM-SHA-512 by those in `credentials`,
-    /// which belong to a new password.
+    /// Builds the row changes that replace an account's keys for SCRAM-SHA-512 when its password
+    /// changes. `credentials` contains the keys of the new password.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -84,7 +84,8 @@ impl AccountStore {
         account: &BareJid,
         credentials: &Credentials,
     ) -> Result<Vec<DurableChange>, StoreError> {
-        // also keys of earlier passwords: a login that ended late may have stored some
+        // also remove the keys of earlier passwords, which a login that finished late may have
+        // stored
         let prefix = [SHA512_KEYS, b" "].concat();
         let rows = self.durable.rows_of_owner(Table::Last, account.as_str())?.into_iter();
         let removals = rows
@@ -93,8 +94,9 @@ impl AccountStore {
         Ok(sha512_keys_change(account, credentials).into_iter().chain(removals).collect())
     }
 
-    /// Makes the `change` that stores an account's keys for SCRAM-SHA-512, if there is one. Without
-    /// these keys the account can log in with other mechanisms, so a failure is only logged.
+    /// Applies `change`, which stores an account's keys for SCRAM-SHA-512. Does nothing if `change`
+    /// is `None`. A failure is only logged, because the account can still log in with other
+    /// mechanisms.
     pub(super) async fn store_sha512_keys(&self, account: &BareJid, change: Option<DurableChange>) {
         let Some(change) = change else { return };
         if let Err(error) = within_login_time(self.durable.change([change])).await {
@@ -103,17 +105,20 @@ impl AccountStore {
     }
 }
 
-/// The change that stores an account's keys for SCRAM-SHA-512. `None` if the credentials have no
-/// such keys. If the account is new, the change that creates its row must come first: the keys
-/// belong to the account that exists when they are stored, not to a later one of the same name.
+/// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
+/// `credentials` has no such keys.
+///
+/// For a new account, apply this change after the change that creates the account. Stored keys are
+/// tied to the account that exists at that moment, and do not carry over to an account created
+/// later with the same name.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
 }
 
-/// The change that stores an account's keys for SCRAM-SHA-512 if they are added at a login, and not
-/// when the password is set. These keys have a row of their own: see [`login_key`]. `None` if the
-/// credentials have no keys for SCRAM-SHA-512.
+/// Builds the row change that stores SCRAM-SHA-512 keys obtained during a login. These keys go into
+/// their own row (see [`login_key`]), separate from the keys that are stored when the password is
+/// set. Returns `None` if `credentials` has no such keys.
 fn login_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     let key = login_key(account, credentials);
@@ -124,8 +129,8 @@ fn key(account: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), SHA512_KEYS)
 }
 
-/// The key of the row for SCRAM-SHA-512 keys from a login. It contains the fingerprint of
-/// `credentials`, so there is one such row for each password.
+/// Returns the table key of the row that holds SCRAM-SHA-512 keys obtained during a login. The
+/// table key contains the fingerprint of `credentials`, so each password has its own row.
 fn login_key(account: &BareJid, credentials: &Credentials) -> Vec<u8> {
     key_of(account.as_str(), &[SHA512_KEYS, b" ", &credentials.fingerprint()].concat())
 }

@@ -14,17 +14,17 @@ use crate::xmpp::jid::{BareJid, Domain};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Domains whose accounts the service manages; empty: all domains of this server that no other
-    /// section names.
+    /// Domains whose accounts the service manages. If the list is empty, the service manages all
+    /// domains of this server that no other section names.
     pub domains: Vec<String>,
     /// User names in `domains` that the service does not manage. Their passwords are stored in this
     /// server.
     pub own_accounts: Vec<String>,
-    /// For this time after the service has accepted a password, this server accepts the password
-    /// without asking the service again.
+    /// How long this server keeps accepting a password without asking the service again. The time
+    /// counts from when the service last accepted the password.
     pub cache_time: Span,
-    /// For this time after the service has accepted a password, this server accepts the password if
-    /// the service does not answer.
+    /// How long an accepted password remains usable during an outage of the service. The time
+    /// counts from when the service last accepted the password.
     pub outage_time: Span,
     /// How long the service may take to answer a request.
     pub timeout: Span,
@@ -49,7 +49,8 @@ pub struct LdapConfig {
     pub start_tls: bool,
     /// File with the certificate authorities to trust, in PEM; by default those of the system.
     pub ca_file: Option<PathBuf>,
-    /// The DN with which this server logs in to search the directory; empty: anonymous.
+    /// The DN with which this server logs in to search the directory. If it is empty, searches are
+    /// anonymous.
     pub bind_dn: String,
     /// The file with the password of `bind_dn`.
     pub password_file: Option<PathBuf>,
@@ -60,11 +61,12 @@ pub struct LdapConfig {
     pub filter: String,
     /// The attribute that contains the user name, in the entry of an account.
     pub name_attribute: String,
-    /// The DN below which groups are searched; empty: `base`.
+    /// The DN below which groups are searched. If it is empty, `base` is used.
     pub group_base: String,
-    /// The LDAP filter that finds the groups whose members may log in; empty: no group is needed.
-    /// `{dn}` stands for the DN of the account's entry, `{name}` for the user name, `{domain}` for
-    /// the domain.
+    /// An LDAP filter that restricts logins to the members of certain groups. An account may log in
+    /// only if this filter finds a group. If the filter is empty, no group membership is required.
+    /// In the filter, `{dn}` stands for the DN of the account's entry, `{name}` for the user name,
+    /// and `{domain}` for the domain.
     pub group_filter: String,
     /// Maximum number of connections from this node to the service. When all are in use, requests
     /// wait.
@@ -94,10 +96,10 @@ pub struct JwtConfig {
     pub key_file: PathBuf,
     /// Algorithms with which tokens may be signed, such as `RS256`.
     pub algorithms: Vec<String>,
-    /// The issuer that tokens must name (claim `iss`); empty: any.
+    /// The issuer that tokens must name (claim `iss`). If it is empty, any issuer is accepted.
     pub issuer: String,
-    /// The audience that tokens must name (claim `aud`). Empty: tokens that name an audience are
-    /// refused.
+    /// The audience that tokens must name (claim `aud`). If it is empty, tokens that name an
+    /// audience are refused.
     pub audience: String,
     /// The claim that names the account: by its user name, or as `user@domain`.
     pub account_claim: String,
@@ -175,9 +177,9 @@ impl Default for AuthProgramConfig {
 }
 
 impl Config {
-    /// The domains in `served`, the domains of this server, to which this section applies. `all`:
-    /// all sections `[[auth]]`. A section without `domains` applies to the domains that no other
-    /// section names.
+    /// Returns the domains to which this section applies. `served` lists all domains of this
+    /// server, and `all` lists all `[[auth]]` sections. A section with an empty `domains` list
+    /// applies to every served domain that no other section names.
     pub fn domains<'a>(&self, served: &'a [Domain], all: &[Self]) -> Vec<&'a Domain> {
         let names = |section: &Self, domain: &Domain| {
             section.domains.iter().any(|name| Domain::parse(name).as_ref() == Ok(domain))
@@ -210,9 +212,9 @@ pub fn shared(section: &Config) -> impl Serialize + use<> {
     (names, section.cache_time, section.outage_time, kind)
 }
 
-/// The mistakes in all sections, each with the key of the faulty setting. `served`: the domains of
-/// this server. `is_plain_allowed`: whether the SASL mechanism PLAIN is enabled, which external
-/// services need.
+/// Validates all `[[auth]]` sections, and returns a configuration key and a message for each error.
+/// `served` lists the domains of this server. `is_plain_allowed` tells whether the SASL mechanism
+/// PLAIN is enabled, which external services require.
 pub fn faults(
     sections: &[Config],
     served: &[Domain],

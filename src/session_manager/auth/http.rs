@@ -26,8 +26,8 @@ use crate::session_manager::auth::{
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// Maximum size in bytes of the service's answer; a longer one is an error. Unmeasured default: far
-/// more than the JSON object needs.
+/// Maximum size in bytes of the service's answer. A longer answer is an error. This is an
+/// unmeasured default, chosen to be far larger than the expected JSON object.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
 
 type HttpAuthConnection = SendRequest<Body>;
@@ -38,7 +38,8 @@ pub(super) struct HttpBackend {
     host: String,
     port: u16,
     tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
-    /// The value of the `Authorization` header; `None`: requests have no such header.
+    /// The value of the `Authorization` header. If it is `None`, requests are sent without that
+    /// header.
     secret: Option<HeaderValue>,
     pool: Arc<Pool<HttpAuthConnection>>,
 }
@@ -178,7 +179,8 @@ impl AuthBackend for HttpBackend {
     }
 }
 
-/// Takes an idle connection that is still open out of the pool; `None`: there is none.
+/// Takes an idle connection that is still open from the pool. Returns `None` if there is no such
+/// connection.
 async fn open_idle_connection(slot: &PoolSlot<HttpAuthConnection>) -> Option<HttpAuthConnection> {
     loop {
         let mut idle = slot.take_idle()?;

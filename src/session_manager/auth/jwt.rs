@@ -33,12 +33,13 @@ use crate::xmpp::jid::BareJid;
 /// Minimum interval between two checks whether the key file has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum size of the key file in bytes; a larger one is refused. Unmeasured default: hundreds of
-/// keys.
+/// Maximum size of the key file in bytes. A larger file is refused. This is an unmeasured default,
+/// large enough for hundreds of keys.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum number of keys that are tried for one token, if the token or the keys have no key id.
-/// Further keys are ignored. Unmeasured default: issuers have two or three.
+/// Maximum number of keys that are tried for one token. Further keys are ignored. Several keys have
+/// to be tried when the token or the keys have no key id. This is an unmeasured default: issuers
+/// normally have two or three keys.
 const KEYS_TRIED_MAX: usize = 16;
 
 /// Minimum length in bytes of a secret that is shared with the issuer (RFC 7518 §3.2).
@@ -71,14 +72,14 @@ struct JwtKeys {
 
 #[derive(Debug)]
 struct JwtKey {
-    /// The key id, which tokens name in their header (`kid`). `None`: the key is tried for all
-    /// tokens.
+    /// The key id, which tokens name in their header (`kid`). A key without an id is tried for
+    /// every token.
     id: Option<String>,
     key: DecodingKey,
 }
 
-/// Modification time and size of the key file; `None`: they cannot be read. The file is read again
-/// if one of them has changed.
+/// The modification time and size of the key file, or `None` if they cannot be determined. The file
+/// is reloaded when either value changes.
 type KeyFileVersion = Option<(SystemTime, u64)>;
 
 struct RingVerifier(Algorithm, DecodingKey);

@@ -30,8 +30,8 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// default.
 const PAGE_ENTRIES: i32 = 500;
 
-/// Maximum number of entries that a search returns. A search that finds more fails. Unmeasured
-/// default.
+/// Maximum number of entries that a search may return. A search that finds more entries fails. This
+/// is an unmeasured default.
 const ENTRIES_MAX: usize = 100_000;
 
 /// Result code of a successful operation (RFC 4511 §4.1.9).
@@ -40,13 +40,14 @@ const SIZE_LIMIT_EXCEEDED: u32 = 4;
 const REFERRAL: u32 = 10;
 const ADMIN_LIMIT_EXCEEDED: u32 = 11;
 
-/// Result codes of a search for one entry that mean that there is no such entry, or that this
-/// server may not read it: `noSuchObject`, `invalidDNSyntax` and `insufficientAccessRights`.
+/// Result codes that are treated as "not found" when a single entry is looked up: `noSuchObject`,
+/// `invalidDNSyntax` and `insufficientAccessRights`. They mean that the entry does not exist, or
+/// that this server may not read it.
 const NO_ENTRY_CODES: [u32; 3] = [32, 34, 50];
 
-/// Result codes with which a directory says that it cannot check a password at present:
-/// `operationsError`, `protocolError`, `timeLimitExceeded`, `busy`, `unavailable` and `other`. With
-/// any other code except success, the login is refused.
+/// Result codes that mean that the directory is temporarily unable to check a password:
+/// `operationsError`, `protocolError`, `timeLimitExceeded`, `busy`, `unavailable` and `other`. Any
+/// error code that is not in this list means that the login is refused.
 const UNAVAILABLE_CODES: [u32; 6] = [1, 2, 3, 51, 52, 80];
 
 #[derive(Debug)]
@@ -68,8 +69,9 @@ struct LdapConnection {
     ldap: ldap3::Ldap,
     /// The index in `[auth.ldap] servers` of the server to which this connection leads.
     server_index: usize,
-    /// Whether the connection is logged in as `bind_dn`, or anonymous if `bind_dn` is empty.
-    /// `false`: the connection is new, or logged in as the user whose password was checked last.
+    /// Whether the connection has the identity that searches need: `bind_dn`, or anonymous if
+    /// `bind_dn` is empty. It is `false` before the connection's first bind as `bind_dn`, and after
+    /// each bind that checks a user's password.
     is_bound_as_service: bool,
 }
 
@@ -384,9 +386,9 @@ impl LdapDirectory {
     }
 }
 
-/// Returns at most eight of the entries that a filter finds, each with only the attribute
-/// `attribute`. That is enough for the callers, which only distinguish between none, one and
-/// several.
+/// Searches the directory with `filter` and returns at most eight entries, each with only the given
+/// `attribute`. Eight is enough, because callers only need to know whether there are no matches,
+/// one match or several.
 async fn search_first(
     connection: &mut LdapConnection,
     base: &str,

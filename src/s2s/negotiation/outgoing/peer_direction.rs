@@ -12,24 +12,26 @@ use crate::xmpp::error::StreamCondition;
 use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::namespaces::{SERVER, STREAM_MANAGEMENT};
 
-/// Maximum length in bytes of the id with which a stream can be resumed (XEP-0198 §5). Streams with
-/// a longer id are not resumed.
+/// Maximum length in bytes of a stream's resumption id (XEP-0198 §5). If the peer assigns a longer
+/// id, we do not try to resume the stream.
 const ID_BYTES_MAX: usize = 4_000;
 
-/// State of a stream's direction from the peer to us.
+/// State of the incoming half of a stream that we have opened.
 #[derive(Debug, Default)]
 pub(super) struct PeerDirection {
     /// We have told the peer that it may send stanzas on this stream.
     pub(super) is_open: bool,
-    /// Number of stanzas received since stream management (XEP-0198) was enabled; `None`: it is not
-    /// enabled.
+    /// Number of stanzas received since stream management (XEP-0198) was enabled. `None` if it is
+    /// not enabled.
     pub(super) handled: Option<u32>,
-    /// The earlier stream to resume; `None`: there is none, or the peer has answered the request.
+    /// The earlier stream that we want to resume. `None` if there is no such stream, or once the
+    /// peer has answered our `<resume/>` request.
     pub(super) resume: Option<S2sResumeParams>,
 }
 
 impl PeerDirection {
-    /// The request to resume the earlier stream; `None`: there is no earlier stream.
+    /// Returns the `<resume/>` request for the earlier stream, or `None` if there is no stream to
+    /// resume.
     pub(super) fn resume_request(&self) -> Option<Bytes> {
         self.resume.as_ref().map(|previous| ack::resume(&previous.id, previous.handled))
     }
@@ -71,8 +73,8 @@ impl PeerDirection {
             }
             ("failed", STREAM_MANAGEMENT) => out.push(OutgoingS2sAction::AcksRefused),
             (_, SERVER) if self.is_open => {
-                // the peer may send only from and to the two domains that this stream was opened
-                // for
+                // the stream was opened for one pair of domains, and the peer may send stanzas only
+                // between those two
                 let may_send = |from: &Jid, ours: &Domain| {
                     from.domain() == pair.theirs.as_str() && *ours == pair.ours
                 };

@@ -38,8 +38,8 @@ impl IncomingStreamTest {
         }
     }
 
-    /// A stream with TLS whose peer has sent its header. The peer's certificate is valid for
-    /// `certified_domains`.
+    /// Creates a stream with TLS on which the peer has already sent its header. The peer's
+    /// certificate is valid for `certified_domains`.
     pub(super) fn secured(
         policy: S2sPolicy,
         certified_domains: &[&'static str],
@@ -63,7 +63,7 @@ impl IncomingStreamTest {
         stream
     }
 
-    /// Passes in what the peer sends; returns the resulting actions as text.
+    /// Feeds XML from the peer to the state machine, and returns the resulting actions as text.
     pub(super) fn receive(&mut self, text: &str) -> String {
         self.theirs.push(text.as_bytes());
         let mut output = Vec::new();
@@ -81,8 +81,8 @@ impl IncomingStreamTest {
         output.join(", ")
     }
 
-    /// Passes in the result of verifying a dialback key that the peer has sent on this stream.
-    /// `pair`: our domain and the peer's.
+    /// Tells the state machine the result of verifying a dialback key that the peer sent on this
+    /// stream. `pair` is our domain followed by the peer's domain.
     pub(super) fn receive_key_result(
         &mut self,
         pair: (&str, &str),
@@ -92,8 +92,9 @@ impl IncomingStreamTest {
         self.receive_key_result_of(id, pair, verdict)
     }
 
-    /// Passes in the result of verifying a dialback key that the peer has sent on the stream `id`,
-    /// which may be an earlier stream on the same connection. `pair`: our domain and the peer's.
+    /// Tells the state machine the result of verifying a dialback key that the peer sent on the
+    /// stream `id`. That may be an earlier stream on the same connection. `pair` is our domain
+    /// followed by the peer's domain.
     pub(super) fn receive_key_result_of(
         &mut self,
         id: String,
@@ -107,8 +108,9 @@ impl IncomingStreamTest {
         output.join(", ")
     }
 
-    /// Passes in the result of a request to resume a stream. `handled`: how many stanzas were
-    /// received on that stream; `None`: it cannot be resumed.
+    /// Tells the state machine the outcome of the peer's request to resume an earlier stream.
+    /// `handled` is the number of stanzas received on that stream, or `None` if the stream cannot
+    /// be resumed.
     pub(super) fn receive_resume_result(&mut self, handled: Option<u32>) -> String {
         let mut output = Vec::new();
         self.handle(IncomingS2sEvent::Resumed("zero".to_owned(), handled), &mut output);
@@ -178,7 +180,8 @@ pub(super) fn sm_element(content: &str) -> String {
     format!("<{content} xmlns='urn:xmpp:sm:3'/>")
 }
 
-/// Tests each row on a new stream. A row has what the peer sends, and the expected actions.
+/// Tests each row on a new stream, which `start` creates. A row consists of the peer's input and
+/// the expected actions.
 #[track_caller]
 pub(super) fn check_rows(start: impl Fn() -> IncomingStreamTest, rows: &[(&str, &str)]) {
     for (input, expected) in rows {

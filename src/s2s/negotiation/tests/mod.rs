@@ -104,7 +104,7 @@ impl TestStreamReader {
         TestStreamReader { framer: Framer::new(Limits::client()), buffer: BytesMut::new() }
     }
 
-    /// Expects a new stream, as after TLS or SASL.
+    /// Resets the parser for a stream restart, which follows TLS or SASL negotiation.
     fn restart(&mut self) {
         *self = TestStreamReader::new();
     }
@@ -117,7 +117,8 @@ impl TestStreamReader {
         self.framer.next(&mut self.buffer).expect("XML")
     }
 
-    /// Describes the elements in `bytes`, which our side has sent.
+    /// Parses `bytes`, which our side has sent, and returns a short text for each element, for
+    /// tests to compare.
     fn describe(&mut self, bytes: &[u8]) -> Vec<String> {
         self.push(bytes);
         let mut output = Vec::new();

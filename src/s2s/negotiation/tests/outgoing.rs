@@ -35,8 +35,8 @@ pub(super) fn pair() -> DomainPair {
     DomainPair { ours: domain("a.example"), theirs: domain("b.example") }
 }
 
-/// The description, as by `describe_element`, of the dialback key that we send to `b.example` on
-/// the stream with the id `7`.
+/// The text that `describe_element` returns for our `<db:result/>` element, which carries the
+/// dialback key for `b.example` on the stream with the id `7`.
 pub(super) fn dialback_key_element() -> String {
     let environment = S2sTestEnvironment::new(STRICT, &[]);
     let secrets = crate::s2s::negotiation::S2sEnvironment::dialback_secrets(&environment);
@@ -92,8 +92,8 @@ impl OutgoingStreamTest {
         stream
     }
 
-    /// A stream on which we have authenticated by certificate, and the peer has then offered the
-    /// features `last`.
+    /// Creates a stream on which we have authenticated by certificate. `last` lists the features
+    /// that the peer offers after authentication.
     pub(super) fn established(last: &[&str]) -> OutgoingStreamTest {
         let mut stream = OutgoingStreamTest::secured(STRICT, &["b.example"]);
         assert_eq!(stream.receive(&features(&[EXTERNAL])), "auth EXTERNAL");
@@ -170,7 +170,8 @@ impl OutgoingStreamTest {
     }
 }
 
-/// Tests each row on a new stream. A row has what the peer sends, and the expected actions.
+/// Tests each row on a new stream, which `start` creates. A row consists of the peer's input and
+/// the expected actions.
 #[track_caller]
 pub(super) fn check_rows(start: impl Fn() -> OutgoingStreamTest, rows: &[(&str, &str)]) {
     for (input, expected) in rows {
