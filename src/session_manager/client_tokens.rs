@@ -9,6 +9,10 @@
 //! safe. If no further stanza has become safe since the last acknowledgement, the answer is delayed
 //! until all received stanzas are safe, or until a timeout (XEP-0198 §4).
 //!
+//! Each message has a delivery token, which stands for this node's responsibility for the message.
+//! If the token is dropped before the message has been handled, the message is "abandoned", and the
+//! router routes it again.
+//!
 //! Messages of a client without stream management have delivery tokens too, so that a message is
 //! routed again if the task that handles it panics. These tokens acknowledge nothing.
 
@@ -34,8 +38,8 @@ pub struct ClientTokens {
     /// The client's outbox, to which acknowledgements are written.
     outbox: Weak<Outbox<DeliveryToken>>,
     client: CountedClient,
-    /// A random number from which the deduplication ids of the client's messages are derived. By
-    /// these ids, a session recognises a message that it gets a second time.
+    /// A random number from which the deduplication ids of the client's messages are derived. The
+    /// recipient's session uses these ids to recognise a message that arrives twice.
     seed: u64,
     /// Metric of the time from the receipt of a message until it is safe. Kept here, so that it is
     /// not looked up for each message.
@@ -63,10 +67,11 @@ struct StanzaCounts {
     safe_out_of_order: BTreeSet<u64>,
     /// All stanzas up to this number have been acknowledged.
     acknowledged: u64,
-    /// Whether the client is sent an acknowledgement without a further request as soon as all
-    /// stanzas are safe. Set if some were not safe at the client's last request.
+    /// Whether to send the client an acknowledgement as soon as all stanzas are safe, without
+    /// waiting for another request. This is set if some stanzas were not safe when the client last
+    /// requested an acknowledgement.
     is_requested: bool,
-    /// Whether the client has requested an acknowledgement and has got no answer yet.
+    /// Whether the client has requested an acknowledgement and is still waiting for it.
     is_unanswered: bool,
 }
 
@@ -141,17 +146,19 @@ impl ClientTokens {
         count.safe == count.received
     }
 
-    /// Number of received stanzas. When a client resumes its stream, the server tells it this
-    /// number, so the client does not send these stanzas again. That is also right for messages
-    /// that are not safe yet, because this node still has them.
+    /// Number of received stanzas, including messages that are not safe yet. When a client resumes
+    /// its stream, the server tells it this number, so that the client does not send these stanzas
+    /// again. Messages that are not safe yet can be included because this node still has them.
     pub fn received_count(&self) -> u32 {
         to_wire_count(self.lock().received)
     }
 
-    /// Handles a client's request for an acknowledgement. Returns the answer, which is the number
-    /// of safe stanzas. Returns `None` if some stanzas are not safe yet, and none has become safe
-    /// since the last acknowledgement. The client is then answered when all stanzas are safe, or
-    /// after a timeout ([`Self::overdue_ack`]).
+    /// Handles a client's request for an acknowledgement, and returns the count to send to the
+    /// client: the number of safe stanzas.
+    ///
+    /// Returns `None` if the answer is delayed. That happens if some stanzas are not safe yet, and
+    /// the count has not increased since the last acknowledgement. The client then gets its answer
+    /// when all stanzas are safe, or after a timeout ([`Self::overdue_ack`]).
     pub fn requested_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_requested = count.safe < count.received;
@@ -159,13 +166,14 @@ impl ClientTokens {
         (!count.is_unanswered).then(|| count.acknowledge())
     }
 
-    /// Whether the client has requested an acknowledgement and has got no answer yet.
+    /// Whether the client has requested an acknowledgement and is still waiting for it.
     pub fn is_unanswered(&self) -> bool {
         self.lock().is_unanswered
     }
 
-    /// The number of safe stanzas, to send to a client whose request for an acknowledgement was not
-    /// answered for some time. `None` if all its requests were answered.
+    /// Called when the answer to a client's request for an acknowledgement has been delayed for too
+    /// long. Returns the count to send to the client now: the number of safe stanzas. Returns
+    /// `None` if no request is waiting for an answer.
     pub fn overdue_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_unanswered.then(|| count.acknowledge())
@@ -234,9 +242,9 @@ impl ClientToken {
         self.number > count.safe && !count.safe_out_of_order.contains(&self.number)
     }
 
-    /// The message's deduplication id. It stays the same if the router routes the message again
-    /// after a failure. Hash tables use the ids as hashes, so they must be evenly distributed. For
-    /// that, this function applies the finalizer of SplitMix64.
+    /// The message's deduplication id, by which a session recognises a message that arrives twice.
+    /// The id stays the same if the router routes the message again after a failure. Hash tables
+    /// use these ids directly as hashes, so the bits are mixed with the finalizer of SplitMix64.
     pub fn dedup_id(&self) -> DedupId {
         let mut id =
             self.client_tokens.seed.wrapping_add(self.number.wrapping_mul(0x9e37_79b9_7f4a_7c15));

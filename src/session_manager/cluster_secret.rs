@@ -2,10 +2,10 @@
 //! that a login attempt does not reveal which accounts exist. For that, the secret must be the same
 //! on all nodes and never change.
 //!
-//! In a new cluster, the node with the lowest name derives the secret from the cookie with which
-//! nodes authenticate each other, and writes the secret into the durable table `settings`. The
-//! secret stays when the cookie changes. If two nodes that were not connected have each written a
-//! secret, the older secret is used by all nodes as soon as the two nodes are connected.
+//! The cookie is the shared key with which nodes authenticate each other. In a new cluster, the
+//! node whose name sorts first derives the secret from the cookie, and writes the secret into the
+//! durable table `settings`. The secret stays the same when the cookie changes. Two nodes that are
+//! not connected may each write a secret. Once they are connected, all nodes use the older one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,9 +63,10 @@ impl ClusterSecret {
         })
     }
 
-    /// Writes the secret if there is none, as soon as this node has the rows of all other nodes.
-    /// Only the node with the lowest name writes the secret. The other nodes wait for it, even
-    /// while that node is still joining, because all nodes may have started at the same time.
+    /// Makes sure that the secret is stored, and returns once it is. Only the node whose name sorts
+    /// first writes a missing secret, and only after it has received the table rows of all other
+    /// nodes. The other nodes wait for the secret to arrive. They wait even if that node is still
+    /// joining the cluster, because all nodes may have started at the same time.
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {
@@ -84,7 +85,8 @@ impl ClusterSecret {
         }
     }
 
-    /// Whether this node has the lowest name, and has the rows of all other nodes.
+    /// Whether this node may write the secret: its name sorts first, and it has received the table
+    /// rows of all other nodes.
     fn may_write(&self) -> bool {
         let cluster = self.durable.cluster();
         let (members, me) = (cluster.members(), &cluster.me().name);

@@ -11,12 +11,12 @@ pub struct Config {
     /// What happens if a client binds a full JID that another session has. The sessions may be on
     /// different nodes.
     pub conflict: ConflictPolicy,
-    /// Maximum number of sessions of one account in the whole cluster. A further session closes the
-    /// oldest one.
+    /// Maximum number of sessions of one account in the whole cluster. If a new session exceeds
+    /// this limit, the oldest session is closed.
     pub sessions_per_user_max: usize,
-    /// Maximum number of messages stored for one account while it is offline. If the store is full,
-    /// further messages are returned with `resource-constraint`. Messages are also returned to a
-    /// sender who has already filled a large part of the store.
+    /// Maximum number of messages stored for one account while it is offline. At this limit,
+    /// further messages are returned with `resource-constraint`. A single sender's messages are
+    /// returned earlier, once that sender has used a large part of the account's space.
     pub offline_messages_max: usize,
     /// Maximum total size of the messages stored for one account while it is offline.
     pub offline_bytes_max: Size,

@@ -49,9 +49,10 @@ pub fn sort_latest_first(entries: &mut [TableEntry<SessionRow>]) {
     entries.sort_by_key(|entry| Reverse((entry.row.bound, entry.owner, entry.number)));
 }
 
-/// The sessions that must be closed. `entries` are all sessions of one account, sorted by
-/// [`sort_latest_first`]. Of several sessions with the same full JID, only the latest stays. Of the
-/// remaining sessions, only the latest `sessions_max` stay, but at least one.
+/// Returns the sessions that must be closed. `entries` are all sessions of one account, sorted by
+/// [`sort_latest_first`]. If several sessions have the same full JID, all but the latest are
+/// closed. If more than `sessions_max` sessions remain, the oldest ones are closed too. At least
+/// one session always stays open.
 pub fn sessions_to_close(
     entries: &[TableEntry<SessionRow>],
     sessions_max: usize,

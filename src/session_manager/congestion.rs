@@ -1,11 +1,14 @@
-//! Flow control between senders and recipients. A queue for a client, or for a link to another
-//! server, is crowded if it is more than half full. While a queue is crowded, all nodes read more
-//! slowly from the clients that fill it. So a fast sender does not overflow the queue and end the
-//! recipient's stream. Other servers and components are slowed too, but only for a short time.
+//! Flow control between senders and recipients. It keeps a fast sender from overflowing a
+//! recipient's outbox, which would end the recipient's stream.
 //!
-//! The node that has the queue decides which senders are slowed. `net::outbox` has the queue,
-//! `c2s::stream::client_flow_control` slows clients, `net::throttled_domains` slows servers and
-//! components.
+//! An outbox is the queue of stanzas to be written to a client, or to a link to another server. It
+//! is "crowded" if it is more than half full. While an outbox is crowded, the clients that fill it
+//! "must wait": their nodes read from them only slowly, until the clients are "released". Other
+//! servers and components are slowed too, but only for a short time.
+//!
+//! The node that has the outbox decides which senders must wait, and sends their nodes a "notice".
+//! `net::outbox` has the queue, `c2s::stream::client_flow_control` slows clients, and
+//! `net::throttled_domains` slows servers and components.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,49 +35,50 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind, MessageType};
 use crate::xmpp::stanza::Stanza;
 
-/// Numbers that identify, among all requests between nodes, those that tell another node to read
-/// slowly from a sender, or at full speed again.
+/// Type codes of the requests that tell another node to read slowly from a sender, or to return to
+/// full speed.
 pub mod topic {
-    /// Tells a node to read slowly from one of its clients, or at full speed again.
+    /// Tells a node to start or stop slowing down one of its clients.
     pub const SESSION: u8 = 17;
-    /// Tells a node to read slowly from another server or a component, which is identified by its
-    /// domain, or at full speed again.
+    /// Tells a node to start or stop slowing down the remote server or component with a given
+    /// domain.
     pub const DOMAIN: u8 = 50;
 }
 
-/// How often it is checked whether an outbox is still crowded. Unmeasured default: a client on a
-/// fast line reads half of its queue in this time, so the queue is not empty for long before the
-/// senders continue.
+/// Interval between checks of whether an outbox is still crowded. This is an unmeasured default. A
+/// client on a fast connection reads half of its outbox in this time, so the outbox is not empty
+/// for long before the senders continue.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often it is checked whether an outbox is still crowded, while its client reads nothing.
+/// Interval between checks of a crowded outbox whose client has stopped reading.
 const STALLED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If a client reads nothing for this long, the senders of its stanzas no longer wait, and may
-/// overflow its outbox. Unmeasured default: long enough for one stanza of the largest size on a
-/// line of 17 kB/s.
+/// If a client reads nothing from its crowded outbox for this long, the senders are released, even
+/// though they may then overflow the outbox. This is an unmeasured default, chosen to be long
+/// enough to read a stanza of the maximum size at 17 kB/s.
 const STALL_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// The recipient's node repeats the notice that a sender must wait every [`NOTICE_INTERVAL`]. If
-/// the sender's node gets no such notice for this long, the sender continues, because the
-/// recipient's node may be lost. The time is several intervals, because a notice may be late.
+/// How long a sender must wait after a notice. As long as the sender should keep waiting, the
+/// recipient's node repeats the notice every [`NOTICE_INTERVAL`]. So the wait expires by itself if
+/// that node is lost. This time spans several intervals, because a notice may be late.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How often the node of a waiting sender is notified again that the sender must wait.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// How often the server reads from a client that must wait. The client's acknowledgements and its
-/// stanzas for other recipients must still get through. With 8 KiB at each read, this is 32 kB a
-/// second, for which a half-full queue has space until the senders are released.
+/// Interval between reads from a client that must wait. Reading does not stop completely, because
+/// the client's acknowledgements and its stanzas for other recipients must still get through. At 8
+/// KiB per read, the client can send 32 kB a second. A half-full outbox has room for that until the
+/// senders are released.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of senders that are tracked for one crowded outbox. Further senders are not
-/// slowed down, because each of so many senders has sent little.
+/// slowed down: with so many senders, each one can have sent only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// If a crowded outbox has `n` senders, each may add 1 / (`SHARE` * `n`) of the free space before
+/// If a crowded outbox has `n` senders, each may fill 1 / (`SHARE` * `n`) of the free space before
 /// it must wait. The rest stays free for stanzas that are already on their way from other nodes.
-/// Unmeasured default.
+/// This is an unmeasured default.
 const SHARE: usize = 4;
 
 /// Number of bytes that a sender may always send after an outbox has become crowded, however little
@@ -86,11 +90,12 @@ const FREE_BYTES: usize = 64 << 10;
 pub struct Congestion {
     /// Sends requests to the other nodes.
     pub cluster: Arc<Cluster>,
-    /// Local domains, including those of chat rooms. The clients of these domains are slowed one by
-    /// one. Any other domain is slowed as a whole.
+    /// The local domains, including those of chat rooms. If a sender is in one of these domains,
+    /// only that client is slowed. If a sender is in another domain, all traffic from that domain
+    /// is slowed.
     own_domains: BTreeSet<Box<str>>,
-    /// The senders to each crowded outbox. The key is the number of the session that has the
-    /// outbox, or of the link to another server. No link has the same number as a session.
+    /// For each crowded outbox, the senders that are filling it. The key is the number of the
+    /// session or server link that owns the outbox. Sessions and links never share a number.
     crowded_outboxes: DashMap<u64, Arc<OutboxSenders>, DefaultHashBuilder>,
     throttled: DashMap<SessionNumber, ThrottledClient, DefaultHashBuilder>,
     /// Number of clients of this node that must wait. While it is 0, which is usual, no lookup is
@@ -98,10 +103,11 @@ pub struct Congestion {
     throttled_count: AtomicUsize,
     /// Servers and components that are read slowly.
     pub throttled_domains: Arc<ThrottledDomains>,
-    /// Locked while this node decides whether a sender must wait or may continue, and notifies the
-    /// sender's node. So the notices are sent in the order of the decisions. Otherwise a sender
-    /// could wait for [`WAIT_TIME_MAX`] although it may continue. Repeated notices need no lock,
-    /// because the task that repeats them also releases the sender.
+    /// Ensures that notices are sent in the order in which they were decided. It is held from the
+    /// decision to slow or release a sender until the notice is sent. Without it, a notice to wait
+    /// could arrive after the release, and the sender would needlessly wait for [`WAIT_TIME_MAX`].
+    /// Repeating a notice needs no lock, because the same task repeats notices and releases
+    /// senders.
     notice_order: Mutex<()>,
 }
 
@@ -113,7 +119,7 @@ struct ThrottledClient {
     last_read: Option<Instant>,
 }
 
-/// Who has sent a stanza, and is slowed down if it fills a queue.
+/// The sender of a stanza, which is slowed down if it fills an outbox.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum StanzaSource {
     /// A client session.
@@ -139,17 +145,16 @@ struct SenderUsage {
     last_notice: Option<Instant>,
 }
 
-/// Tells a node to read slowly from one of its clients, or at full speed again.
+/// Tells a node to start or stop slowing down one of its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionThrottleNotice {
-    /// The session of the client that is read slowly, or at full speed again.
+    /// The session of the client to slow down or release.
     pub session: SessionNumber,
     /// Whether the node must read slowly. If `false`, it may read at full speed.
     pub waits: bool,
 }
 
-/// Tells a node to read slowly from another server or a component, which is identified by its
-/// domain, or at full speed again.
+/// Tells a node to start or stop slowing down the remote server or component with this domain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct DomainThrottleNotice {
     domain: Box<str>,
@@ -162,8 +167,8 @@ impl OutboxSenders {
         self.senders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts `bytes` that a sender has added to the queue, which has `free_bytes` left. Returns
-    /// whether to notify the sender's node that the sender must wait.
+    /// Records that `sender` has added `bytes` to the outbox, in which `free_bytes` are still free.
+    /// Returns `true` if the caller should now send a notice that the sender must wait.
     fn count_bytes(
         &self,
         sender: StanzaSource,
@@ -189,8 +194,9 @@ impl OutboxSenders {
         waits
     }
 
-    /// Returns the waiting senders whose last notice is older than [`NOTICE_INTERVAL`]. The caller
-    /// must notify them again: `now` is recorded as the time of their last notice.
+    /// Returns the waiting senders whose notice must be repeated, because the last one is older
+    /// than [`NOTICE_INTERVAL`]. Records `now` as the time of their last notice, so the caller must
+    /// send the notices.
     fn take_due(&self, now: Instant) -> Vec<StanzaSource> {
         let mut senders = self.lock();
         let is_due = |usage: &SenderUsage| {
@@ -267,9 +273,10 @@ impl Congestion {
         }
     }
 
-    /// The client, server or component to slow down if a stanza fills a crowded queue. For a carbon
-    /// copy (XEP-0280), this is the sender of the original. `None` for answers to requests:
-    /// otherwise other users could slow a client down by sending it many requests.
+    /// Returns the client, server or component to slow down if `stanza` fills a crowded outbox. For
+    /// a carbon copy (XEP-0280), this is the sender of the original. Returns `None` for IQ
+    /// responses and error messages, so that other users cannot slow a client down by sending it
+    /// many requests.
     fn sender(&self, stanza: &Bytes) -> Option<StanzaSource> {
         let stanza = Stanza::parse_bytes(stanza.clone()).ok()?;
         let is_answer = matches!(
@@ -292,8 +299,8 @@ impl Congestion {
         Some(StanzaSource::Session(SessionRef { owner: entry.owner, number: entry.number }))
     }
 
-    /// The senders to a crowded queue. The first call for a queue starts a task that watches the
-    /// queue, and releases the senders when the queue is no longer crowded.
+    /// Returns the record of the senders that are filling a crowded outbox. The first call for an
+    /// outbox starts a task that releases the senders once the outbox is no longer crowded.
     fn watch_outbox(
         self: &Arc<Self>,
         number: u64,
@@ -434,8 +441,8 @@ impl Congestion {
         }
     }
 
-    /// Whether a client of this node must wait. Once in `READ_INTERVAL` the answer is `false`, so
-    /// that the client is read once.
+    /// Whether the server must delay reading from a client of this node. Even for a client that is
+    /// slowed down, this returns `false` once per `READ_INTERVAL`, to allow a single read.
     pub fn must_wait(&self, session: SessionNumber) -> bool {
         if self.throttled_count.load(Ordering::Relaxed) == 0 {
             return false;
@@ -455,8 +462,9 @@ impl Congestion {
     }
 }
 
-/// Releases clients whose wait has expired. [`Congestion::must_wait`] does that too, but is not
-/// called for a client whose session ended before the notice arrived.
+/// Periodically releases clients whose wait has expired. [`Congestion::must_wait`] normally does
+/// that. But if a notice arrives after the session has ended, `must_wait` is never called for that
+/// session, and its entry would stay forever.
 async fn release_expired(congestion: Weak<Congestion>) {
     loop {
         sleep(WAIT_TIME_MAX).await;

@@ -57,9 +57,10 @@ impl Contact {
         self.subscription.state.has_to()
     }
 
-    /// Merges the account's own contact with the same contact from its shared groups. A name that
-    /// the account has given to the contact has priority, and the roster groups of both are
-    /// combined.
+    /// Merges two records of the same contact. `self` is from the account's own roster, and
+    /// `shared` is from its shared groups (server-defined groups whose members are contacts
+    /// automatically). The result has the roster groups and subscriptions of both. If `self` has a
+    /// name, that name is used.
     #[must_use]
     pub fn merged_with(mut self, shared: Self) -> Self {
         let state = self.subscription.state.merged_with(shared.subscription.state);

@@ -1,6 +1,7 @@
-//! The contacts of accounts. The account's own contacts are roster items and presence
-//! subscriptions, in two durable tables. `groups` adds the contacts from shared groups.
-//! `subscription` defines how subscription requests change the state of a subscription.
+//! The contacts of accounts. An account's "own" contacts are its roster items and presence
+//! subscriptions, which are stored in two durable tables. It may have further contacts through
+//! shared groups (module `groups`): server-defined groups whose members are contacts automatically.
+//! The module `subscription` defines how subscription requests change the state of a subscription.
 //!
 //! Functions that return contacts include those from shared groups, unless the function has `own`
 //! in its name. Functions with `own` are used to change and export an account's own contacts.
@@ -36,8 +37,8 @@ pub struct ContactStore {
     summaries: RosterSummaries,
 }
 
-/// Maximum number of contacts plus number of accounts in the cache of
-/// [`ContactStore::presence_contacts`]. A full cache takes about 30 MB (not measured).
+/// Capacity of the cache of [`ContactStore::presence_contacts`]. Each account and each of its
+/// contacts counts as one entry. A full cache takes about 30 MB (not measured).
 const CACHED_ROWS_MAX: usize = 200_000;
 
 /// The contacts of an account with a subscription or a pending request, in either direction. Their
@@ -51,10 +52,10 @@ pub struct PresenceContacts {
 }
 
 impl PresenceContacts {
-    /// The accounts that get the presence of `account`, the owner of these contacts: the account
-    /// itself and its subscribers. An account that sees the presence only because of a shared group
-    /// is included only if `is_selected` returns `true` for it. So the caller can leave out
-    /// accounts that are offline.
+    /// Returns the accounts that receive the presence of `account`: the account itself and its
+    /// subscribers. `account` is the owner of these contacts. Subscribers that come only from
+    /// shared groups are filtered with `is_selected`, so that the caller can leave out those that
+    /// are offline.
     pub fn watchers(
         &self,
         account: &BareJid,
@@ -64,9 +65,9 @@ impl PresenceContacts {
         self.merge_shared_accounts(account, Contact::is_subscriber, shared, is_selected)
     }
 
-    /// The accounts whose presence is sent to `account`, the owner of these contacts: the account
-    /// itself and those to which it is subscribed. An account that is seen only because of a shared
-    /// group is included only if `is_selected` returns `true` for it.
+    /// Returns the accounts whose presence `account` receives: the account itself and those to
+    /// which it is subscribed. `account` is the owner of these contacts. Contacts that come only
+    /// from shared groups are filtered with `is_selected`.
     pub fn watched(
         &self,
         account: &BareJid,
@@ -187,8 +188,9 @@ impl ContactStore {
         Ok((items, RosterSummary::of(&own).version()))
     }
 
-    /// The size and version of an account's own contacts. Each change of a contact updates this
-    /// summary, so the contacts themselves are rarely read.
+    /// Returns a summary of an account's own contacts: their number and the roster version. The
+    /// summary is cached, and updated whenever a contact changes, so this rarely has to read the
+    /// contacts.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -207,8 +209,8 @@ impl ContactStore {
         (write_count(Table::Roster), write_count(Table::Subscriptions))
     }
 
-    /// The account's contacts with a subscription or a pending request. They are needed for every
-    /// change of presence, so the rows are cached until they change.
+    /// Returns the account's contacts that have a subscription or a pending request. They are
+    /// cached, because every change of presence needs them.
     pub fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
         let changes = self.durable.write_count_of_owner(Table::Subscriptions, account.as_str());
         let own = self
@@ -276,9 +278,10 @@ impl ContactStore {
         })
     }
 
-    /// Changes one of the account's own contacts from `before` to `after`. Must be called at the
-    /// account's home node, the one node that changes the account, and in the account queue, so
-    /// that changes are made one after the other.
+    /// Changes one of the account's own contacts from `before` to `after`. Must be called on the
+    /// account's home node, which is the node responsible for changes to the account. The caller
+    /// must be a job in the account's queue (`router::account_queues`), so that changes do not
+    /// overlap.
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
@@ -328,8 +331,8 @@ impl ContactStore {
         Ok(confirmation)
     }
 
-    /// The row changes that turn the contact `before` into `after`. This function does not make
-    /// them, so the caller can make them together with other changes.
+    /// Returns the row changes that turn the contact `before` into `after`, without applying them.
+    /// The caller can then apply them together with other changes.
     pub fn rows(account: &BareJid, before: &Contact, after: &Contact) -> Vec<DurableChange> {
         let key = key(account, &after.jid);
         let mut changes = Vec::new();
@@ -349,9 +352,9 @@ impl ContactStore {
     }
 }
 
-/// Replaces the contact `changed` in `rows`, the cached contacts of
-/// [`ContactStore::presence_contacts`], which are ordered by address. If `changed` has neither a
-/// subscription nor a pending request, the contact is removed.
+/// Returns a copy of `rows` in which `changed` replaces the contact with the same address, or is
+/// inserted. If `changed` has neither a subscription nor a pending request, it is left out instead.
+/// `rows` are the cached contacts of [`ContactStore::presence_contacts`], ordered by address.
 fn replace_contact(rows: &[Contact], changed: &Contact) -> Vec<Contact> {
     let index = rows.partition_point(|contact| contact.jid.as_str() < changed.jid.as_str());
     let (before, rest) = rows.split_at(index);

@@ -1,7 +1,7 @@
-//! Client state indication (XEP-0352). While the user does not look at the client, presence and
-//! chat states are held back. They are sent when the user looks at the client again, or before any
-//! other stanza. Of each sender, only the latest presence and the latest chat state are sent. A
-//! carbon copy (XEP-0280) is treated as its original.
+//! Client state indication (XEP-0352). While a client is inactive, presence and chat states for it
+//! are held back. They are sent when the client becomes active again, or before the next stanza
+//! that cannot wait. Only the latest presence and the latest chat state from each sender are sent.
+//! A carbon copy (XEP-0280) is treated like the message that it contains.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,15 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{CARBONS, CHAT_STATES, CLIENT, FORWARD, HINTS};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of stanzas that are held back for a client. A further stanza causes all to be
-/// sent. Unmeasured default: enough for one presence stanza of each contact in a large roster.
+/// Maximum number of stanzas that are held back for a client. If another one arrives, all of them
+/// are sent. This is an unmeasured default, chosen to allow one presence stanza from each contact
+/// in a large roster.
 const HELD_BACK_MAX: usize = 500;
 
-/// Maximum total size of the stanzas that are held back for a client. A further stanza causes all
-/// to be sent. Unmeasured default: enough for [`HELD_BACK_MAX`] stanzas of usual size. It is a
-/// quarter of the default size of an outbox, so the stanzas fit there when they are sent.
+/// Maximum total size of the stanzas that are held back for a client. If another stanza would
+/// exceed it, all of them are sent. This is an unmeasured default, chosen to allow
+/// [`HELD_BACK_MAX`] stanzas of typical size. It is a quarter of the default size of a client's
+/// output queue, so the stanzas fit there when they are sent.
 const HELD_BACK_BYTES_MAX: usize = 256 << 10;
 
 /// Whether a client is connected, and whether its user looks at it.
@@ -112,10 +114,10 @@ impl CsiBuffer {
     }
 }
 
-/// The author of a message, and whether the message contains only a chat state. A carbon copy is
-/// treated as its original. If the user has sent the original from another client, the author is
-/// followed by the recipient, because the user may be writing to several people there, with a chat
-/// state for each.
+/// Returns the key under which a message is held back, and whether the message contains only a chat
+/// state. The key is normally the author's address. For a carbon copy, the message inside the copy
+/// is examined. For a `sent` carbon copy, the key also includes the recipient's address, because
+/// the user may have a different chat state in each conversation.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 
 use hashbrown::HashTable;
 
-/// Maximum number of deduplication ids that are remembered for a session. When a connection between
-/// two nodes breaks, only the last messages before that are sent again. Unmeasured default: more
-/// messages than a session gets in a second of a busy chat.
+/// Maximum number of deduplication ids that are remembered for a session. Recent ids are enough,
+/// because only the last messages before a broken connection are sent again. This is an unmeasured
+/// default, chosen to be more messages than a session receives in one second of a busy chat.
 const DEDUP_IDS_MAX: usize = 512;
 
 /// Deduplication id of a message. It stays the same when the message is sent again on another
-/// route. 0 means that the message has no id. A message that only one node has ever had needs none,
-/// because no other node can send it again.
+/// route. 0 means that the message has no id. A message that has never left its first node needs no
+/// id, because no other node can send it again.
 pub type DedupId = u64;
 
 /// The latest deduplication ids of one session. If the window is full, a new id replaces the oldest
@@ -28,8 +28,8 @@ pub struct DedupWindow {
 }
 
 impl DedupWindow {
-    /// Records that the session gets a message. Returns `false` if the session has got the message
-    /// before.
+    /// Records that the session receives the message with this id. Returns `false` if the message
+    /// is a duplicate.
     pub fn insert(&mut self, dedup_id: DedupId) -> bool {
         if dedup_id == 0 {
             return true;
@@ -48,9 +48,9 @@ impl DedupWindow {
         true
     }
 
-    /// Forgets a message that this session has passed on to its successor, because the client has
-    /// resumed its stream there. The successor may return the message, which must not count as a
-    /// duplicate then.
+    /// Forgets the id of a message, so that the message is accepted if it arrives again. This is
+    /// needed when the client has resumed its stream in a new session, and this session has
+    /// forwarded the message there. The new session may send the message back.
     pub fn remove(&mut self, dedup_id: DedupId) {
         if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
             found.remove();
@@ -58,7 +58,7 @@ impl DedupWindow {
         }
     }
 
-    /// Whether the session has got this message.
+    /// Whether the session has already received the message with this id.
     pub fn contains(&self, dedup_id: DedupId) -> bool {
         dedup_id != 0 && self.lookup.find(dedup_id, |id| *id == dedup_id).is_some()
     }

@@ -24,8 +24,8 @@ pub struct DeliveryCandidate<'a> {
 pub enum DeliveryPlan {
     /// Deliver the stanza to these sessions: their indexes in the `candidates` of [`plan`].
     Sessions(SmallVec<[usize; 2]>),
-    /// No session can get the stanza. The account's home node, which has its offline messages,
-    /// stores the stanza or answers it.
+    /// No session can receive the stanza. It goes to the account's home node, which is the node
+    /// that manages the account's offline messages. That node stores the stanza or answers it.
     HomeNode,
     /// The server answers on behalf of the account.
     Account,
@@ -35,12 +35,12 @@ pub enum DeliveryPlan {
     Ignore,
 }
 
-/// Plans the delivery of a stanza to an account that exists. `resource` is that of the addressee,
-/// and `candidates` are all sessions of the account, the latest first.
+/// Decides what happens to a stanza for an existing account. `resource` is the resource in the
+/// stanza's `to` address. `candidates` are all sessions of the account, the latest first.
 ///
-/// A chat message to the bare JID goes to every session with a priority that is not negative,
-/// because people with several devices expect that. A normal message goes only to the session that
-/// `most_available` selects (RFC 6121 §8.5.2.1.1 leaves the choice to the server).
+/// A chat message to the bare JID goes to every session with a non-negative priority, because
+/// people with several devices expect that. A message of type `normal` goes only to the session
+/// that `most_available` selects (RFC 6121 §8.5.2.1.1 leaves the choice to the server).
 pub fn plan(
     kind: Kind,
     resource: Option<&str>,
@@ -120,9 +120,9 @@ fn all_available(candidates: &[DeliveryCandidate<'_>]) -> DeliveryPlan {
     select(candidates, |candidate| candidate.priority.is_some()).unwrap_or(DeliveryPlan::Ignore)
 }
 
-/// Selects one session among those with a priority that is not negative: a connected one if there
-/// is any, then the one with the highest priority, then the latest. `None` if all priorities are
-/// negative or no session is available.
+/// Selects the best session for a message, among the available sessions with a non-negative
+/// priority. A connected session is preferred to a disconnected one. Ties are broken by the highest
+/// priority, and then by the latest session. Returns `None` if no session qualifies.
 fn most_available(candidates: &[DeliveryCandidate<'_>]) -> Option<DeliveryPlan> {
     let rank = |candidate: &DeliveryCandidate<'_>| {
         Some((!candidate.is_disconnected, candidate.priority.filter(|p| *p >= 0)?))

@@ -8,6 +8,12 @@
 //!
 //! A message that is sent to several recipients has one token with several holders. The sender may
 //! forget the message when all holders have ended the token.
+//!
+//! Each token has a "duty": what it must notify when it ends, such as the client or node that sent
+//! the message and waits for an acknowledgement. A token can also wrap another token, and then ends
+//! that token when it ends itself. An "empty" token has no duty. A message's "deduplication id"
+//! lets a session recognise the message if it arrives twice. An "archive" is the message archive of
+//! an account (XEP-0313).
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -51,14 +57,15 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
-    /// The number of events after which the sender gets an acknowledgement, although the token has
-    /// not ended: the call of [`DeliveryToken::note_replicated`], and one event for each archive
-    /// that would lack the message if this node were killed now.
+    /// Number of events that must still occur before the sender can be acknowledged early, without
+    /// waiting for the token to end. One event is the call of [`DeliveryToken::note_replicated`].
+    /// In addition, there is one event for each archive that the message goes to. It occurs once
+    /// that archive would get the message even if this node crashed.
     awaited_events: AtomicU8,
 }
 
-/// What a delivery token notifies when it ends: a node, client or store that still has the message
-/// or waits for its delivery, or another token, which then ends too.
+/// What a delivery token notifies when it ends. This is either a node, client or store that is
+/// waiting for the delivery of the message, or a wrapped token, which then ends too.
 #[derive(Debug)]
 pub enum Duty {
     /// The node that has sent the message. It keeps the message until it gets an acknowledgement.
@@ -68,28 +75,30 @@ pub enum Duty {
     OfflineStore(OfflineDelivery),
     /// The client that has sent the message.
     Client(ClientToken),
-    /// Another token, which ends in the same way as the token with this duty. The first value is
-    /// the message's deduplication id.
+    /// Adds a deduplication id to a wrapped token. The wrapped token ends in the same way as the
+    /// outer token.
     WithDedupId(DedupId, DeliveryToken),
-    /// The offline copy of a message that was written to a client. The copy is removed when the
-    /// client has the message, and otherwise kept for another session.
+    /// A copy of the message in the offline store, made because the message was written to a client
+    /// but not yet acknowledged. If the client acknowledges the message, the copy is removed.
+    /// Otherwise the copy is kept for another session.
     OfflineCopy(Arc<OfflineCopy>),
-    /// The queue of this node in which the message waits. No client or other node would send the
-    /// message again, so this node routes the message again if the token is abandoned.
+    /// The message waits in a queue of this node, and no client or other node would send it again.
+    /// If the token is abandoned, this node itself routes the message again.
     Queue(QueueDuty),
-    /// The transfer of the message to the recipient's archive, and another token. Both end together
-    /// with the token that has this duty. Later messages for the archive may have to wait until the
-    /// transfer ends.
+    /// The message is on its way to the recipient's archive. The guard keeps messages in order:
+    /// while it exists, later messages for that archive may have to wait. When the outer token
+    /// ends, the guard is dropped and the wrapped token ends.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// The transfer of the message to the sender's archive, and another token. Both end together
-    /// with the token that has this duty. The delivery to the recipient does not depend on the
-    /// sender's archive.
+    /// The message is on its way to the sender's archive. The guard keeps the messages for that
+    /// archive in order. When the outer token ends, the guard is dropped and the wrapped token
+    /// ends. Delivery to the recipient does not depend on the sender's archive.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// Another token, which ends when this node has added the message to the recipient's archive.
+    /// This node is adding the message to the recipient's archive. The wrapped token ends when that
+    /// is done.
     LocalArchive(DeliveryToken),
-    /// The transfer of the stanza to an instance of a component, and another token. Both end
-    /// together with the token that has this duty. Later stanzas for another instance wait until
-    /// the transfer ends.
+    /// The stanza is on its way to one of the connected instances of a component. The guard keeps
+    /// stanzas in order: while it exists, later stanzas for another instance wait. When the outer
+    /// token ends, the guard is dropped and the wrapped token ends.
     Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
 }
 
@@ -118,9 +127,9 @@ impl DeliveryToken {
         Self(self.0.clone())
     }
 
-    /// Wraps the token in a new one. When the new token ends, the wrapped one ends in the same way.
-    /// So the caller can [`Self::watch`] the holders of the new token alone, without other holders
-    /// of the wrapped one.
+    /// Wraps this token in a new one, which has its own set of holders. This lets the caller
+    /// [`Self::watch`] only those holders. When the new token ends, the wrapped token ends in the
+    /// same way.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -185,10 +194,9 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns a token for a stanza that is about to wait in a queue. If `self` is empty, the
-    /// returned token makes this node responsible for the stanza: if the token is abandoned, this
-    /// node routes the stanza again. If `self` is not empty, it is returned unchanged, because its
-    /// duty already ensures that the stanza is not lost.
+    /// Makes sure that a stanza is not lost while it waits in a queue. If `self` is empty, returns
+    /// a new token that makes this node route the stanza again if the token is abandoned. Otherwise
+    /// returns `self`, whose duty already protects the stanza.
     pub fn with_queue_duty(self, recovery: &RecoverySender, stanza: &Stanza) -> Self {
         match self.duty() {
             Some(_) => self,
@@ -196,9 +204,11 @@ impl DeliveryToken {
         }
     }
 
-    /// Ends the token, so that the client or node that has sent the message need not wait for the
-    /// delivery. Returns a new token with the same deduplication id, whose end has no effect. But
-    /// if the token notifies the offline store, this function does nothing and returns the token
+    /// Ends the token early, so that the client or node that sent the message need not wait for the
+    /// delivery. Returns a replacement token that only carries the deduplication id, and notifies
+    /// nothing.
+    ///
+    /// As an exception, a token whose duty is to the offline store is not ended, and is returned
     /// unchanged.
     pub fn without_sender_duty(self) -> Self {
         let is_of_store =
@@ -229,9 +239,9 @@ impl DeliveryToken {
     /// Must be called before the message is sent to an archive. The sender then gets no
     /// acknowledgement until the archive cannot lose the message.
     ///
-    /// The caller must wrap the token in one with the duty [`Duty::RecipientArchive`] or
-    /// [`Duty::SenderArchive`]. The archive cannot lose the message any more when the new token
-    /// ends, or when [`Self::note_replicated`] is called on it.
+    /// The caller must then wrap this token in a new one with the duty [`Duty::RecipientArchive`]
+    /// or [`Duty::SenderArchive`]. The wait for the archive is over when the new token ends, or
+    /// when [`Self::note_replicated`] is called on the new token.
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
@@ -244,10 +254,10 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns the token for a further holder: an archive on this node, which ends the token when
-    /// it has stored the message. The sender gets no acknowledgement before that, even if a second
-    /// node has the message for one of its sessions, because that node does not add it to the
-    /// archive.
+    /// Shares the token with an archive on this node. The archive must end the returned token when
+    /// it has stored the message. The sender is not acknowledged before that, even if the message
+    /// has also reached a session on a second node, because the second node would not archive the
+    /// message.
     pub fn share_with_archive(&self) -> Self {
         match &self.0 {
             Some(token)
@@ -289,8 +299,9 @@ impl DeliveryToken {
         }
     }
 
-    /// Lets the client or node that has sent the message forget it, although the token has not
-    /// ended. Only for messages that may be lost if this node fails.
+    /// Acknowledges the message to the client or node that sent it, although the token has not
+    /// ended. The sender will not send the message again, so use this only if it is acceptable to
+    /// lose the message when this node fails.
     pub fn release_sender(&self) {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.note_safe(),
@@ -325,8 +336,8 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Counts one of the events that the acknowledgement of the message waits for. After the last
-    /// event, the sender gets the acknowledgement.
+    /// Records that one of the events counted in `awaited_events` has occurred. After the last one,
+    /// the sender is acknowledged.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

@@ -15,23 +15,23 @@ use crate::cluster::node_request::NodeRequest;
 use crate::util::unix_time::now_millis;
 use crate::xmpp::jid::BareJid;
 
-/// Identifies, among all requests between nodes, those for the failed logins of an account.
+/// Type code of the request that asks another node for the failed logins of an account.
 pub const TOPIC: u8 = 51;
 
 /// How long a node may take to answer. After that, its failed logins are left out of the result.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of accounts whose failed logins are remembered. At this limit, the quarter of
-/// them whose last failed login is the oldest is forgotten. A full table takes about 2 MB (not
-/// measured).
+/// Maximum number of accounts whose failed logins are remembered. When this limit is reached, a
+/// quarter of the accounts are forgotten, starting with those that have gone longest without a
+/// failure. A full table takes about 2 MB (not measured).
 const ACCOUNTS_MAX: usize = 4_096;
 
-/// Maximum number of causes for each account: pairs of an address and a reason. At this limit, a
-/// new cause replaces the one that occurred the longest ago.
+/// Maximum number of `FailedLogins` records for one account. Each record is for one combination of
+/// client address and reason. At this limit, a new record replaces the least recently updated one.
 const CAUSES_MAX: usize = 4;
 
-/// A failed login is counted together with the previous one of the same cause if less time than
-/// this, in milliseconds, is between them. Otherwise a new count begins.
+/// Failed logins with the same client address and reason are counted in one record, unless there is
+/// a gap of at least this many milliseconds between them. After such a gap, a new record begins.
 const COUNTED_TIME: u64 = 86_400_000;
 
 /// Failed logins of one account from the same address and for the same reason.

@@ -1,6 +1,6 @@
-//! Records which session has got which message from the offline store. The records are kept in
-//! memory at the account's home node, the one node that sends stored messages to the nodes of the
-//! sessions.
+//! Records which message from the offline store was handed out (sent for delivery) to which
+//! session, so that two sessions do not receive the same message. The records are kept in memory on
+//! the account's home node, which is the only node that hands out the account's stored messages.
 //!
 //! The records are locked only for single look-ups, never while rows are read from the disk.
 
@@ -35,8 +35,8 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         self.accounts.entry(account.into()).or_default().extend(keys);
     }
 
-    /// Records that a message is handed out to `session`. Returns `false` if the message must not
-    /// be handed out, because another session has it and, according to `exists`, has not ended.
+    /// Tries to reserve a message for `session`. Returns `false` if the message was already handed
+    /// out to another session that still exists. `exists` tells whether a session still exists.
     pub(super) fn claim(
         &self,
         account: &str,
@@ -63,8 +63,8 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         });
     }
 
-    /// Forgets the messages of all accounts for which `is_kept` returns `false`, because another
-    /// node has become their home node.
+    /// Forgets the messages of all accounts for which `is_kept` returns `false`. This is used when
+    /// another node has become the home node of those accounts.
     pub(super) fn retain_accounts(&self, is_kept: impl Fn(&str) -> bool) {
         self.accounts.retain(|account, _| is_kept(account));
     }

@@ -12,8 +12,8 @@ use crate::store::{DurableTables, Table};
 use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
-/// Maximum size of a status text, in bytes. A longer one is not stored. Unmeasured default: longer
-/// than usual status texts.
+/// Maximum size of a status text, in bytes. A longer one is not stored. This is an unmeasured
+/// default, chosen to be longer than typical status texts.
 const STATUS_BYTES_MAX: usize = 1_023;
 
 /// Reads and writes when each account was last online.

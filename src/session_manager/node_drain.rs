@@ -2,7 +2,8 @@
 //! if there is one, and are then asked to reconnect, a few at a time. New clients are also sent to
 //! other nodes if this one takes long to join the cluster.
 //!
-//! If no other node serves clients, sessions stay and new clients are accepted. So the service
+//! A node "serves" if it has joined the cluster and is neither draining nor stopping. If no other
+//! node serves, a draining node keeps its sessions and accepts new clients. So the service
 //! continues even if all nodes are drained. The drain state is not saved: a node that is restarted
 //! accepts clients again.
 
@@ -22,22 +23,22 @@ use crate::session_manager::sessions::SessionRegistry;
 use crate::util::supervision::spawn;
 use crate::xmpp::error::{StreamCondition, StreamError};
 
-/// Identifies, among all requests between nodes, those that ask a node at which address clients
-/// reach it.
+/// Type code of the request that asks another node for the address at which clients can reach it.
 pub const TOPIC: u8 = 15;
 
-/// The body of a [`TOPIC`] request for the URL at which WebSocket clients reach the node. With an
-/// empty body, the request is for the address at which all other clients reach it. Nodes of older
-/// versions ignore the body, and always answer with that address.
+/// The body of a [`TOPIC`] request that asks for a node's WebSocket URL. A request with an empty
+/// body asks for the node's address for other clients. Nodes of older versions ignore the body, and
+/// never answer with the URL.
 pub(super) const WEBSOCKET: &[u8] = b"websocket";
 
-/// How long a draining node still accepts new clients. After this time, a load balancer that checks
-/// the node each second, and acts after two equal results, no longer sends clients to it.
+/// How long a node still accepts new clients after it has started to drain. This gives a load
+/// balancer time to stop sending clients here, if it checks the node every second and reacts after
+/// two failed checks.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long new clients wait for this node to join the cluster, before they are sent to other
-/// nodes. Unmeasured default: a node that was in the cluster before has its rows and serves within
-/// some tenths of a second.
+/// nodes. This is an unmeasured default. A node that rejoins the cluster already has its data, and
+/// starts to serve in less than a second.
 const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// How often a draining node asks the other nodes for the addresses at which clients reach them.
@@ -46,13 +47,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long another node may take to answer with its address.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a draining node waits for another node that serves clients, before it considers itself
-/// the only one. A node that begins to serve announces this within a heartbeat. Unmeasured default.
+/// How long a draining node waits for another node to start serving, before it concludes that no
+/// other node serves. A node that starts to serve announces this within one heartbeat interval.
+/// This is an unmeasured default.
 const PEER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Number of clients that are asked to reconnect in each [`MOVE_INTERVAL`], so that 500 clients a
-/// second log in at other nodes. Unmeasured default. A node with two cores can handle more logins
-/// (`benches/storm.rs`).
+/// Number of clients that are asked to reconnect in each [`MOVE_INTERVAL`]. This results in 500
+/// logins a second on the other nodes. It is an unmeasured default, and less than a node with two
+/// cores can handle (`benches/storm.rs`).
 const MOVE_BATCH_MAX: usize = 50;
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -143,9 +145,11 @@ impl NodeDrain {
         }
     }
 
-    /// Starts to drain, or replaces the deadline of the present drain. After `deadline`, connected
-    /// clients are asked to reconnect, and the function returns when the last one was asked.
-    /// Without a deadline, they stay, and the function returns within a second.
+    /// Starts to drain this node. If it is already draining, replaces the deadline.
+    ///
+    /// With a `deadline`, connected clients are asked to reconnect after that time, and the
+    /// function returns when all of them have been asked. Without a `deadline`, connected clients
+    /// stay, and the function returns within a second.
     ///
     /// # Errors
     /// [`DrainStateError`] if the node is joining or stopping.
@@ -210,10 +214,13 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Waits until another node serves clients, and then for `JOIN_WAIT_MAX`. The caller drops this
-    /// future when this node has joined the cluster, so it completes only if joining takes long.
-    /// Returns whether new clients can be sent to the address of another node. If not, the caller
-    /// should close the port for clients: a client that cannot connect tries another node at once.
+    /// Completes if this node is slow to join the cluster: it waits until another node serves, and
+    /// then for a further `JOIN_WAIT_MAX`. The caller drops this future as soon as this node has
+    /// joined.
+    ///
+    /// Returns `true` if the address of another node is known, so that new clients can be
+    /// redirected there. If it returns `false`, the caller should close the client port, because a
+    /// client that cannot connect tries another node at once.
     pub async fn wait_for_slow_join(self: &Arc<Self>) -> bool {
         *self.can_redirect.get_or_init(|| self.find_endpoints_after_slow_join()).await
     }
@@ -232,9 +239,9 @@ impl NodeDrain {
         is_known
     }
 
-    /// Repeatedly asks the other nodes for their addresses until this node has joined. Asking once
-    /// is not enough: if another node restarts in the meantime, it has a new id, and its address is
-    /// stored under the old one.
+    /// Repeatedly asks the other nodes for their client addresses until this node has joined.
+    /// Asking once is not enough, because the addresses are stored by node id, and a node gets a
+    /// new id when it restarts.
     async fn refresh_until_joined(self: Arc<Self>) {
         while self.is_joining() {
             sleep(REFRESH_INTERVAL).await;
@@ -257,9 +264,9 @@ impl NodeDrain {
         (since.elapsed() >= GRACE && self.others_serve()).then(|| self.redirect_error())
     }
 
-    /// Whether listeners for clients must be closed. That is so while the node drains and no other
-    /// node has reported its address: a client that cannot connect finds another node by SRV
-    /// records or through a load balancer.
+    /// Returns a receiver whose value is `true` while the client listeners must be closed. That is
+    /// the case while this node drains but knows no address to which it could redirect clients. A
+    /// client that cannot connect then finds another node through SRV records or a load balancer.
     pub fn listeners_closed(&self) -> watch::Receiver<bool> {
         self.listeners_closed.subscribe()
     }
@@ -339,8 +346,9 @@ impl NodeDrain {
         }
     }
 
-    /// The error that sends a client to another node. The serving nodes whose addresses are known
-    /// take turns. If no address is known, the client is only asked to connect again.
+    /// Returns the stream error that redirects a client to another node. The target is chosen
+    /// round-robin among the serving nodes whose addresses are known. If no address is known, the
+    /// error only asks the client to connect again.
     fn redirect_error(&self) -> StreamError {
         let members = self.cluster.members();
         let serves =

@@ -2,6 +2,11 @@
 //! them. The home node of an account is the one node that stores messages for it and hands them out
 //! to its sessions.
 //!
+//! The key of a row consists of the account, a time that orders the messages, and the message's
+//! deduplication id, which identifies the message if it arrives twice. The time is normally the
+//! "sending time": when a node first sent the message to the home node. A message is "repeated" if
+//! it is sent again because the home node did not answer.
+//!
 //! `offline_delivery` delivers the messages to a session. The router decides when, and to which
 //! session.
 
@@ -43,26 +48,26 @@ pub(super) const BATCH_MESSAGES_MAX: usize = 256;
 /// stored alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Tolerated difference between the clocks of two nodes, in microseconds. Two messages of one
-/// sender can be stored in the wrong order only if the sender connects to another node between
-/// them, and sends the second one within this time. Unmeasured default.
+/// Tolerated difference between the clocks of two nodes, in microseconds. Two messages from one
+/// sender can be stored in the wrong order only if the sender switches to another node in between,
+/// and sends both within this time. This is an unmeasured default.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// A repeated message is stored in its original place, before newer ones, if it is less than this
-/// many microseconds older than the latest stored message. A message is repeated if the account's
-/// home node does not answer: the next home node gets it after 10 seconds at most
-/// (`unreachable_max` of the cluster core).
+/// How late a repeated message may arrive and still keep its place in the order of the stored
+/// messages, in microseconds. If it is older than the latest stored message by this much or more,
+/// it is stored at the end. When a home node does not answer, the message reaches the next home
+/// node within 10 seconds (`unreachable_max` of the cluster core).
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
-/// Maximum number of messages in each of the two maps of [`ReassignedTimes`]. Older entries are
-/// forgotten, which does no harm after [`RETURN_TIME_MAX`], because no message is repeated later.
-/// Two full maps take about 2 MB (not measured).
+/// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. When both are full,
+/// the older entries are forgotten. An entry is needed only for [`RETURN_TIME_MAX`], because no
+/// message is repeated after that. Two full maps take about 2 MB (not measured).
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
-/// Finds stored messages that are sent again. Normally the key of a stored message contains the
-/// time at which the message was first sent, but sometimes the home node must choose a later time.
-/// For such messages, the two maps lead from the key with the sending time to the time in the real
-/// key. When `recent` is full, it replaces `older`.
+/// Remembers the messages that the home node has stored under a later time than their sending time,
+/// so that it can find their rows if they are repeated. Both maps lead from the key that the
+/// message would normally have to the time in its actual key. New entries go into `recent`. When
+/// `recent` is full, it replaces `older`.
 #[derive(Debug, Default)]
 struct ReassignedTimes {
     recent: HashMap<Vec<u8>, u64>,
@@ -83,10 +88,11 @@ pub struct OfflineStore {
     pub(super) handed_out: HandedOutMessages<SessionRef>,
     /// Keys of delivered messages that are being removed. Used at the home node.
     pub(super) removing: DashSet<Vec<u8>>,
-    /// Waits for the rows of other nodes before messages are handed out. Used at the home node.
+    /// Delays handing out messages until this node has received the rows of the other nodes. Used
+    /// at the home node.
     pub(super) sync_wait: SyncWait,
-    /// Copies of messages that were written to clients of this node, which may not have received
-    /// them.
+    /// Tracks the offline copies of messages that were written to clients of this node but are not
+    /// acknowledged yet.
     pub copies: OfflineCopies,
     /// Keys of stored messages that are being delivered to clients of this node, or were delivered
     /// and are not removed yet. Messages whose delivery has failed too often stay here, so that
@@ -121,8 +127,8 @@ pub struct OfflineMessage {
 /// The result of storing messages.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OfflineStoreResult {
-    /// Number of processed messages. They are the first ones of those that were passed to
-    /// [`OfflineStore::store`].
+    /// Number of messages that were processed, counted from the start of the slice that was passed
+    /// to [`OfflineStore::store`].
     pub count: usize,
     /// Indexes of the processed messages that were refused for lack of space. The other processed
     /// messages are on disk.
@@ -194,10 +200,12 @@ impl OfflineStore {
         &self.recovery
     }
 
-    /// Stores messages for an account, in the given order, as far as the senders' quotas allow. A
-    /// message with `is_repeated` is not stored again if it is in the store, or was there and has
-    /// been delivered. While the session `holder` exists, no other session gets the messages.
-    /// Without a `holder`, any session of the account may get them.
+    /// Stores messages for an account, in the given order. Messages that exceed their sender's
+    /// quota are refused. A message with `is_repeated` is skipped if it was stored before, even if
+    /// it has been delivered and removed since.
+    ///
+    /// If `holder` is given, the messages are reserved for that session as long as it exists.
+    /// Otherwise any session of the account may receive them.
     pub async fn store(
         &self,
         account: &BareJid,
@@ -219,7 +227,7 @@ impl OfflineStore {
                     self.handed_out.assign(account.as_str(), keys.iter().cloned(), holder);
                 }
                 if let Err(error) = self.durable.change(changes).await {
-                    // no removal follows that would forget the holder
+                    // forget the holder here: normally that happens when the rows are removed
                     keys.iter().for_each(|key| self.handed_out.forget(account.as_str(), key));
                     // it is unknown how much was stored, so the next call counts the usage again
                     result.failed = Some(error);
@@ -234,7 +242,7 @@ impl OfflineStore {
         result
     }
 
-    /// The changes that store the first ones of `messages`, as many as fit into one transaction.
+    /// Prepares one transaction that stores as many messages as fit, from the start of `messages`.
     /// Adds these messages to `usage`.
     fn batch(
         &self,
@@ -284,15 +292,16 @@ impl OfflineStore {
         batch
     }
 
-    /// Registers an offline copy of a message that is written to a client, so that the client does
-    /// not get the message again when the account's home node hands out the copy. The caller must
-    /// then ask the home node to store the copy, with `time` in its key. The [`OfflineCopy`] holds
-    /// the message's delivery token until the copy is on disk.
+    /// Starts to track an offline copy of a message that is being written to a client. The copy
+    /// preserves the message in case the client never acknowledges it. Tracking prevents the client
+    /// from receiving the message a second time from the offline store.
     ///
-    /// If another node may have stored a copy already, the caller passes 0 as `time`, and does not
-    /// ask the home node to store another copy. Instead, the caller calls
-    /// [`OfflineCopy::note_failed`] with `CopyStage::Unknown`, because it is unknown whether a copy
-    /// exists.
+    /// This function stores nothing: the caller must ask the home node to store the copy, with
+    /// `time` in its key. The returned [`OfflineCopy`] holds `token`, the responsibility for the
+    /// message, until the copy is on disk.
+    ///
+    /// If another node may already have stored a copy, the caller must not request a second one. It
+    /// passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with `CopyStage::Unknown`.
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -304,8 +313,9 @@ impl OfflineStore {
         copy
     }
 
-    /// Registers the copy of a message that came from the offline store and is written to a client.
-    /// The message's row in the store serves as the copy.
+    /// Like `add_copy`, but for a message that came from the offline store and is being written to
+    /// a client. Nothing more needs to be stored, because the message's existing row serves as the
+    /// copy.
     pub fn add_stored_copy(
         &self,
         client: &FullJid,
@@ -316,16 +326,16 @@ impl OfflineStore {
         copy
     }
 
-    /// Queues the removal of a message that a client has received. The message may still be on its
-    /// way to the disk.
+    /// Queues the removal of a stored message that a client has received. This may be called while
+    /// the message is still being written to disk.
     pub(super) fn remove_later(&self, key: Vec<u8>) {
         // this fails only when the process ends; then the row stays
         let _ = self.removals.send(key);
     }
 
-    /// The time in the key of a message that is or was in the offline store. `None` if it never
-    /// was. The result is also `None` if the store cannot be read, so that the message is stored
-    /// again: a duplicate is better than a loss.
+    /// Checks whether a message was stored before, even if it has been removed since. If so,
+    /// returns the time in its key. Otherwise returns `None`. Also returns `None` if the store
+    /// cannot be read, so that the message is stored again: a duplicate is better than a loss.
     fn stored_time(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
         if message.time == 0 {
             return None;
@@ -368,9 +378,9 @@ impl OfflineStore {
         Ok(usage)
     }
 
-    /// The change that stores an offline message which is imported from the data of another XMPP
-    /// server. `time` is when that server stored the message, in microseconds since 1970. If a
-    /// message is imported twice, the second change replaces the row of the first.
+    /// Returns the database change that imports an offline message from another XMPP server's data.
+    /// `time` is when that server stored the message, in microseconds since 1970. Importing the
+    /// same message twice results in only one row.
     pub fn import_change(account: &BareJid, time: u64, message: Bytes) -> DurableChange {
         let dedup_id = stable_hash(&message);
         DurableChange::put(Table::Offline, message_key(account, time, dedup_id), message)
@@ -401,8 +411,8 @@ impl OfflineStore {
         }
     }
 
-    /// All messages of an account with their keys, the oldest first. The account at the beginning
-    /// of the keys is left out.
+    /// All messages of an account, the oldest first. Each comes with its key, without the account
+    /// prefix.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -422,9 +432,9 @@ impl OfflineStore {
         Ok(keys.len())
     }
 
-    /// Deletes messages of an account that were stored before this time, in microseconds since
-    /// 1970. Each call deletes at most `BATCH_MESSAGES_MAX` of them, the oldest first. Returns the
-    /// number of deleted messages, which is 0 if none is left.
+    /// Deletes messages of an account that were stored before the time `before`, given in
+    /// microseconds since 1970. Each call deletes at most `BATCH_MESSAGES_MAX` messages, the oldest
+    /// first. Returns the number of deleted messages, which is 0 once no such message is left.
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
@@ -487,9 +497,10 @@ impl<'a> SenderQuotas<'a> {
         Self { account, cache: HashMap::new() }
     }
 
-    /// The owner of the quota for a sender's messages. Messages without a sender count as those of
-    /// strangers from the account's domain. If the contact's row cannot be read, the sender counts
-    /// as a stranger.
+    /// Returns the quota that a sender's messages count against. A contact of the account has its
+    /// own quota. Other senders ("strangers") share one quota per domain. A message without a
+    /// sender counts as coming from a stranger in the account's domain. If the account's contacts
+    /// cannot be read, the sender counts as a stranger.
     pub fn quota_owner(&mut self, contacts: &ContactStore, sender: Option<&Jid>) -> QuotaOwner {
         let Some(sender) = sender else {
             return QuotaOwner::Strangers(self.account.domain().into());
@@ -510,12 +521,12 @@ impl<'a> SenderQuotas<'a> {
     }
 }
 
-/// The time for a message's key. Normally this is `sent`, the time at which the message was sent to
-/// the home node, so that every home node gives the message the same key. The message gets a later
-/// time than all stored ones instead if `sent` is
-/// - 0, or too far in the future,
-/// - at least `delay_max` before the latest stored message, or
-/// - not after [`OfflineUsage::latest_assigned`].
+/// Chooses the time for a message's key. Normally this is the sending time `sent`, so that the
+/// message gets the same key whichever node stores it. In the following cases, the result is
+/// instead a time later than that of every stored message:
+/// - `sent` is 0, or too far in the future.
+/// - `sent` is at least `delay_max` before the time of the latest stored message.
+/// - `sent` is not later than [`OfflineUsage::latest_assigned`].
 fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
     let is_plausible = sent != 0 && sent <= now.saturating_add(CLOCK_SKEW_MAX);
     match is_plausible

@@ -1,8 +1,11 @@
-//! Copies messages to the offline store that were written to a client, but that the client has not
-//! acknowledged yet. Once the copy is stored, the message's delivery token ends, so the sender gets
-//! an acknowledgement if it still waits for one. The copy is removed when the client acknowledges
-//! the message. If the client never does, the copy stays. The home node of an account is the one
-//! node that stores messages for it.
+//! Protects messages that were written to a client but not yet acknowledged, by storing a copy in
+//! the offline store. The copy is removed when the client acknowledges the message. If the client
+//! never does, the copy stays for another session.
+//!
+//! A message's delivery token stands for this node's responsibility for the message. The token ends
+//! once the copy is stored, and the sender then gets an acknowledgement if it still waits for one.
+//! An account's home node is the only node that stores messages for the account. It also "hands
+//! out" stored messages (rows) to the nodes of the account's sessions for delivery.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -18,8 +21,7 @@ use crate::session_manager::recovery::RecoveryItem;
 use crate::session_manager::session_ref::SessionRef;
 use crate::xmpp::jid::{BareJid, FullJid};
 
-/// Identifies, among all requests between nodes, those that ask an account's home node to store
-/// copies.
+/// Type code of the request that asks an account's home node to store copies.
 pub const TOPIC: u8 = 19;
 
 /// The copies of messages that were written to sessions of this node, by deduplication id. Each
@@ -49,8 +51,8 @@ struct State {
     /// The time in the copy's key, in microseconds since 1970.
     time: u64,
     token: Option<DeliveryToken>,
-    /// Stored rows of this message that the home node has handed out to this node. They are removed
-    /// when the client has acknowledged the message.
+    /// Rows of the offline store that contain this message, and that the home node has handed out
+    /// to this node. They are removed when the client acknowledges the message.
     rows: Vec<OfflineDelivery>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
@@ -104,12 +106,13 @@ impl OfflineCopies {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
 
-    /// Handles a stored message that the home node has handed out to this node for `client`. If
-    /// this node has already written the message to the client, and waits for the acknowledgement,
-    /// the message is not written again: its row is added to the [`OfflineCopy`].
+    /// Prevents a client from receiving a message twice. `delivery` is a stored message that the
+    /// home node has handed out for `client`. If this node has already written that message to the
+    /// client and is waiting for the acknowledgement, `delivery` is attached to the message's
+    /// [`OfflineCopy`], and the caller must not write it again.
     ///
     /// # Errors
-    /// Returns the message if the caller must write it to the client.
+    /// Returns `delivery` if it was not attached. The caller must then write it to the client.
     pub fn attach(
         &self,
         client: &FullJid,
@@ -181,8 +184,8 @@ impl OfflineCopy {
         self.lock().stage == CopyStage::Stored
     }
 
-    /// Lets other sessions of the account fetch the stored message, because the client that got it
-    /// has lost its connection.
+    /// Makes the stored message available to other sessions of the account. Called when the client
+    /// to which it was written has lost its connection.
     pub fn release_rows(&self) {
         let rows = std::mem::take(&mut self.lock().rows);
         rows.into_iter().for_each(OfflineDelivery::keep);
@@ -210,22 +213,22 @@ impl OfflineCopy {
         }
     }
 
-    /// Notes that the copy was refused, or that it is unknown whether the copy exists, depending on
-    /// `stage`. The message's delivery token stays open.
+    /// Records that the request to store the copy has failed. `stage` is `CopyStage::Refused` or
+    /// `CopyStage::Unknown`. The message's delivery token is not ended.
     pub fn note_failed(&self, stage: CopyStage) {
         self.lock().stage = stage;
     }
 
-    /// Returns the result of `check` for the message's delivery token, for example whether the
-    /// sender still waits for an acknowledgement. Returns `false` without calling `check` unless it
-    /// is unknown whether a copy exists.
+    /// If it is unknown whether the copy was stored (`CopyStage::Unknown`), calls `check` with the
+    /// message's delivery token and returns the result. In any other stage, or if the token is
+    /// gone, returns `false`.
     pub(super) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// Lets the client or node that has sent the message forget it, if it is unknown whether a copy
-    /// exists (see [`DeliveryToken::release_sender`]). Otherwise does nothing.
+    /// If it is unknown whether the copy was stored, acknowledges the message to the client or node
+    /// that sent it (see [`DeliveryToken::release_sender`]). Otherwise does nothing.
     pub(super) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -246,8 +249,8 @@ impl OfflineCopy {
         }
     }
 
-    /// Takes the message's delivery token, because no copy of the message is known to be stored.
-    /// The caller must route the message again, or store another copy.
+    /// Takes the message's delivery token back from this copy. Used when the copy is not known to
+    /// be stored. The caller must then route the message again, or store another copy.
     pub fn take_token(&self) -> DeliveryToken {
         let mut state = self.lock();
         state.is_over = true;
@@ -274,9 +277,11 @@ impl OfflineCopy {
         token.stored();
     }
 
-    /// Stops tracking the copy. Returns its rows that were handed out to this node, and the
-    /// delivery token. If there are no such rows, also returns the key under which the copy may be
-    /// stored, so that the caller can remove it.
+    /// Stops tracking the copy, and returns what the caller needs to clean up:
+    /// - The rows of the message that the home node has handed out to this node.
+    /// - The message's delivery token.
+    /// - The key under which the copy may be stored. It is `None` if rows are returned, if the copy
+    ///   was refused, or if the key is not known.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;

@@ -1,8 +1,9 @@
 //! Delivery of stored messages to a session.
 //!
-//! The account's home node, the one node that stores messages for it, hands out each message to one
-//! session at a time. The session's node ends the delivery with [`OfflineDelivery::delivered`].
-//! After any failure before that, the message is still stored, and is handed out again.
+//! An account's home node is the only node that stores messages for it. The home node "hands out"
+//! each message to one session at a time, in batches called "pages". The session's node writes the
+//! message to the client, and ends the delivery with [`OfflineDelivery::delivered`]. If anything
+//! fails before that, the message is still stored, and is handed out again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -26,8 +27,8 @@ use crate::store::{Table, key_of, owner_of};
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// Numbers that identify, among all requests between nodes, those to an account's home node about
-/// stored messages.
+/// Type codes of the requests about stored messages that other nodes send to an account's home
+/// node.
 pub mod topic {
     /// Asks the home node to hand out the messages that are stored for an account to one of its
     /// sessions.
@@ -60,14 +61,15 @@ pub struct OfflineDelivery {
     offline: Arc<OfflineStore>,
     key: Vec<u8>,
     is_done: bool,
-    /// Dropped when the message has been written to the client. The task that delivers an
-    /// [`OfflinePage`] waits until this has happened for all messages of the page.
+    /// Signals that the message has been written to the client: this sender is dropped at that
+    /// moment. The task that delivers an [`OfflinePage`] waits until the senders of all its
+    /// messages are dropped.
     page: Mutex<Option<mpsc::Sender<()>>>,
 }
 
-/// The answer to a [`topic::HAND_OUT`] request: stored messages, the oldest first. If there are no
-/// messages but `has_more` is set, the home node waits for rows of other nodes, and is to be asked
-/// again.
+/// The answer to a [`topic::HAND_OUT`] request: stored messages, the oldest first. An empty page
+/// with `has_more` set means that the home node is still synchronising its data with other nodes.
+/// The request must then be repeated.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct OfflinePage {
     /// The key and the stanza of each message.
@@ -179,9 +181,10 @@ impl OfflineStore {
         *tries < TRIES_MAX
     }
 
-    /// Takes responsibility for delivering a message. Returns `None` if this node is delivering the
-    /// message already. `page` is dropped when the message has been written to the client, so the
-    /// receiver of this channel can wait for all messages of a page.
+    /// Starts the delivery of the stored message with this key. Returns `None` if this node is
+    /// already delivering the message. The channel sender `page` is dropped when the message has
+    /// been written to the client. So the caller can wait for a whole page by waiting until the
+    /// channel closes.
     pub fn begin_delivery(&self, key: &[u8], page: mpsc::Sender<()>) -> Option<OfflineDelivery> {
         let offline = self.me.upgrade()?;
         self.delivering.insert(key.to_vec()).then(|| OfflineDelivery {
@@ -192,9 +195,12 @@ impl OfflineStore {
         })
     }
 
-    /// The account and the session of a request for stored messages. `None` for other requests. The
-    /// caller must answer the request in the account queue, which runs the jobs of one account one
-    /// after the other. So the answer includes messages that are just being stored.
+    /// If `request` asks for stored messages, returns the account and the session that it is for.
+    /// Otherwise returns `None`.
+    ///
+    /// The caller must answer such a request from the account's job queue
+    /// (`router::account_queues`). The request then waits for earlier jobs that store messages, so
+    /// the answer includes those messages.
     pub fn requesting_session(request: &NodeRequest) -> Option<(BareJid, SessionRef)> {
         let is_page_request = request.topic == topic::HAND_OUT;
         let page_request = is_page_request
@@ -286,8 +292,9 @@ impl OfflineStore {
         self.sync_wait.wait(unsynced).await
     }
 
-    /// Forgets which messages this node has handed out for accounts that have another home node
-    /// now. Only the new home node is told when these messages have been delivered.
+    /// Must be called when the members of the cluster change. For each account whose home node is
+    /// now another node, forgets which messages were handed out. These records would otherwise stay
+    /// forever, because deliveries are reported only to the new home node.
     pub fn home_nodes_changed(&self, members: &ClusterMembers) {
         let me = self.cluster.me().id;
         self.handed_out.retain_accounts(|account| members.home_node(account.as_bytes()) == me);
@@ -337,8 +344,8 @@ impl OfflineStore {
         }
     }
 
-    /// Removes from `messages` those that were deleted from the store after they had been read.
-    /// Checks only the messages from the index `first` on.
+    /// Filters `messages[first..]`: drops the messages that have been deleted from the store since
+    /// they were read.
     fn leave_out_removed(
         &self,
         account: &str,

@@ -1,10 +1,12 @@
 //! Quotas of the offline store. This module counts how much is stored for an account, in total and
-//! by sender, and decides whether another message fits. `offline` stores the messages, at the
-//! account's home node.
+//! by sender, and decides whether another message fits. The module `offline` stores the messages.
+//! Both run on the account's home node, which is the only node that stores messages for the
+//! account.
 //!
-//! A sender may use only a share of what others leave free, so there is always space for another
-//! sender. All strangers from one domain count as one sender, because one person can easily
-//! register many accounts. All strangers together may use half of the store.
+//! A sender may use only a share of the space that other senders leave free, so there is always
+//! space for another sender. A "stranger" is a sender who is not a contact of the account. All
+//! strangers from one domain count as one sender, because one person can easily register many
+//! accounts. All strangers together may use half of the account's space.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,12 +17,13 @@ use crate::session_manager::config::Config;
 use crate::store::engine::StoreError;
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// How long the count of an account's stored messages may be reused. Unmeasured default: longer
-/// than most bursts of messages.
+/// How long the count of an account's stored messages is cached. This is an unmeasured default,
+/// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A contact may send further messages as long as its stored messages take at most this many times
-/// the free space. So one contact can fill three quarters of an empty store. Unmeasured default.
+/// Limits the space that one contact may use. A contact's next message is accepted only if the
+/// space that the contact already uses is at most the free space multiplied by this factor. So one
+/// contact can fill three quarters of an empty store. This is an unmeasured default.
 const CONTACT_SHARE: usize = 3;
 
 /// A sender, or group of senders, with a quota of its own in the offline store of an account.
@@ -79,8 +82,9 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The latest time in the keys of the stored messages, in microseconds since 1970.
     pub latest: u64,
-    /// The latest time that the home node has put into a key in place of the time at which the
-    /// message was sent. Later messages must get a later time.
+    /// The latest time that the home node has chosen itself for a message's key, in microseconds
+    /// since 1970. Normally a key contains the time at which the message was sent. The keys of all
+    /// later messages must have a time after this one.
     pub latest_assigned: u64,
     counted: Instant,
 }
@@ -117,7 +121,8 @@ pub struct OfflineQuotas {
 #[derive(Debug)]
 enum CachedUsage {
     Counted(OfflineUsage),
-    /// A caller took the count at this time, and returns it with [`OfflineQuotas::put_back`].
+    /// A caller has taken the count out of the cache, at the given time, and will return it with
+    /// [`OfflineQuotas::put_back`].
     InUse(Instant),
 }
 
@@ -135,10 +140,12 @@ impl OfflineQuotas {
         Self { limit: Amount { messages, bytes }, cached: DashMap::new() }
     }
 
-    /// Returns how much is stored for an account: the cached count, or the result of `count`. The
-    /// cached count is current, because only the home node stores messages, one call after the
-    /// other, and [`Self::invalidate`] reports removals. When the caller has stored its messages,
-    /// it must call [`Self::put_back`].
+    /// Returns how much is stored for an account. The result is taken out of the cache or, if it is
+    /// not cached, computed by calling `count`. After storing its messages, the caller must return
+    /// the updated usage with [`Self::put_back`].
+    ///
+    /// The cache stays correct because only the home node stores messages, one call at a time, and
+    /// every removal calls [`Self::invalidate`].
     ///
     /// # Errors
     /// The errors of `count`.
@@ -158,8 +165,9 @@ impl OfflineQuotas {
         }
     }
 
-    /// Takes back the result of [`Self::take_usage`], to which the caller has added the messages
-    /// that it has stored. Caches it, unless messages were removed in the meantime.
+    /// Puts an account's usage back into the cache. `usage` is the result of [`Self::take_usage`],
+    /// plus the messages that the caller has stored since. Does nothing if messages of the account
+    /// were removed in the meantime.
     pub fn put_back(&self, account: &BareJid, usage: OfflineUsage) {
         if let Some(mut cached) = self.cached.get_mut(account.as_str()) {
             *cached = CachedUsage::Counted(usage);

@@ -1,7 +1,8 @@
-//! Recovery of messages whose handling was abandoned: a delivery token was dropped before a call
-//! had ended it. The router receives these messages through a channel, and routes them again.
-//! Messages from other nodes do not take this channel: `cluster::ack_duty` passes them to the
-//! router again.
+//! Recovery of abandoned messages. A delivery token stands for the responsibility for a message,
+//! and must be ended by an explicit call. If the token is dropped instead, for example in a panic,
+//! the message is "abandoned". The router receives abandoned messages through a channel, and routes
+//! them again. Messages from other nodes do not use this channel: `cluster::ack_duty` passes them
+//! back to the router.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -12,8 +13,9 @@ use crate::util::metrics;
 use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::stanza::Stanza;
 
-/// How often the handling of a message may be abandoned before its sender gets an error. Unmeasured
-/// default: a transient fault has passed by then.
+/// Number of times a message may be abandoned before its sender gets an error. This is an
+/// unmeasured default, chosen on the assumption that a transient fault is over after this many
+/// attempts.
 pub const TRIES_MAX: u8 = 3;
 
 /// An abandoned message or request, which is sent to the router.
@@ -146,10 +148,11 @@ pub fn recovery_channel() -> (RecoverySender, RecoveryReceiver) {
 }
 
 impl RecoverySender {
-    /// Sends an abandoned message or request, which `make` creates, to the router. Counts it in the
-    /// metrics under `kind`. If the router no longer receives, because the process is ending, does
-    /// nothing. Then the message is not lost: it was never acknowledged, so its sender still has
-    /// it.
+    /// Sends an abandoned message or request to the router, and counts it in the metrics under
+    /// `kind`. `make` creates the item to send.
+    ///
+    /// Does nothing if the router has stopped because the process is ending. The message is not
+    /// lost in that case: it was never acknowledged, so its sender still has it.
     pub(super) fn send(&self, kind: &'static str, make: impl FnOnce() -> RecoveryItem) {
         if !self.0.is_closed() {
             metrics::count(metrics::DELIVERIES_ABANDONED, kind);

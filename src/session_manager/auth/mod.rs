@@ -34,12 +34,12 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// It is greater than 1, so that one slow answer does not stop all logins.
 const FAILURES_MAX: u32 = 3;
 
-/// Length of the first pause in which a failing service gets no requests. Each further pause is
-/// twice as long as the previous one. During a pause, logins fail at once instead of waiting for
-/// the timeout. Unmeasured default.
+/// Length of the first pause in the requests to a failing service. Each further pause is twice as
+/// long as the previous one. During a pause, logins fail at once instead of waiting for the
+/// timeout. This is an unmeasured default.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum length of a pause in which a failing service gets no requests. Unmeasured default.
+/// Maximum length of a pause in the requests to a failing service. This is an unmeasured default.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// Minimum interval between two log lines about the same outage of a service.
@@ -49,8 +49,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// outage. Without it, a service that works only now and then would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// A search for many entries may take this many times as long as the configured `timeout` for a
-/// request about one account. Unmeasured default.
+/// The time limit for a directory search is the configured `timeout` multiplied by this factor,
+/// because a search may return many entries. This is an unmeasured default.
 const SEARCH_TIMEOUT_FACTOR: u32 = 6;
 
 /// A request to an external service: an operation on an account, or a question about it.
@@ -92,15 +92,17 @@ pub struct ServiceError(String);
 pub struct Abilities {
     /// The service can create accounts.
     pub registers: bool,
-    /// Clients log in with a signed token instead of a password. Unlike a password, a token is not
-    /// stored for outages of the service, because it expires by itself.
+    /// Whether clients log in with a signed token instead of a password. This server caches
+    /// passwords so that logins work while the service is down. It does not do that for tokens,
+    /// because they expire.
     pub takes_tokens: bool,
 }
 
 /// A search in an LDAP directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectorySearch {
-    /// The DN below which entries are searched; empty: the key `base` in `[auth.ldap]`.
+    /// The DN below which entries are searched. If it is empty, the setting `base` in `[auth.ldap]`
+    /// is used.
     pub base: String,
     /// An LDAP filter (RFC 4515).
     pub filter: String,
@@ -133,22 +135,22 @@ trait AuthBackend: fmt::Debug + Send + Sync {
     /// What the service can do.
     fn abilities(&self) -> Abilities;
 
-    /// Time limit for the first request after the service was started, because it may need longer
-    /// to start than to answer. Zero: the same limit as for all other requests.
+    /// Time limit for the first request to the service, which may have to start before it can
+    /// answer. Zero means that the first request has the same limit as all others.
     fn start_time_max(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Sends an operation on an account to the service, and returns its answer. If the answer takes
-    /// too long, the caller drops the future. The implementation must not take an answer that
-    /// arrives after that for the answer to the next operation.
+    /// Sends an operation on an account to the service, and returns the service's answer. If the
+    /// answer takes too long, the caller drops the future. The implementation must not mistake such
+    /// a late answer for the answer to the next operation.
     async fn ask(
         &self,
         account: &BareJid,
         operation: AuthOperation<'_>,
     ) -> Result<AuthAnswer, ServiceError>;
 
-    /// Searches a directory. `None`: the service is no directory.
+    /// Searches an LDAP directory. Returns `None` if the service is not a directory.
     async fn search(
         &self,
         search: &DirectorySearch,
@@ -158,8 +160,9 @@ trait AuthBackend: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Describes a search for the directory entries of all accounts of a domain. For each entry,
-    /// the search returns the user name and `attribute`. `None`: the service is no directory.
+    /// Builds the search that finds the directory entries of all accounts of a domain. The search
+    /// requests the user name and `attribute` of each entry. Returns `None` if the service is not a
+    /// directory.
     fn accounts_search(&self, domain: &Domain, attribute: &str) -> Option<DirectorySearch> {
         let _ = (domain, attribute);
         None
@@ -179,11 +182,11 @@ pub struct AuthService {
     name: &'static str,
     backend: Box<dyn AuthBackend>,
     timeout: Duration,
-    /// For this time after the service has accepted a password, this server accepts the password
-    /// without asking the service again.
+    /// How long a password is cached after the service has accepted it. During this time, logins
+    /// with the password succeed without a request to the service.
     pub cache_time: Duration,
-    /// For this time after the service has accepted a password, this server accepts the password if
-    /// the service does not answer. Never less than `cache_time`.
+    /// How long a cached password remains valid for logins while the service does not answer. The
+    /// time starts when the service accepts the password. It is never less than `cache_time`.
     pub outage_time: Duration,
     own_accounts: BTreeSet<String>,
     health: Mutex<ServiceHealth>,
@@ -196,11 +199,11 @@ struct ServiceHealth {
     /// Number of failed requests since the last answer.
     failures: u32,
     last_answer: Option<Instant>,
-    /// When the present outage began, with the first failed request after the last answer; `None`:
-    /// there is no outage.
+    /// Start of the current outage: the time of the first failure since the service last answered.
+    /// `None` if there is no outage.
     failing_since: Option<Instant>,
     last_logged: Option<Instant>,
-    /// End of the pause in which the service gets no requests; `None`: there is no pause.
+    /// The service gets no requests until this time. `None` if requests are not paused.
     paused_until: Option<Instant>,
 }
 
@@ -250,8 +253,8 @@ impl ServiceHealth {
         self.paused_until.is_some_and(|until| now < until)
     }
 
-    /// Records the failure of a request that was sent at `started`. Returns the length of the
-    /// outage in seconds if the outage is to be logged now.
+    /// Records the failure of a request that was sent at `started`. If the caller should log the
+    /// outage now, returns how many seconds it has lasted so far.
     fn record_failure(&mut self, started: Instant, now: Instant) -> Option<u64> {
         // if the service has answered another request since `started`, it is only busy, and a pause
         // would not help
@@ -361,7 +364,7 @@ impl AuthService {
     /// Searches the directory: returns the matching entries at the base of the search and below.
     ///
     /// # Errors
-    /// [`ServiceError`], also if the service is no directory.
+    /// [`ServiceError`] if the search fails, or if the service is not a directory.
     pub async fn search(
         &self,
         search: &DirectorySearch,
@@ -369,8 +372,8 @@ impl AuthService {
         self.search_in(search, SearchScope::Subtree).await
     }
 
-    /// Reads the entry at the base DN of a search. `None`: there is no such entry, or the filter
-    /// does not match the entry.
+    /// Reads the entry at the base DN of a search. Returns `None` if there is no such entry, or if
+    /// the entry does not match the filter.
     ///
     /// # Errors
     /// As [`Self::search`].
@@ -381,9 +384,9 @@ impl AuthService {
         Ok(self.search_in(search, SearchScope::Entry).await?.into_iter().next())
     }
 
-    /// Finds the directory entries of all accounts of a domain. Each entry contains `attribute`,
-    /// and the attribute with the user name, which [`Self::accounts_of`] reads. `None`: the service
-    /// is no directory.
+    /// Finds the directory entries of all accounts of a domain. Each entry contains `attribute` and
+    /// the user name, so it can be passed to [`Self::accounts_of`]. Returns `None` if the service
+    /// is not a directory.
     pub async fn account_entries(
         &self,
         domain: &Domain,
@@ -460,7 +463,7 @@ impl AuthServices {
     /// does not connect to the services yet.
     ///
     /// # Errors
-    /// What is wrong with a section.
+    /// Returns an error that says what is wrong with a section.
     pub fn new(sections: &[Config], served: &[Domain]) -> Result<Self, ServiceError> {
         let mut all = BTreeMap::new();
         for section in sections {
@@ -509,7 +512,8 @@ pub fn is_ldap_filter(text: &str) -> bool {
     is_filter
 }
 
-/// Whether an external service means this account by `name`, which is a user name or `user@domain`.
+/// Whether `name`, as sent by an external service, refers to `account`. `name` is a user name or
+/// `user@domain`.
 fn names_account(account: &BareJid, name: &str) -> bool {
     let domain = Domain::parse(account.domain());
     let named = match name.contains('@') {

@@ -43,7 +43,8 @@ impl<T> Pool<T> {
 }
 
 impl<T> PoolSlot<T> {
-    /// Takes the idle item that was used last; `None`: no item is idle.
+    /// Takes the most recently used idle connection or process out of the pool. Returns `None` if
+    /// none is idle.
     pub(super) fn take_idle(&self) -> Option<T> {
         let mut idle = self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner);
         idle.retain(|(used, _)| used.elapsed() < self.pool.idle_time_max);

@@ -21,9 +21,9 @@ use crate::session_manager::auth::{
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// How long a new process may take to answer its first question, because a program may need longer
-/// to start than to answer. A client does not wait that long: its login fails after the configured
-/// timeout, and the process goes on starting. Unmeasured default.
+/// How long a new process may take to answer its first question, including the time it needs to
+/// start. A client does not wait that long: its login fails after the configured timeout, while the
+/// process continues to start. This is an unmeasured default.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl ProgramBackend {
         timeout: Duration,
     ) -> Result<Self, ServiceError> {
         let program = section.command.first().map_or("", String::as_str);
-        // a program without a folder is searched in PATH when it is started
+        // a program name without a directory is looked up in PATH when the program is started
         if program.contains('/') && !std::path::Path::new(program).is_file() {
             return Err(ServiceError(format!("auth.program.command: there is no file {program}")));
         }
@@ -172,8 +172,8 @@ impl AuthBackend for ProgramBackend {
         let slot = self.pool.acquire().await;
         let mut process = self.running_process(slot.take_idle())?;
         let limit = if process.is_new { START_TIME_MAX } else { self.timeout };
-        // in a task of its own: if the client stops waiting, the task still waits for the answer,
-        // and the process can be used again
+        // ask in a separate task, which waits for the answer even if the client gives up, so that
+        // the process can be reused
         let asking = spawn(async move {
             let answer = process.ask_with_timeout(question.as_bytes(), limit).await;
             if answer.is_ok() {

@@ -1,5 +1,7 @@
-//! Records which state of the shared groups each client of this node knows.
-//! `router/im/shared_groups` tells clients of changes.
+//! Records which state of the shared groups each client of this node knows. Shared groups are
+//! server-defined groups whose members are contacts automatically. A state is a numbered
+//! `GroupSnapshot`. When the groups change, `router/im/shared_groups` announces the change to one
+//! client after another, so for a while clients know different states.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -16,11 +18,11 @@ use crate::xmpp::jid::BareJid;
 pub struct AnnouncedGroups {
     /// The latest state of the groups that all clients of this node know.
     known_to_all: RwLock<Arc<GroupSnapshot>>,
-    /// The state of the groups in the last roster that each session's client has requested.
-    /// Contains only states that are newer than `known_to_all`.
+    /// For each session, the state of the groups at the time of its last roster request. Contains
+    /// only states that are newer than `known_to_all`.
     roster_snapshots: SessionGroupSnapshots,
-    /// The state of the groups that decided to which accounts each session has sent its presence.
-    /// Contains only states that are newer than `known_to_all`.
+    /// For each session, the state of the groups that was used to choose the recipients of its
+    /// presence. Contains only states that are newer than `known_to_all`.
     presence_snapshots: SessionGroupSnapshots,
 }
 
@@ -44,9 +46,9 @@ impl GroupUpdate {
         Self { old, new, diffs: Mutex::default() }
     }
 
-    /// The changes that a session does not know yet. `None` if there are none. `later` has the
-    /// state that the session knows. A session that is not in `later` knows the state before this
-    /// update.
+    /// Returns the changes that a session does not know yet, or `None` if there are none. `later`
+    /// maps sessions to the state that they know. A session that is not in `later` is assumed to
+    /// know the state before this update.
     fn diff_for_session(
         &self,
         later: &SessionGroupSnapshots,
@@ -88,8 +90,8 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// The changes of `update` that a session has not followed yet: it has sent its presence to
-    /// accounts according to an older state of the groups. `None` if there are none.
+    /// Returns the changes in the groups since the recipients of a session's presence were last
+    /// chosen, up to the new state in `update`. Returns `None` if the session is up to date.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -106,7 +108,7 @@ impl AnnouncedGroups {
 }
 
 impl SharedGroups {
-    /// Records of the groups that the clients of this node know.
+    /// The record of which state of the groups each client of this node knows.
     pub fn announced(&self) -> &AnnouncedGroups {
         &self.announced
     }
@@ -132,9 +134,10 @@ impl SharedGroups {
         (now.number() != self.announced.known_to_all().number()).then_some(now)
     }
 
-    /// Returns the accounts that may no longer see a session of `account`, because a shared group
-    /// has just changed. They have got the session's presence, so they must still be told when the
-    /// session ends. `current` are the accounts that may see the session now, and are not returned.
+    /// Returns the accounts that have received the presence of `session`, but have just lost the
+    /// right to see it because a shared group changed. These accounts must still be told when the
+    /// session ends. `account` is the owner of the session. `current` lists the accounts that may
+    /// see its presence now, which are never returned.
     pub fn former_watchers(
         &self,
         session: u64,

@@ -1,5 +1,6 @@
-//! The configuration sections `[[group]]`, which define shared groups, and `[directory_groups]`,
-//! which reads shared groups from a company's directory.
+//! The configuration of shared groups, whose members appear in rosters without a subscription
+//! request. Each section `[[group]]` defines one group. The section `[directory_groups]` says how
+//! to read groups from a company's directory (LDAP).
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,8 @@ pub struct GroupConfig {
     /// The name of the group in rosters. If empty, `name` is used.
     #[serde(default)]
     pub label: String,
-    /// The group's members: accounts, with or without a name, and whole domains.
+    /// The group's members. Each is either an account, optionally with a name to show in rosters,
+    /// or a whole domain.
     #[serde(default)]
     pub members: Vec<GroupMember>,
     /// The groups that this group's members see in their rosters. By default, they see only this
@@ -47,8 +49,7 @@ pub struct DirectoryGroupsConfig {
     pub name_attribute: String,
     /// The attributes with the members of a group: distinguished names or user names.
     pub member_attributes: Vec<String>,
-    /// An attribute of the directory entries of accounts. Rosters show its value as the account's
-    /// name.
+    /// The attribute of a user's directory entry that is shown in rosters as the user's name.
     pub account_name_attribute: String,
     /// How often the groups are read.
     pub interval: Span,
@@ -81,8 +82,8 @@ impl DirectoryGroupsConfig {
         self.domains.is_empty() || domains.any(|name| Domain::parse(name).as_ref() == Ok(domain))
     }
 
-    /// Checks the section. Returns the name of each wrong setting with an error text. `services`
-    /// are the `[[auth]]` sections, and `served` the domains of this server.
+    /// Validates the section. For each invalid setting, returns its name and an error message.
+    /// `services` are the `[[auth]]` sections. `served` are the domains of this server.
     pub fn faults(
         &self,
         services: &[auth::config::Config],

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Maximum number of groups. Unmeasured default: enough for the departments and projects of a large
-/// company.
+/// Maximum number of groups. This is an unmeasured default, chosen to be enough for the departments
+/// and projects of a large company.
 pub const GROUPS_MAX: usize = 1_000;
 
 /// Maximum number of members of a group. A domain can be a member only if it has at most this many
@@ -103,9 +103,9 @@ impl GroupDefinition {
         }
     }
 
-    /// Adds the definition of the same group from another source. The group then has the members of
-    /// both definitions. Where both define a label, the groups that members see, or a name for the
-    /// same member, `self` has priority.
+    /// Merges `other` into `self`. Both define the same group, for example one in the configuration
+    /// and one in an LDAP directory. The result has the members of both. If both set `label`,
+    /// `sees` or the name of the same member, the value in `self` is kept.
     pub fn merge(&mut self, other: Self) {
         if self.label.is_empty() {
             self.label = other.label;

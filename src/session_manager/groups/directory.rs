@@ -1,6 +1,7 @@
-//! Groups of a company's directory (`[directory_groups]`). One node at a time, the home node of
-//! these groups, reads them from the directory and stores them in a durable table. So all nodes
-//! have the same groups, even while the directory does not answer.
+//! Keeps a copy of the shared groups from a company's LDAP directory (`[directory_groups]`). One
+//! node of the cluster, called the home node of these groups, periodically reads them from the
+//! directory and stores them in a replicated table. So all nodes have the same groups, even while
+//! the directory does not answer.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
@@ -28,17 +29,17 @@ use crate::xmpp::jid::{BareJid, Domain};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after the first failed attempt to read the directory. It doubles with each further
-/// failure, up to the configured interval. Unmeasured default.
+/// failure, up to the configured interval. This is an unmeasured default.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// If the home node of the directory's groups has not read the directory for this many times the
-/// configured interval, all nodes try to read it. The home node may be cut off from the directory,
-/// or run a version that does not read directories.
+/// Number of configured intervals without a successful read of the directory after which every node
+/// tries to read it, and not only the home node. The home node may be unable to reach the
+/// directory, or may run a version without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
-/// If no node has read the directory for this long, a node without `[directory_groups]` in its
-/// configuration removes the stored groups. This is longer than [`TAKEOVER_INTERVALS`] times the
-/// longest interval that can be configured, which is one day.
+/// How long the stored groups are kept after the last read of the directory. After this time, a
+/// node that has no `[directory_groups]` in its configuration removes them. This is longer than
+/// [`TAKEOVER_INTERVALS`] times the longest interval that can be configured (one day).
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.
@@ -46,7 +47,7 @@ const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 pub struct DirectoryFault {
     /// The error message.
     pub error: String,
-    /// Since when all attempts of this node have failed, in milliseconds since 1970.
+    /// Time of this node's first failure after its last success, in milliseconds since 1970.
     pub since: u64,
 }
 
@@ -59,8 +60,8 @@ enum DirectoryUpdateError {
     Store(#[from] StoreError),
     #[error("they cannot be stored: {0}")]
     Change(#[from] ChangeError),
-    /// The search in the directory of a domain found no group with members, but earlier searches
-    /// did. The groups were removed, or this server may no longer read them.
+    /// The directory of this domain returned no group with members, although it did earlier. Either
+    /// the groups were removed, or this server has lost the permission to read them.
     #[error(
         "{0}: no group with members is found, but there were some: check that auth.ldap.bind_dn may read them. If there are to be none, name only the other domains in directory_groups.domains, or remove [directory_groups]"
     )]
@@ -85,9 +86,9 @@ impl SharedGroups {
             let is_neglected =
                 || started.elapsed() >= takeover_time && !is_read_within(takeover_time);
             if !self.directory.is_on() {
-                // keep the groups if rows were written since the last check. Another node may be
-                // storing the groups that it has read for the first time, and stores the time of
-                // the reading last.
+                // keep the groups if rows were written since the last check. Another node may be in
+                // the middle of storing groups for the first time, and it stores the time of its
+                // read only at the end.
                 let changes = self.directory_groups.changes();
                 let is_unchanged = known_changes.replace(changes) == Some(changes);
                 if is_unchanged && self.is_directory_home() && !is_read_within(ABANDONED_TIME) {
@@ -128,8 +129,8 @@ impl SharedGroups {
         *fault = error.map(|error| DirectoryFault { error, since });
     }
 
-    /// Whether this node must read the directory, because it is the home node of the directory's
-    /// groups. That is never so while this node joins or leaves the cluster.
+    /// Whether this node is the home node of the directory's groups, and so must read the
+    /// directory. Always `false` while this node is joining or leaving the cluster.
     fn is_directory_home(&self) -> bool {
         let cluster = self.durable.cluster();
         let (me, members) = (cluster.me().id, cluster.members());
@@ -145,13 +146,13 @@ impl SharedGroups {
         Some(since_1970(SystemTime::now()).saturating_sub(read_at))
     }
 
-    /// Reads the groups from the directory, and stores those that have changed. Logs which groups
-    /// and members were left out. Messages in `logged_omissions`, which were logged after the
-    /// previous reading, are not repeated.
+    /// Reads the groups from the directory, and stores those that have changed. Logs a warning
+    /// about groups and members that had to be left out. `logged_omissions` holds the warnings from
+    /// the previous call, so that they are not logged again.
     ///
     /// # Errors
-    /// [`DirectoryUpdateError`]. If only the members of some domains could not be read, those of
-    /// the others are stored.
+    /// [`DirectoryUpdateError`]. If only some domains fail, the members from the other domains
+    /// are still stored.
     async fn update_from_directory(
         &self,
         logged_omissions: &mut BTreeSet<String>,
@@ -205,15 +206,17 @@ struct GroupsUpdate {
     after: GroupDefinitions,
     /// Messages about groups and members that were left out.
     omissions: BTreeSet<String>,
-    /// Whether the members of at least one domain could be read.
+    /// Whether the members of at least one domain were read successfully.
     is_useful: bool,
-    /// Why the members of a domain were not updated. `None` if those of all domains were.
+    /// The reason why the members from some domain were not updated. `None` if all domains were
+    /// updated.
     error: Option<DirectoryUpdateError>,
 }
 
-/// Computes the new groups. If the directory of a domain could not be read, the members from that
-/// domain stay as they were. They also stay if the directory has no members any more, because that
-/// is probably a mistake.
+/// Computes the groups to store, from the stored groups (`before`) and the result of reading the
+/// directory. If the directory of a domain could not be read, the members from that domain stay as
+/// they were. They also stay if the directory suddenly returns no members at all for the domain,
+/// because that is probably a mistake.
 fn plan_update(before: &GroupDefinitions, reading: DirectoryReading) -> GroupsUpdate {
     let DirectoryReading { groups: mut after, oversized, mut omissions, domains, failures, .. } =
         reading;
@@ -239,7 +242,7 @@ fn plan_update(before: &GroupDefinitions, reading: DirectoryReading) -> GroupsUp
     GroupsUpdate { after, omissions, is_useful: !read.is_empty(), error }
 }
 
-/// Replaces the members from `domain` in the new groups, `after`, by those in the former groups,
+/// Undoes the update for one domain: in `after`, replaces all members from `domain` with those in
 /// `before`.
 fn keep_members(domain: &Domain, before: &GroupDefinitions, after: &mut GroupDefinitions) {
     let is_member = |jid: &BareJid| jid.domain() == domain.as_str();

@@ -1,4 +1,5 @@
-//! Reads the groups of a company's directory (LDAP).
+//! Reads groups and their members from a company's directory (LDAP), for use as shared roster
+//! groups. Each domain of this server may have its own directory.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -14,22 +15,23 @@ use crate::session_manager::groups::definition::{
 };
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Maximum number of members of all groups together. If the directory has more, reading fails. Each
-/// member is a row on every node. Unmeasured default.
+/// Maximum number of members of all groups together. If the directory has more, reading fails.
+/// There is a limit because every node stores a row for each member. This is an unmeasured default.
 const MEMBERSHIPS_MAX: usize = 100_000;
 
-/// Maximum number of group members that are looked up in the directory one by one. Further ones are
-/// left out. Only members that are neither accounts nor groups found by the filter are looked up,
-/// because they may be nested groups. Unmeasured default: so many lookups take a few seconds.
+/// Maximum number of requests to the directory to find nested groups. A member that is neither a
+/// known account nor a known group may be a nested group, and takes one request. Such members
+/// beyond this limit are left out. This is an unmeasured default: this many requests take a few
+/// seconds.
 const LOOKUPS_MAX: usize = 1_000;
 
-/// A directory may send the values of an attribute in several parts. This is the maximum number of
-/// parts that are read after the first one. Active Directory sends 1,500 values in each part, and a
-/// shared group has at most [`MEMBERS_MAX`] members.
+/// Maximum number of follow-up requests for the members of one group, if the directory returns a
+/// long attribute in ranges. Active Directory returns 1,500 values per range, so this is enough for
+/// the [`MEMBERS_MAX`] members that a shared group may have.
 const VALUE_PARTS_MAX: usize = 20;
 
-/// Maximum time for reading all groups. After that, reading fails. It may take thousands of
-/// requests, each with a timeout of its own. Unmeasured default.
+/// Time limit for reading all groups. The timeout of each request is not enough, because reading
+/// may take thousands of requests. This is an unmeasured default.
 pub(super) const READING_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The groups that were read from the directories of all domains.
@@ -50,12 +52,13 @@ pub struct DirectoryReading {
     pub(super) memberships: usize,
 }
 
-/// The entries of one directory that are accounts or groups. The keys of `accounts` and `groups`
-/// are distinguished names as [`dn_key`] writes them. The members of groups are such names or user
-/// names.
+/// The accounts and groups of one directory, indexed for resolving the members of groups. The keys
+/// of `accounts` and `groups` are distinguished names, normalised by [`dn_key`]. A member of a
+/// group is either a normalised distinguished name or a user name.
 #[derive(Debug, Default)]
 struct DirectoryIndex {
-    /// The accounts of each person's entry. An entry with several user names has several accounts.
+    /// The accounts for each user entry in the directory. An entry with several user names has
+    /// several accounts.
     accounts: HashMap<String, Vec<BareJid>>,
     /// For each account, its name in rosters, which may be empty.
     names: HashMap<BareJid, String>,
@@ -90,7 +93,7 @@ async fn read_domains(
             && section.includes(&domain)
             && let Err(error) = reading.add_domain(section, &domain, service).await
         {
-            // the members of this domain do not count against those of the next ones
+            // the members of a failed domain do not count towards `MEMBERSHIPS_MAX`
             reading.memberships = memberships;
             let error = ServiceError::new(format!("{domain}: {error}"));
             reading.failures.insert(domain, error);
@@ -209,7 +212,8 @@ impl DirectoryReading {
         Ok(())
     }
 
-    /// The members of a group, also if the directory sends them in parts.
+    /// Returns all members of a group. If the directory returns them in ranges, requests the
+    /// remaining ranges.
     async fn all_members(
         &mut self,
         section: &DirectoryGroupsConfig,
@@ -316,10 +320,11 @@ impl DirectoryIndex {
     }
 }
 
-/// The values of an attribute. If the directory has sent only a part of them, also returns the
-/// index of the first value of the next part. Active Directory then appends the indexes of the sent
-/// values to the attribute's name: `member;range=0-1499`, or `member;range=1500-*` for the last
-/// part.
+/// Returns the values of an attribute in `entry`, and the index of the next value to request if the
+/// directory has more.
+///
+/// Active Directory returns a long list of values in ranges, and appends the range to the
+/// attribute's name: `member;range=0-1499`, or `member;range=1500-*` for the last range.
 fn values(entry: &DirectoryEntry, attribute: &str) -> (Vec<String>, Option<usize>) {
     let attribute = attribute.to_lowercase();
     let mut values = entry.attributes.get(&attribute).cloned().unwrap_or_default();
@@ -334,7 +339,8 @@ fn values(entry: &DirectoryEntry, attribute: &str) -> (Vec<String>, Option<usize
     (values, next)
 }
 
-/// The first value of an attribute, if it can be the name of a group or of a member.
+/// The first value of an attribute. `None` if there is none, or if it is not valid as the name of a
+/// group or member.
 fn first_value(entry: &DirectoryEntry, attribute: &str) -> Option<String> {
     let value = entry.attributes.get(&attribute.to_lowercase())?.first()?.trim();
     check_name(value).is_ok().then(|| value.to_owned())

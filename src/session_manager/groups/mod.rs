@@ -2,10 +2,14 @@
 //! Groups come from the configuration, from commands, and from an LDAP directory. One group may
 //! have members from all three sources.
 //!
-//! Nothing is stored for a pair of accounts: `snapshot` computes which accounts each account sees,
-//! that is, has in its roster and gets presence from. `contacts` merges these shared contacts with
-//! the accounts' own ones, so all modules that read contacts get both. When groups change,
-//! `router::im::shared_groups` notifies the clients.
+//! An account "sees" another account if it has that account in its roster and receives its
+//! presence. This relation is not stored: the module `snapshot` computes it from the groups. The
+//! module `contacts` merges the resulting contacts with each account's own contacts, so all modules
+//! that read contacts get both. When groups change, `router::im::shared_groups` notifies the
+//! clients.
+//!
+//! A whole domain can be a member of a group. All its accounts are then members, and an "account
+//! search" scans the table of accounts to find them.
 
 pub mod announced;
 pub mod config;
@@ -37,18 +41,18 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table};
 use crate::xmpp::jid::BareJid;
 
-/// The pause after a search for accounts is this many times as long as the search. So searches take
-/// only 2 % of the time, even while an import creates many accounts. A search finds the accounts of
-/// those domains that are members of groups: all accounts of such a domain are in the group.
+/// After an account search, the next one is delayed by the duration of the search multiplied by
+/// this factor. So searches take only 2 % of the time, even while an import keeps creating
+/// accounts.
 const SEARCH_PAUSE_FACTOR: u32 = 50;
 
 /// Minimum pause after a search for accounts: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// How long after a change of the groups some clients may not know the change yet. During this
-/// time, roster pushes for other changes contain no roster version, because a client that gets a
-/// version assumes that its roster is complete. Unmeasured default: longer than it takes to notify
-/// all clients of a node of a change of a large group.
+/// Time allowed for notifying all clients of a change of the groups. During this time, roster
+/// pushes for other changes contain no roster version, because a client that receives a version
+/// assumes that its roster is up to date. This is an unmeasured default, chosen to be longer than
+/// it takes to notify all clients of a node when a large group changes.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -88,9 +92,9 @@ pub struct SharedGroups {
     /// How often the groups of the configuration have changed.
     configured_changes: AtomicU64,
     current: RwLock<CurrentGroups>,
-    /// Makes lookups fast on servers without groups, as most are: while this number equals
-    /// [`SharedGroups::version`], there are no groups. It is `u64::MAX` if there are groups, or if
-    /// they were not computed yet.
+    /// The value of [`SharedGroups::version`] at which there were known to be no groups. While the
+    /// version is unchanged, lookups return at once, which helps the many servers that have no
+    /// groups. It is `u64::MAX` if there are groups, or if they have not been computed yet.
     empty_at: AtomicU64,
     /// The accounts of those domains that are members of groups. Locked while the groups are
     /// computed.
@@ -113,8 +117,8 @@ struct CurrentGroups {
 #[derive(Debug, Default)]
 struct DomainMemberSearch {
     domain_accounts: DomainAccounts,
-    /// Domains whose accounts are left out, because they are more than [`MEMBERS_MAX`]. Recorded so
-    /// that each domain is logged only once.
+    /// Domains whose accounts are left out, because the domain has more than [`MEMBERS_MAX`]
+    /// accounts. They are recorded so that each domain is logged only once.
     large_domains: BTreeSet<Box<str>>,
     /// Number of writes to the table `accounts` at the last search. While this number stays the
     /// same, no new search is needed.
@@ -178,8 +182,8 @@ impl SharedGroups {
         self.command_groups.read()
     }
 
-    /// Stores the differences between `before`, the result of [`Self::read_command_groups`], and
-    /// `after`.
+    /// Changes the groups that operators have defined by commands from `before` to `after`, and
+    /// writes only the differences. `before` must be the result of [`Self::read_command_groups`].
     ///
     /// # Errors
     /// [`ChangeError`]. Some of the groups may have been changed nevertheless.
@@ -199,8 +203,9 @@ impl SharedGroups {
         self.by_source().map(merge_sources)
     }
 
-    /// The groups of each source, the source with the highest precedence first: if several sources
-    /// define the same property of a group, [`merge_sources`] uses the value of the first one.
+    /// Returns the groups of each source separately, in order of precedence. If several sources
+    /// define the same property of a group, [`merge_sources`] uses the value from the earliest
+    /// source in this list.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -215,8 +220,7 @@ impl SharedGroups {
         self.with_directory_groups(&directory_groups)
     }
 
-    /// The groups of each source, in the order of [`Self::by_source`]. The caller supplies those of
-    /// the directory, so that this function need not read them from the store.
+    /// Like [`Self::by_source`], but uses `directory_groups` as the groups of the LDAP directory.
     fn with_directory_groups(
         &self,
         directory_groups: &GroupDefinitions,
@@ -253,8 +257,8 @@ impl SharedGroups {
         self.compute(&mut search)
     }
 
-    /// The current groups. Unlike [`Self::snapshot`], this function also follows changes of the
-    /// directory's groups, and accounts that were created or removed. It may have to search all
+    /// Returns the current groups. Unlike [`Self::snapshot`], this function also picks up changes
+    /// in the LDAP groups, and accounts that were created or removed. It may have to scan all
     /// accounts and read all groups, so it must be called on a thread that may block.
     pub fn snapshot_with_accounts(&self) -> Arc<GroupSnapshot> {
         let snapshot = self.snapshot();
@@ -291,9 +295,9 @@ impl SharedGroups {
         !is_current || self.new_directory_rows().is_some() || (!is_empty && is_due())
     }
 
-    /// A channel that wakes its receiver after each commit to the durable tables, because the
-    /// commit may have changed the groups. Its value has no meaning. Changes of the configuration
-    /// are not reported.
+    /// Returns a receiver that is notified after each commit to the database, because any commit
+    /// may have changed the groups. The value in the channel has no meaning. Changes of the
+    /// configuration are not reported.
     pub fn watch_commits(&self) -> watch::Receiver<u64> {
         self.durable.watch_commits()
     }
@@ -328,17 +332,17 @@ impl SharedGroups {
             && search.next_search.is_none_or(|time| time <= now)
     }
 
-    /// A number that increases when the groups of the configuration or those defined by commands
-    /// change. [`Self::snapshot`] then computes the groups anew. Changes in the directory do not
-    /// count: it may have many groups, so only [`Self::snapshot_with_accounts`] reads them again.
+    /// A counter that tells [`Self::snapshot`] when to recompute the groups. It increases when the
+    /// configuration or a command changes a group. It does not increase when the LDAP groups
+    /// change: there may be many of them, so only [`Self::snapshot_with_accounts`] reloads them.
     fn version(&self) -> u64 {
         let configured = self.configured_changes.load(Ordering::Acquire);
         self.command_groups.changes().wrapping_add(configured)
     }
 
-    /// Whether the directory's groups must be read from the store again. If so, returns the present
-    /// write counters of their rows, which the caller passes to [`RowsInUse::set_read`] after
-    /// reading. Otherwise returns `None`.
+    /// Checks whether the LDAP groups must be reloaded from the store, and returns `None` if not.
+    /// Otherwise returns counters that identify the current state of the stored groups. The caller
+    /// passes these counters to [`RowsInUse::set_read`] after reloading.
     fn new_directory_rows(&self) -> Option<DirectoryWriteCounts> {
         let mut rows = self.directory_rows.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = DirectoryWriteCounts::of(&self.durable);
@@ -394,8 +398,8 @@ impl SharedGroups {
         Arc::clone(&current.snapshot)
     }
 
-    /// Adds to `search` the accounts of those domains that are members of `groups` and that
-    /// `search` does not contain yet.
+    /// Finds the accounts of each domain that is a member of one of `groups`, and adds them to
+    /// `search`. Skips domains that are already in `search`.
     fn search_domains(
         &self,
         groups: &GroupDefinitions,
@@ -442,8 +446,8 @@ impl SharedGroups {
     }
 }
 
-/// Merges the groups of all sources. A group has the members from all of them. Its label and the
-/// groups that it sees come from the first source that defines them.
+/// Merges the groups of all sources. Each resulting group has the members from all sources. Its
+/// `label` and `sees` fields each come from the first source that sets them.
 pub fn merge_sources(sources: [(GroupSource, GroupDefinitions); 3]) -> GroupDefinitions {
     let mut all = GroupDefinitions::new();
     for (name, definition) in sources.into_iter().flat_map(|(_, groups)| groups) {

@@ -1,4 +1,7 @@
-//! Computes which accounts see each other because of shared groups.
+//! Computes which accounts see each other because of shared groups. An account "sees" another
+//! account if it has that account in its roster and receives its presence. Each group defines which
+//! groups its members see, so the relation need not be mutual. A "snapshot" is the result for one
+//! state of the groups, and a "view" is a snapshot from the perspective of one account.
 //!
 //! Accounts that are in the same groups form a class. Whether one account sees another depends only
 //! on their classes, so the size of a snapshot depends on the number of members and not on the
@@ -16,7 +19,8 @@ use crate::session_manager::subscription::SubscriptionState;
 use crate::xmpp::jid::BareJid;
 
 /// Maximum total size of the cached roster items, in bytes. If it is exceeded, the cache is
-/// cleared. Unmeasured default: enough for fifty classes that see 10,000 contacts each.
+/// cleared. This is an unmeasured default, chosen to be enough for fifty classes that see 10,000
+/// contacts each.
 const CACHED_ITEMS_BYTES_MAX: usize = 64 << 20;
 
 /// Appends a contact to the buffer, as an item of a roster.
@@ -34,8 +38,8 @@ pub struct GroupSnapshot {
     groups: Vec<IndexedGroup>,
     classes: Vec<Class>,
     positions: HashMap<BareJid, ClassPosition>,
-    /// For each domain that is a member of a group, the index of the class for accounts that are in
-    /// groups only because of their domain.
+    /// A whole domain can be a member of a group. For each such domain, this has the index of the
+    /// class of an account that is in the domain's groups and in no others.
     domains: BTreeMap<Box<str>, usize>,
     item_cache: Mutex<RosterItemCache>,
 }
@@ -56,9 +60,9 @@ struct Class {
     sees: Vec<usize>,
     /// The accounts of this class, ordered by address.
     members: Vec<ClassMember>,
-    /// The sum of the hashes of all roster items that the accounts of this class get from shared
-    /// groups. [`GroupView::version`] computes the version of an account's roster from this sum. It
-    /// first subtracts the hash of the account's own item, because no account is in its own roster.
+    /// Cached sum of the hashes of all roster items that this class gets from shared groups.
+    /// [`GroupView::version`] derives an account's roster version from this sum. The sum may
+    /// include the item for that account itself, which is then subtracted.
     sum: OnceLock<u64>,
 }
 
@@ -76,10 +80,11 @@ struct ClassPosition {
     index: usize,
 }
 
-/// Whether one account sees the accounts of a class, and whether they see it.
+/// The relation between one account and the members of a class: whether the account sees the
+/// members, and whether the members see the account.
 struct ClassRelation {
-    /// The labels of the groups in which the account sees the accounts of the class. Clients show
-    /// them as roster groups. Empty if the account does not see the accounts of the class.
+    /// The labels of the groups through which the account sees the members of the class. Clients
+    /// show these labels as roster groups. Empty if the account does not see the members.
     groups: BTreeSet<String>,
     /// Whether the accounts of the class see the account.
     is_subscriber: bool,
@@ -96,10 +101,10 @@ struct RosterItemCache {
 #[derive(Debug, Default)]
 struct ClassRosterItems {
     bytes: Vec<u8>,
-    /// For each roster item, the position at which it ends in the buffer with all items.
+    /// For each roster item, its end offset in `bytes`, which has the XML of all items.
     ends: Vec<usize>,
-    /// For each class that is seen, the index in `ends` of the item of its first account. The items
-    /// of its other accounts follow in order.
+    /// For each class whose accounts have items here, the index in `ends` of the first of those
+    /// items. The other items of that class follow directly, in the order of its members.
     first: HashMap<usize, usize>,
 }
 
@@ -116,17 +121,17 @@ pub struct GroupView {
 pub struct GroupSnapshotDiff {
     old: Arc<GroupSnapshot>,
     new: Arc<GroupSnapshot>,
-    /// For each class of the old snapshot, the index of the class of the new snapshot whose
-    /// accounts are in the same groups. `None` if there is no such class.
+    /// Maps each class index in the old snapshot to the index of the class with the same groups in
+    /// the new snapshot. An entry is `None` if the new snapshot has no such class.
     matching_classes: Vec<Option<usize>>,
     /// Accounts whose groups or names have changed.
     changed_accounts: HashSet<BareJid>,
-    /// Whether any group has got another label, or its members see other groups than before.
+    /// Whether any group has changed its label, or the list of groups that its members see.
     is_redefined: bool,
 }
 
-/// A contact of an account before and after a change of the shared groups. `None` means that it
-/// was, or is, no contact by these groups.
+/// A contact of an account before and after a change of the shared groups. A side is `None` if the
+/// groups did not provide the contact at that time.
 pub type ContactChange = (Option<Contact>, Option<Contact>);
 
 /// Whether two sorted lists have an element in common.
@@ -215,8 +220,8 @@ impl GroupSnapshot {
         })
     }
 
-    /// Gives this snapshot its number. A new snapshot starts with 0, and gets the next number only
-    /// if it differs from the previous one.
+    /// Sets the number of this snapshot. A new snapshot has the number 0. If it differs from the
+    /// previous snapshot, the caller gives it the next number in sequence.
     pub(super) fn with_number(self, number: u64) -> Self {
         Self { number, ..self }
     }
@@ -249,9 +254,9 @@ impl GroupSnapshot {
         Some(GroupView { snapshot: Arc::clone(self), class, account: account.clone() })
     }
 
-    /// The index of an account's class (the accounts that are in the same groups); `None`: the
-    /// account is in no group. An account that was created after the snapshot counts only for the
-    /// groups that have its whole domain as a member.
+    /// Returns the index of an account's class, or `None` if the account is in no group. An account
+    /// that was created after the snapshot is treated as a member of only those groups that include
+    /// its whole domain.
     fn class_of(&self, account: &BareJid) -> Option<usize> {
         let position = self.positions.get(account).map(|position| position.class);
         position.or_else(|| self.domains.get(account.domain()).copied())
@@ -280,17 +285,17 @@ impl ClassRelation {
 }
 
 impl GroupView {
-    /// The contact `jid` as the groups define it. `None` if neither that account nor the account of
-    /// this view sees the other. The contact has a roster item only if the account of this view
-    /// sees it.
+    /// Returns the contact that the shared groups give this view's account for `jid`. Returns
+    /// `None` if neither of the two accounts sees the other. The contact has a roster item only if
+    /// this view's account sees `jid`.
     pub fn contact(&self, jid: &BareJid) -> Option<Contact> {
         let position = self.snapshot.positions.get(jid).filter(|_| *jid != self.account)?;
         let relation = self.relation(self.snapshot.classes.get(position.class)?)?;
         Some(relation.contact(self.snapshot.member(*position)?))
     }
 
-    /// All contacts that the account of this view has through shared groups, including accounts
-    /// that see it but that it does not see.
+    /// All contacts that this view's account has through shared groups. Two accounts are contacts
+    /// if at least one of them sees the other.
     pub fn contacts(&self) -> impl Iterator<Item = Contact> {
         let relations =
             self.snapshot.classes.iter().filter_map(|class| Some((class, self.relation(class)?)));
@@ -336,8 +341,8 @@ impl GroupView {
         self.own_class().is_some_and(|own| intersect(&class.sees, &own.groups))
     }
 
-    /// Whether the account of this view sees the accounts of a class, and whether they see it.
-    /// `None` if neither is so.
+    /// Returns the relation between this view's account and the members of `class`. Returns `None`
+    /// if neither side sees the other.
     fn relation(&self, class: &Class) -> Option<ClassRelation> {
         let seen_groups = class.groups.iter().filter(|index| {
             self.own_class().is_some_and(|own| own.sees.binary_search(index).is_ok())
@@ -433,8 +438,8 @@ impl GroupView {
 }
 
 impl ClassRosterItems {
-    /// The positions at which the item of an account begins and ends in the buffer with all items.
-    /// `None` if the account has no item.
+    /// The start and end offsets, in `self.bytes`, of the roster item for `jid`. `None` if there is
+    /// no item for `jid`.
     fn item(&self, snapshot: &GroupSnapshot, jid: &BareJid) -> Option<(usize, usize)> {
         let position = snapshot.positions.get(jid)?;
         let index = self.first.get(&position.class)? + position.index;
@@ -443,8 +448,8 @@ impl ClassRosterItems {
     }
 }
 
-/// For each class of `old`, the index of the class of `new` whose accounts are in the same groups.
-/// `None` if there is no such class.
+/// Maps each class index in `old` to the index of the class with the same groups in `new`. An entry
+/// is `None` if `new` has no such class.
 fn same_classes(old: &GroupSnapshot, new: &GroupSnapshot) -> Vec<Option<usize>> {
     let classes = new.classes.iter().enumerate();
     let new_classes: HashMap<Vec<&str>, usize> =

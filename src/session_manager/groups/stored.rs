@@ -1,6 +1,6 @@
-//! Stores shared groups in durable rows: groups that operators define by commands, and those that a
-//! node has read from an LDAP directory. Each member has a row of its own, so that both sides of a
-//! network split can add members to the same group.
+//! Stores shared groups in the replicated database. These are the groups that operators define with
+//! commands, and those that a node has read from an LDAP directory. Each member has a row of its
+//! own, so that both sides of a network split can add members to the same group.
 //!
 //! The rows are in the settings table. Nodes of older versions, which do not know groups, keep
 //! these rows and show their clients no shared contacts.
@@ -18,26 +18,26 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Maximum number of rows in one change. Their keys take less than 300 KiB, which leaves space for
-/// their values within the limit of a change (`CHANGE_BYTES_MAX`).
+/// Maximum number of rows that are written in one transaction. The keys of this many rows take less
+/// than 300 KiB, which leaves room for the values within the size limit of a transaction
+/// (`CHANGE_BYTES_MAX`).
 const BATCH_ROWS_MAX: usize = 128;
 
-/// First part of the row keys of groups that operators define by commands. The name of the group
-/// follows and, in a member's row, the member's address.
+/// Key prefix for groups that operators define with commands. It is followed by the name of the
+/// group. The key of a member's row also has the member's address at the end.
 pub(super) const COMMANDS: &str = "shared groups";
 
-/// First part of the row keys of groups that were read from the LDAP directory. The name of the
-/// group follows and, in a member's row, the member's address.
+/// Key prefix for groups that were read from the LDAP directory. It is followed by the name of the
+/// group. The key of a member's row also has the member's address at the end.
 pub(super) const DIRECTORY: &str = "groups of the directory";
 
 /// Key of the row that contains the time at which a node last read the LDAP directory.
 const DIRECTORY_READ: &str = "reading of the directory";
 
-/// How long this node waits for the [`DirectoryReadRow`] before it uses new groups of the LDAP
-/// directory. The node that reads the directory stores this row after all groups, so until the row
-/// arrives, some groups may be missing. If the row does not arrive in time, the reading node may
-/// have stopped, and this node uses the groups that have arrived. Unmeasured default: longer than
-/// one change takes.
+/// How long this node waits for the rest of an update of the LDAP groups before it uses the rows
+/// that have arrived. The node that reads the directory writes the groups in several transactions,
+/// and then a [`DirectoryReadRow`] to mark the end. If that node stops halfway, the end marker
+/// never arrives. This is an unmeasured default, chosen to be longer than one transaction takes.
 const READ_TIME_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The row of a group, without its members. New fields are only ever added at the end.
@@ -98,25 +98,25 @@ pub(super) struct DirectoryWriteCounts {
 impl DirectoryWriteCounts {
     /// The present counters of this node.
     pub(super) fn of(durable: &DurableTables) -> Self {
-        // read the counters in this order: if the first one counts the time of a reading, the
-        // second one counts the groups of that reading
+        // the order matters: if `readings` includes an update from the directory, `groups` must
+        // include all rows of that update
         let readings = durable.write_count_of_owner(Table::Settings, DIRECTORY_READ);
         let groups = durable.write_count_of_owner(Table::Settings, DIRECTORY);
         Self { readings, groups }
     }
 }
 
-/// Decides when this node must load the groups of the LDAP directory from the store again. The node
-/// that reads the directory stores the groups in many changes, and the time of the reading in the
-/// last one. Until that change arrives, but at most for [`READ_TIME_DELAY_MAX`], the groups that
-/// were loaded before stay in use.
+/// Decides when this node must reload the groups of the LDAP directory from the store, so that it
+/// avoids using a half-written update. The node that reads the directory writes the groups in many
+/// transactions, and writes the time of its read last. This node keeps using the old groups until
+/// that time arrives, but waits at most [`READ_TIME_DELAY_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct RowsInUse {
     /// The write counters when the groups were last read from the store. `None` if they were not
     /// read yet.
     counts: Option<DirectoryWriteCounts>,
-    /// The write counter of new groups that are in the store but not used yet, and when this node
-    /// first saw this value. `None` if there are no such groups.
+    /// Set while the store has newer groups than those in use. Contains the latest value of the
+    /// groups' write counter, and the time when this node first saw that value.
     unused: Option<(u64, Instant)>,
 }
 
@@ -197,9 +197,10 @@ impl StoredGroups {
     }
 }
 
-/// The row changes that turn the group `before` into `after`. `None` stands for a group that does
-/// not exist. `owner` is [`COMMANDS`] or [`DIRECTORY`]. When a group is removed, the rows of its
-/// members are removed before the group's own row, so that an interrupted removal can be repeated.
+/// Returns the row changes that turn the group `before` into `after`. `None` stands for a group
+/// that does not exist. `owner` is the key prefix: [`COMMANDS`] or [`DIRECTORY`]. When a group is
+/// removed, the rows of its members are removed before the group's own row, so that an interrupted
+/// removal can be repeated.
 fn row_changes(
     owner: &str,
     name: &str,
