@@ -84,7 +84,7 @@ fn invited_person_registers_on_any_node_and_becomes_a_contact() {
     juliet.say(b"<presence/>");
     juliet.hear("from='romeo@localhost/a'");
 
-    // a client that has not heard the result can repeat its registration; others cannot
+    // a client that has not received the result can repeat its registration; others cannot
     let again = register(n2, &token, "juliet", "balcony1");
     assert!(again.contains("type='result'"), "{again}");
     for (name, password) in [("juliet", "balcony2"), ("nurse", "balcony1")] {

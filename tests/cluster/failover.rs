@@ -133,7 +133,7 @@ async fn killed_node_loses_no_message() {
     nodes.list[1].start();
     nodes.wait_until_all_agree();
     // a client of tokio-xmpp can miss that a stanza has arrived while it was sending one, and then
-    // hears nothing more
+    // receives nothing more
     let mut again = Raw::direct(&nodes.list[1]);
     again.bind("u0", "secret", "again");
     again.say(b"<presence/>");

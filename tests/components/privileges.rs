@@ -320,7 +320,7 @@ fn instances_share_the_presence_of_users() {
         of_two.extend(is_of_two.then_some(user));
     }
     assert!((1..users.len()).contains(&of_two.len()), "{of_two:?}");
-    // whenever other users become an instance's own, it hears of them though they say nothing
+    // an instance is notified of users that are reassigned to it, even if they send nothing
     nodes.list[0].jabiru(&["component", "drain", "gw.localhost", "two"], "");
     hears(&mut one, &of_two, "1");
     wait_for_state(&nodes, "two", "draining");

@@ -1,4 +1,4 @@
-//! Spam from other servers: limits for strangers, blocked accounts and lists of spammers.
+//! Spam from other servers: limits for non-contacts, blocked accounts and lists of spammers.
 
 use std::fs;
 
@@ -162,7 +162,7 @@ fn spammer_lists_from_a_file_and_a_service() {
         is_refused(&mut tybalt, &to, &format!("m{tries}"), "buy")
     });
     assert!(!is_refused(&mut romeo, &to, "m0", "hi"));
-    // nor people to whom she has written, although there are no limits for strangers
+    // nor people to whom she has written, although there are no limits for non-contacts
     juliet.say_to(&tybalt, "who are you?");
     wait_for("all nodes know that she has written to him", || {
         tries += 1;

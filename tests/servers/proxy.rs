@@ -22,7 +22,7 @@ struct State {
 /// One connection through the proxy.
 struct Connection {
     ends: [TcpStream; 2],
-    /// Whether this connection discards what comes back. A later connection is not affected.
+    /// Whether this connection discards responses. A later connection is not affected.
     is_deaf: Arc<AtomicBool>,
 }
 
@@ -49,7 +49,7 @@ impl Proxy {
         Proxy { port: begin, state }
     }
 
-    /// Discards what comes back on the present connections. Neither end is told.
+    /// Discards responses on the current connections. Neither end is told.
     pub fn deafen(&self) {
         for connection in &*self.state.open.lock().expect("no panic") {
             connection.is_deaf.store(true, Ordering::SeqCst);

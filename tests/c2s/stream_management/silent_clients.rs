@@ -29,7 +29,7 @@ fn stored(nodes: &Nodes, at: usize, last: usize) -> Vec<usize> {
 #[test]
 fn silent_client_does_not_delay_chat_rooms() {
     const MESSAGES: usize = 1_100;
-    // a room that waited for the client would answer nobody in time
+    // a room that waited for the client would not answer other clients in time
     let nodes = start(2, "acknowledgement_timeout = \"5m\"");
     let mut romeo = Person::online(&nodes, 1, "phone");
     let mut juliet = juliet(&nodes, 0);

@@ -36,7 +36,7 @@ pub async fn with_seeds_gone() {
     }
     let alone = |node: &Node| node.verdict().as_deref() == Some("1 node, alone");
     wait_for("each is alone", || nodes.list[1..].iter().all(alone));
-    // nothing shows from outside when gossip has forgotten a node
+    // there is no observable sign that gossip has forgotten a node
     tokio::time::sleep(2 * KEPT).await;
     nodes.account("romeo", "romeo");
     (1..3).for_each(|at| network.mend(at));

@@ -137,7 +137,7 @@ fn slow_disk() {
         let begin = scenario.load.now();
         scenario.talk(seconds(4)).await;
         let end = scenario.load.now();
-        // what needs no disk does not wait for the slow one
+        // operations without disk access do not wait for the slow disk
         scenario.must_be_fast(&[0, 2], (begin, end), Some(usual), FAST);
         scenario.end().await;
     });
@@ -168,7 +168,7 @@ fn full_disk() {
         }
         scenario.talk(seconds(4)).await;
         let end = scenario.load.now();
-        // what needs no disk is as fast as before
+        // operations without disk access are as fast as before
         scenario.must_be_fast(&[0, 2], (begin, end), Some(usual), FAST);
         disk.relieve();
         scenario.end().await;

@@ -189,7 +189,7 @@ impl World {
     pub fn kill(&mut self, slot: Slot) {
         let Some(incarnation) = self.slots[slot].incarnation.take() else { return };
         self.log(format!("n{slot} {} is killed", incarnation.id));
-        // what was not synced is lost, unless it was synced just before
+        // unsynced writes are lost, unless a sync completed just before
         if let Some((_, plan)) = incarnation.writing
             && self.random.random_bool(0.5)
         {
