@@ -46,8 +46,8 @@ pub enum UnitError {
     Size,
 }
 
-/// Milliseconds of each unit, the largest first, so that a duration is written in the largest unit
-/// that gives a whole number.
+/// The units of durations, each with its length in milliseconds. The largest unit comes first, so
+/// that a duration is formatted in the largest unit that gives a whole number.
 const SPANS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
@@ -134,8 +134,9 @@ pub fn read_text(path: &std::path::Path) -> std::io::Result<String> {
         .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error.utf8_error()))
 }
 
-/// Converts the bytes of a text file to UTF-8 without a byte-order mark. Some editors write UTF-16,
-/// or UTF-8 with a mark. Bytes without a mark are returned unchanged.
+/// Converts the contents of a text file to UTF-8 and removes the byte-order mark. This is needed
+/// because some editors write UTF-16, or UTF-8 with a byte-order mark. Contents without such a mark
+/// are returned unchanged.
 pub fn utf8(bytes: Vec<u8>) -> Vec<u8> {
     match Encoding::for_bom(&bytes) {
         Some((encoding, bom_length)) if encoding == UTF_8 => {

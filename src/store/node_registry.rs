@@ -1,6 +1,6 @@
-//! The nodes of this cluster by name, running or not, in the durable table `nodes`. A node adds
-//! itself when it serves. A removed node stays in the table, so that it is refused until its return
-//! is requested.
+//! Registry of all nodes of this cluster, running or not. It is stored by node name in the durable
+//! (replicated) table `nodes`. A node adds itself when it begins to serve clients. A node that an
+//! operator has removed stays in the table, so that the cluster refuses it until it is readmitted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,8 +29,8 @@ use crate::util::unix_time::now_millis;
 /// nodes were removed. In this way, several commits in a row cause only one check.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
-/// How often this node checks whether its own address has changed, while nothing is written to the
-/// durable tables.
+/// How often this node checks whether its own address has changed, if no commit to the durable
+/// tables triggers the check earlier.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two attempts to add this node to the table of nodes.
@@ -97,8 +97,8 @@ impl KnownNodes for NodeRegistry {
 }
 
 impl NodeRegistry {
-    /// Creates the registry for the table `nodes` in `durable`. The cluster uses this registry from
-    /// now on.
+    /// Creates the registry for the table `nodes` in `durable`, and installs it as the cluster's
+    /// registry.
     pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
         let registry = Arc::new(Self { durable, cache: ValueCache::default() });
         // this fails if the cluster has a registry already, which it keeps using
@@ -106,8 +106,8 @@ impl NodeRegistry {
         registry
     }
 
-    /// Removal of this node from the cluster, as recorded in its own `store`; `None`: it was not
-    /// removed. `name`: name of this node.
+    /// Looks up in this node's own `store` whether this node, called `name`, was removed from the
+    /// cluster. Returns the record of the removal, or `None` if the node was not removed.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -159,8 +159,8 @@ impl NodeRegistry {
         Ok(Arc::new(all))
     }
 
-    /// Removes a node from the cluster, until its return is requested. The result says how many
-    /// nodes have stored the removal, and how many will get it later.
+    /// Removes a node from the cluster. The node is refused until it is readmitted. The result says
+    /// how many nodes have stored the removal, and how many will get it later.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -185,8 +185,9 @@ impl NodeRegistry {
         self.write(name, &NodeRow { removed: None, ..row }).await.map(drop)
     }
 
-    /// Adds this node to the table of nodes as soon as it serves clients. Then keeps its address in
-    /// the table current, and expels removed nodes. Runs as long as the cluster.
+    /// Adds this node to the table of nodes as soon as it serves clients. After that, updates the
+    /// table when this node's address changes, and expels removed nodes that are still running.
+    /// Runs for the lifetime of the cluster.
     pub async fn run(self: Arc<Self>) {
         let mut members = self.cluster().watch_members();
         let serves = |cluster: &Arc<Cluster>| {
@@ -236,8 +237,8 @@ impl NodeRegistry {
         }
     }
 
-    /// Expels nodes that were removed from the cluster but still run. Nodes that are leaving are
-    /// skipped, because they tell the others themselves when they stop.
+    /// Expels nodes that were removed from the cluster but are still running. A node that is
+    /// already leaving is skipped, because it notifies the cluster itself when it stops.
     fn expel_removed(&self) {
         let cluster = self.cluster();
         let members = cluster.members();

@@ -1,32 +1,35 @@
-//! The size of the pages of rows that a comparison requests. It adapts to the speed of the
-//! connection, so that a page over a slow connection arrives before its timeout, and heartbeats and
-//! messages between the nodes do not wait long behind it.
+//! Chooses how many bytes of rows this node requests at a time (a page) while it synchronises its
+//! rows with another node. The page size adapts to the speed of the connection. On a slow
+//! connection, a page therefore arrives before its timeout, and does not hold up heartbeats and
+//! messages for long.
 
 use crate::store::clock::ClockReading;
 use crate::store::requests::PageLimit;
 
-/// The size of the first page, in bytes. Unmeasured default: a connection with 250 kbit/s transfers
-/// it in two seconds.
+/// The size of the first page, in bytes. This is an unmeasured default: a connection of 250 kbit/s
+/// transfers such a page in two seconds.
 const FIRST_BYTES: u32 = 64 << 10;
 
-/// The smallest page, in bytes. It has room for at least a few rows. Unmeasured default.
+/// The minimum page size, in bytes. This is an unmeasured default, large enough for a few rows.
 const BYTES_MIN: u32 = 16 << 10;
 
-/// The largest page, in bytes. Other nodes send no larger ones, even on request (`read_requests`).
+/// The maximum page size, in bytes. Other nodes would not send a larger page even if it were
+/// requested (see `read_requests`).
 const BYTES_MAX: u32 = 512 << 10;
 
-/// If a page arrives within this time, in milliseconds, the next page is twice as large. Unmeasured
+/// If a page arrives within this many milliseconds, the page size is doubled. This is an unmeasured
 /// default.
 const QUICK_MILLIS: u64 = 200;
 
-/// If a page takes this long, in milliseconds, the next page has half its size. Unmeasured default.
+/// If a page takes at least this many milliseconds to arrive, the page size is halved. This is an
+/// unmeasured default.
 const SLOW_MILLIS: u64 = 500;
 
-/// Computes the size of the next page of rows from the time in which the last page arrived.
+/// Computes the size of the next page of rows from how long the last page took to arrive.
 #[derive(Debug)]
 pub(super) struct PageSize {
     bytes: u32,
-    /// When the last page was requested, by the steady clock.
+    /// When the last page was requested, in milliseconds since this process started.
     requested_at: u64,
 }
 

@@ -1,12 +1,17 @@
-//! What the state machine in `core` waits for: answers of other nodes, and results of intents,
-//! which are operations of the commit thread.
+//! Records of the unfinished operations that the state machine in `core` waits for: requests to
+//! other nodes, and intents. An intent is an operation on this node's rows that is handed to the
+//! commit thread, which writes to the disk.
+//!
+//! A change writes or removes rows of one owner, such as an account. It is normally made at one
+//! particular node, the owner's home node. In a comparison, this node finds the rows that differ on
+//! another node, and fetches them in pages.
 
 use crate::cluster::node::NodeId;
 use crate::store::change::DurableChange;
 use crate::store::requests::KeyRange;
 
-/// Where a change comes from, and where its result is sent: a local caller, or another node.
-/// `NodeRequest` contains the number of that node's request.
+/// Who requested a change and gets its result: a local caller, or another node. `NodeRequest`
+/// contains the number of the other node's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ChangeOrigin {
     Caller(CallerChange),
@@ -23,9 +28,9 @@ pub(super) struct CallerChange {
     /// The home node to which the last attempt was sent, if that node did not answer; otherwise
     /// `None`.
     pub(super) silent_home: Option<NodeId>,
-    /// When the change was requested or last tried again, as
-    /// [`RowTimestamp::time`](super::row::RowTimestamp::time). The changed rows get no earlier
-    /// timestamps.
+    /// The earliest timestamp that the changed rows may get, in the format of
+    /// [`RowTimestamp::time`](super::row::RowTimestamp::time). It is the time when the change was
+    /// requested or last retried.
     pub(super) time_min: u64,
 }
 
@@ -60,8 +65,8 @@ pub(super) struct FetchedPage {
     /// The number of the comparison for which the page was fetched.
     pub(super) serial: u64,
     pub(super) bytes: usize,
-    /// The ranges of keys that remain to be copied after this page; `None`: the page is not part of
-    /// a copy of whole tables.
+    /// If this node is copying whole tables, the ranges of keys that remain to be copied after this
+    /// page. Otherwise `None`.
     pub(super) uncopied: Option<Vec<KeyRange>>,
 }
 
@@ -70,17 +75,18 @@ pub(super) struct FetchedPage {
 #[derive(Debug)]
 pub(super) enum PendingIntent {
     Change(ChangeOrigin),
-    /// Writes rows that are sent to the other nodes at the same time. Contains the number of the
-    /// [`ChangeReplication`](super::change_replication::ChangeReplication).
+    /// Writes changed rows to the local disk while they are also being sent to the other nodes.
+    /// Contains the number of the
+    /// [`ChangeReplication`](super::change_replication::ChangeReplication) that tracks these rows.
     Replicate(u64),
     /// Stores rows that another node has sent in a request.
     Merge {
         request: u64,
         from: NodeId,
     },
-    /// Stores rows of other nodes, which are later than those that changes at this node have just
-    /// written. Contains the origins of these changes: they are tried again or fail when the rows
-    /// are stored.
+    /// Stores newer versions of rows that other nodes have returned in answer to changes made at
+    /// this node. Contains the origins of the superseded changes. Once the newer rows are stored,
+    /// each of these changes is retried or fails.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

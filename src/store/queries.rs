@@ -1,4 +1,8 @@
-//! Reads rows from this node's disk, in ascending or descending order of their keys.
+//! Reads rows of the durable (replicated) tables from this node's disk, in ascending or descending
+//! order of their keys.
+//!
+//! A key begins with the name of the row's owner, such as an account. If an owner has several rows
+//! in a table, a suffix follows the name. A removed row leaves a marker, called a tombstone.
 
 use bytes::Bytes;
 
@@ -16,9 +20,10 @@ use crate::store::{DurableTables, KeyPage, KeyValuePage, Table, key_of};
 const PAGE_ROWS: usize = 256;
 
 impl DurableTables {
-    /// Reads at most `limit` rows of a table from the key `from` on. Returns these rows and the key
-    /// to continue from; `None`: there are no more rows. The page may be empty although more rows
-    /// follow, because removed rows count towards the limit.
+    /// Reads a page of at most `limit` rows of a table, starting at the key `from`. Returns the
+    /// rows and the key at which the next page starts. That key is `None` if there are no more
+    /// rows. A page may be empty although more rows follow, because removed rows count towards the
+    /// limit.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -31,8 +36,8 @@ impl DurableTables {
         self.scan_prefix(table, b"", from, limit)
     }
 
-    /// All rows of `owner` in a table whose keys have a further part after the owner's name. The
-    /// returned keys consist of this part.
+    /// Reads all rows of `owner` in a table whose keys have a suffix after the owner's name. Each
+    /// row is returned as its key suffix and its value.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -53,9 +58,11 @@ impl DurableTables {
         }
     }
 
-    /// Reads at most `limit` rows of `owner` from the key `from` on. Returns these rows and the key
-    /// to continue from; `None`: there are no more rows. `from` and the returned keys do not
-    /// include the owner's name. The page may be empty although more rows follow.
+    /// Reads a page of at most `limit` rows of `owner`, starting at the key `from`. Returns the
+    /// rows and the key at which the next page starts. That key is `None` if there are no more
+    /// rows. A page may be empty although more rows follow.
+    ///
+    /// `from` and the returned keys are suffixes: they do not include the owner's name.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -72,9 +79,11 @@ impl DurableTables {
         Ok((rows.into_iter().map(|(key, value)| (rest(key), value)).collect(), next.map(rest)))
     }
 
-    /// Reads rows of `owner` in descending order: the last `limit` rows before the key `before`, or
-    /// the last rows of all if `before` is `None`. Returns these rows and the `before` of the next
-    /// page; `None`: there are no more rows. Keys do not include the owner's name.
+    /// Reads a page of at most `limit` rows of `owner` in descending order, starting just below the
+    /// key `before`. If `before` is `None`, the page starts at the owner's last row.
+    ///
+    /// Returns the rows and the key to pass as `before` for the next page. That key is `None` if
+    /// there are no more rows. `before` and the returned keys do not include the owner's name.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -127,8 +136,9 @@ impl DurableTables {
         }
     }
 
-    /// The keys of rows that a former account with the name `owner` has left in a table. The
-    /// present account does not see these rows, and they can be deleted.
+    /// Returns the keys of the rows in a table that were left behind by a removed account with the
+    /// name `owner`. The current account of that name does not see these rows, so they can be
+    /// deleted.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -156,9 +166,9 @@ impl DurableTables {
         failed.map(|()| keys)
     }
 
-    /// Reads at most `limit` accounts from the key `from` on. Returns the keys of those that
-    /// replaced a former account of the same name, and the key to continue from; `None`: there are
-    /// no more accounts.
+    /// Finds accounts that have replaced a removed account of the same name. Examines at most
+    /// `limit` accounts, starting at the key `from`. Returns the keys of the accounts found, and
+    /// the key at which to continue. That key is `None` if there are no more accounts.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -171,8 +181,9 @@ impl DurableTables {
         Ok((recreated.map(|(key, _)| key).collect(), next))
     }
 
-    /// Reads at most `limit` rows from the key `from` on. Returns the keys of those that are
-    /// tombstones, and the key to continue from; `None`: there are no more rows.
+    /// Finds the tombstones in a table. Examines at most `limit` rows, starting at the key `from`.
+    /// Returns the keys of the tombstones, and the key at which to continue. That key is `None` if
+    /// there are no more rows.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -191,8 +202,8 @@ impl DurableTables {
         Ok((removed.map(|(key, _)| without_first_bytes(key, 1)).collect(), next))
     }
 
-    /// When the value of a key was removed, in milliseconds since 1970. `None`: the key has a
-    /// value, or neither a value nor a tombstone.
+    /// Returns the time when the row with this key was removed, in milliseconds since 1970. Returns
+    /// `None` if the key has no tombstone.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -201,8 +212,9 @@ impl DurableTables {
         Ok(tombstone.map(|row| millis_from_hlc(row.stamp.time)))
     }
 
-    /// The node that last wrote or removed the value of a key; `None`: there is neither a value nor
-    /// a tombstone. If two versions of the row were merged, the returned id may belong to no node.
+    /// Returns the id of the node that last wrote or removed the row with this key. Returns `None`
+    /// if there is neither a row nor a tombstone. If the row is the result of merging two versions,
+    /// the id may be synthetic and not that of a real node.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -1,4 +1,4 @@
-//! Answers those requests of other nodes that only read the store. Most of them request rows,
+//! Answers read-only requests from other nodes to this node's store. Most of them ask for rows,
 //! either by range of keys or by bucket. Rows are divided into buckets by a hash of their keys.
 
 use bytes::Bytes;
@@ -12,12 +12,13 @@ use crate::store::requests::{
 };
 use crate::store::row::DurableRow;
 
-/// An answer with the rows of buckets ends when its rows have at least this many bytes, or earlier
-/// if the [`PageLimit`] in the request is lower. The last row may exceed the size.
+/// Target size in bytes of an answer to a request for rows by bucket. Rows are added until this
+/// size is reached, so the last row may exceed it. The request can set a lower target with a
+/// [`PageLimit`].
 const PART_BYTES: usize = 256 << 10;
 
-/// An answer with the rows in ranges of keys ends when its rows have at least this many bytes, or
-/// earlier if the [`PageLimit`] in the request is lower.
+/// Target size in bytes of an answer to a request for rows by key range. Rows are added until this
+/// size is reached. The request can set a lower target with a [`PageLimit`].
 const RANGES_PART_BYTES: usize = 512 << 10;
 
 /// Maximum size in bytes of the rows in an answer. A row that would exceed it is left for the next
@@ -33,7 +34,8 @@ pub fn is_read_request(topic: u8) -> bool {
     matches!(topic, topic::ROWS | topic::DAMAGED_ROW | topic::KEY_RANGES)
 }
 
-/// Answers a request of another node that only reads the store; `None`: the request is malformed.
+/// Answers a read-only request from another node. `topic` is the type of the request. Returns
+/// `None` if the request is malformed.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -69,8 +71,8 @@ fn part_bytes(bytes_max: usize, limit: Option<PageLimit>) -> usize {
     limit.map_or(bytes_max, |limit| bytes_max.min(limit.bytes as usize))
 }
 
-/// Reads the rows of the requested buckets, from the requested position on, until they have
-/// `part_bytes`.
+/// Reads the rows of the requested buckets, starting at the requested position. Stops when the
+/// total size of the rows reaches `part_bytes`.
 fn bucket_rows(
     reader: &dyn StoreReader,
     request: &BucketRowsRequest,
@@ -111,8 +113,8 @@ fn bucket_rows(
     Ok(BucketRowsAnswer { rows, next: None })
 }
 
-/// Reads the first rows in the requested ranges of keys, until they have `part_bytes` or the next
-/// row would exceed [`ANSWER_BYTES_MAX`].
+/// Reads rows from the start of the requested ranges of keys. Stops when the total size of the rows
+/// reaches `part_bytes`, or when the next row would take it above [`ANSWER_BYTES_MAX`].
 fn rows_in_ranges(
     reader: &dyn StoreReader,
     ranges: Vec<KeyRange>,

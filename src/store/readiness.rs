@@ -1,12 +1,13 @@
-//! Decides when a node that has started may serve clients and be a home node (one that makes the
-//! changes of accounts and rooms). The node needs the rows of the other nodes first: without them
-//! it would answer for accounts that it does not know, and store messages for sessions that it does
-//! not see. Its listeners for clients open only when it may serve.
+//! Decides when a starting node may serve clients and be a home node (one that makes the changes to
+//! accounts and rooms). The node first needs the replicated data (rows) of the other nodes. Without
+//! the rows, it would answer for accounts that it does not know, and store messages for sessions
+//! that it does not see. The node opens its client listeners only when it may serve.
 //!
-//! A node that has never been in a cluster has no accounts at all. If there may be a cluster that
-//! it cannot join, it does not serve: it waits until it can join a cluster, or an operator declares
-//! it the first node. New nodes that find each other begin a cluster. The node whose address is the
-//! first of the seeds begins a cluster alone if it finds no other node.
+//! A new node, one that has never been in a cluster, has no accounts at all. It surveys its seeds,
+//! the configured addresses of other nodes, to learn whether a cluster exists. If there may be a
+//! cluster that the node cannot join, the node does not serve. It waits until it can join, or until
+//! an operator declares it the first node. New nodes that find each other form a cluster. A new
+//! node that finds no other node forms a cluster alone if its own address is the first seed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,14 +28,15 @@ use crate::util::supervision::spawn;
 /// assumes that there are none. Measured: gossip finds other nodes in 0.3 to 0.5 s.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
-/// How long a starting node waits for the rows of all other members. Then the node serves without
-/// the missing rows, if it was in the cluster before or has the rows of at least one member.
-/// Unmeasured default: a million rows take some seconds.
+/// How long a starting node waits for the rows of all other members. After this time, the node
+/// serves without the missing rows, provided that it was in the cluster before or has the rows of
+/// at least one member. This is an unmeasured default: a million rows take a few seconds to
+/// transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits for nodes that others report as connected, but that it has not
-/// accepted as members yet. This is far longer than a node needs to connect to all others (not
-/// measured).
+/// Other nodes may report a connected node that this starting node has not accepted as a member
+/// yet. This is how long the starting node waits for that node to become a member. It is an
+/// unmeasured default, far longer than a node needs to connect to the whole cluster.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Time between two checks whether this node may serve clients.
@@ -43,10 +45,12 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Time between two attempts of a new node to find a cluster at its seeds. Unmeasured default.
 const SURVEY_PAUSE: Duration = Duration::from_secs(2);
 
-/// Waits until this node may serve clients, and announces that it serves. Normally it may serve
-/// when it has the rows of the other nodes. `has_seeds`: whether the configuration names addresses
-/// where other nodes may run. `surveyor`: asks at these addresses whether there is a cluster
-/// already; `None`: this node has been in a cluster before.
+/// Waits until this node may serve clients, and then announces to the cluster that it serves.
+/// Normally it may serve as soon as it has the rows of the other nodes.
+///
+/// `has_seeds` says whether any seeds are configured. A new node passes a `surveyor`, which asks
+/// the seeds whether a cluster already exists. A node that has been in a cluster before passes
+/// `None`.
 pub async fn serve_when_ready(
     cluster: Arc<Cluster>,
     durable: Arc<DurableTables>,
@@ -54,7 +58,7 @@ pub async fn serve_when_ready(
     surveyor: Option<Surveyor>,
 ) {
     let begin = Instant::now();
-    // since when there is a node that can send its rows
+    // start of the period in which some other node has been available to send its rows
     let mut rows_since = begin;
     // this survey is not repeated: a node with a wrong cookie that starts later must not keep this
     // node from serving
@@ -134,9 +138,9 @@ pub async fn serve_when_ready(
     info!(milliseconds = begin.elapsed().as_millis(), "this node serves clients");
 }
 
-/// Message to the operator that this node does not serve, because its clock differs from those of
-/// all other nodes. `deviations`: for each other node, how many milliseconds its clock is ahead of
-/// this one's.
+/// Builds the message that tells the operator why this node does not serve: its clock differs from
+/// the clocks of all other nodes. For each other node, `deviations` says by how many milliseconds
+/// that node's clock is ahead of the local one.
 fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
     let hours = |ahead: i64| ahead.unsigned_abs() / 3_600_000;
     let clock = |(id, ahead): &(NodeId, i64)| {
@@ -150,8 +154,8 @@ fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
     )
 }
 
-/// Whether this new node may serve clients: if one of `others`, the other members, serves already,
-/// or if this node's seeds show no sign of an existing cluster.
+/// Whether this new node may serve clients. It may if one of the other members (`others`) is
+/// already serving. It also may if a survey of the seeds shows no sign of an existing cluster.
 async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[PeerView]) -> bool {
     let mut is_first = cluster.readiness.is_first.subscribe();
     if others.iter().any(|other| other.state != NodeState::Joining) {
@@ -181,10 +185,11 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
     may_serve
 }
 
-/// Why a new node may not begin a cluster after this `survey` of its seeds; `None`: it may.
-/// `others`: how many other new nodes it has found. Several new nodes may begin a cluster together,
-/// unless a node at one of the seeds has refused the new node: the refusing node may belong to an
-/// existing cluster with another cookie.
+/// Returns the reason why this new node may not form a cluster after this `survey` of its seeds, or
+/// `None` if it may. `others` is the number of other new nodes that it has found.
+///
+/// Several new nodes may form a cluster together, unless a seed has refused this node. Such a seed
+/// may belong to an existing cluster with a different cookie (shared secret).
 fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     let may_begin = match others {
         0 => survey.may_begin_cluster(),

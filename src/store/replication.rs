@@ -1,12 +1,18 @@
-//! Replicates a change made at this node: sends its rows to all other nodes while the local disk
-//! writes them, and answers the caller when enough disks have them.
+//! Replicates a change made at this node: sends the changed rows to all other nodes while the local
+//! disk writes them, and answers the caller when enough disks have them.
 //!
 //! All disks write at the same time, so their latencies do not add up. A change is confirmed when
 //! two disks have it. If no second disk acknowledges it within `SECOND_DISK_TIME_MAX`, one disk is
-//! enough; [`ChangeConfirmation`] says how many have it. The change also waits for the other nodes
-//! until `ACKNOWLEDGE_TIME_MAX`, so that it can be read everywhere. It does not wait for nodes that
-//! were late recently or are joining, unless only a single disk has it. If only the local disk
-//! fails, the other nodes have the rows, and this node fetches them when its disk works again.
+//! enough. [`ChangeConfirmation`] says how many disks have the change.
+//!
+//! So that the change can be read everywhere, the answer also waits for the remaining nodes, for at
+//! most `ACKNOWLEDGE_TIME_MAX`. It does not wait for nodes that were late recently or are joining,
+//! unless only a single disk has the change. If only the local disk fails, the other nodes have the
+//! rows, and this node fetches them when its disk works again.
+//!
+//! Each change is handed to the local disk as a numbered operation, called an intent. A commit
+//! writes several intents at once. Their rows are sent in batches, one request per batch and node.
+//! A node that has missed rows gets them by comparing its rows with this node's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +32,8 @@ use crate::store::pending::{ChangeOrigin, PendingIntent, PendingRowRequest};
 use crate::store::requests::{ChangeAnswer, MergeAnswer, MergeRequest, encode, topic};
 use crate::store::row::DurableRow;
 
-/// The changed rows of a commit are sent to the other nodes as soon as at least this many bytes are
-/// collected, or when the commit has no more changed rows.
+/// When a batch of changed rows reaches this size in bytes, it is sent to the other nodes. The last
+/// batch of a commit may be smaller.
 const REQUEST_ROWS_BYTES: usize = 256 << 10;
 
 /// Maximum size in bytes of the changed rows in one request to another node. A change that would
@@ -36,18 +42,19 @@ const REQUEST_ROWS_BYTES: usize = 256 << 10;
 /// lengths of keys and rows.
 const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 
-/// How long a change waits for a second disk. Must be less than `HOME_TIME_MAX` in `core`: if the
-/// node that makes the change takes longer than that to answer, the node that requested it makes
-/// the change once more.
+/// How long a change waits for a second disk. Must be less than `HOME_TIME_MAX` in `core`, the time
+/// for which a node that has forwarded a change to this node waits for the answer. Otherwise that
+/// node would give up and make the change a second time.
 const SECOND_DISK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
 /// After a node has acknowledged a change late, changes do not wait for that node for this many
-/// milliseconds. Then one change waits again, which shows whether the node is still slow.
-/// Unmeasured default.
+/// milliseconds. The first change after this period waits again, which shows whether the node is
+/// still slow. This is an unmeasured default.
 const SLOW_MILLIS: u64 = 10_000;
 
-/// Interval in milliseconds at which this node asks a node that missed rows to compare its rows,
-/// until that node answers. Unmeasured default.
+/// A node that has missed rows is asked to compare its rows with this node's. The request is
+/// repeated at this interval, in milliseconds, until the node answers. This is an unmeasured
+/// default.
 const WAKE_INTERVAL_MILLIS: u64 = 1_000;
 
 /// Changed rows that are sent to the other nodes in one request.
@@ -62,8 +69,8 @@ struct ReplicationBatch {
 }
 
 impl DurableCore {
-    /// Sends the rows of the next commit to all other nodes, many changes in one request.
-    /// `changes`: for each change, the number of its intent and the changed rows.
+    /// Sends the rows of the next commit to all other nodes, in batches of many changes. For each
+    /// change, `changes` contains the number of its intent and the changed rows.
     pub(super) fn replicate_planned(
         &mut self,
         at: ClockReading,
@@ -144,8 +151,8 @@ impl DurableCore {
         self.end_replication_if_done(at, number, out);
     }
 
-    /// Records the answer of another node to a request to store the rows of the batch `number`;
-    /// `None`: that node did not answer.
+    /// Records how `node` has answered the request to store the rows of the batch `number`.
+    /// `answer` is `None` if the node did not answer.
     pub(super) fn handle_replication_answer(
         &mut self,
         at: ClockReading,
@@ -200,8 +207,8 @@ impl DurableCore {
         self.end_replication_if_done(at, number, out);
     }
 
-    /// Records that `node` did not acknowledge some changes in time; `changes` is their number.
-    /// That node will be asked to compare its rows with this node's.
+    /// Records that `node` did not acknowledge changes in time. `changes` is the number of those
+    /// changes. The node will be asked to compare its rows with this node's.
     fn record_late_node(&mut self, at: ClockReading, node: NodeId, changes: u64) {
         *self.late_acks.entry(node).or_default() += changes;
         if self.members.contains(node) {
@@ -217,9 +224,9 @@ impl DurableCore {
         }
     }
 
-    /// Asks nodes that did not acknowledge rows to compare their rows with this node's; asks again
-    /// until they answer. They are still members of the cluster, so no other event makes them
-    /// compare soon.
+    /// Asks the nodes that did not acknowledge rows to compare their rows with this node's, so that
+    /// they fetch what they missed. The request is repeated until they answer. It is needed because
+    /// these nodes never left the cluster, so nothing else would make them compare soon.
     pub(super) fn notify_nodes_behind(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let due = self.nodes_behind.iter_mut().filter(|(_, due)| **due <= at.steady);
         let due: Vec<NodeId> = due
@@ -241,14 +248,14 @@ impl DurableCore {
         }
     }
 
-    /// Whether it is time to ask a node that missed rows of this node to compare its rows
-    /// ([`Self::notify_nodes_behind`]).
+    /// Whether [`Self::notify_nodes_behind`] has work to do now: a node has missed rows, and the
+    /// next request asking it to compare its rows is due.
     pub(super) fn has_due_notices(&self, at: ClockReading) -> bool {
         self.nodes_behind.values().any(|due| *due <= at.steady)
     }
 
-    /// Called when `node` has answered the request to compare its rows with this node's, or has not
-    /// answered in time. The request is repeated unless `node` has received it (`is_delivered`).
+    /// Handles the outcome of asking `node` to compare its rows with this node's. `is_delivered`
+    /// says whether `node` has answered in time. If it has not, the request will be repeated.
     pub(super) fn handle_notice_answer(&mut self, node: NodeId, is_delivered: bool) {
         if is_delivered {
             self.nodes_behind.remove(&node);
@@ -317,9 +324,9 @@ impl DurableCore {
         }
     }
 
-    /// Called after a change was made here while another node had a later version of a row. This
-    /// node has stored the later version by now. Tries the change again, or tells the node that
-    /// requested the change to do so.
+    /// Retries a change that was superseded: it was made here while another node had a newer
+    /// version of one of its rows. Called after this node has stored the newer version. If the
+    /// change came from another node, tells that node to retry instead.
     pub(super) fn handle_superseded(
         &mut self,
         at: ClockReading,
@@ -351,8 +358,8 @@ impl DurableCore {
         }
     }
 
-    /// Answers another node's request to store rows, after they were written to the disk. `number`:
-    /// the number of the request.
+    /// Answers another node's request to store rows. Called after the rows have been written to the
+    /// local disk. `number` identifies the request.
     pub(super) fn answer_merge_request(
         &mut self,
         at: ClockReading,

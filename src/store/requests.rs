@@ -1,6 +1,10 @@
-//! Requests between nodes about durable rows, and their answers. Rows are divided into buckets by a
-//! hash of their keys, and the buckets into groups. Nodes find differing rows by comparing
-//! checksums of groups and buckets.
+//! Requests that nodes send each other about the rows of the durable (replicated) tables, and the
+//! answers.
+//!
+//! Rows are divided into buckets by a hash of their keys, and the buckets into groups. Nodes find
+//! differing rows by comparing checksums of groups and buckets. Each row has a timestamp, and the
+//! later version of a row wins. A node refuses rows whose timestamps are in the future. A removed
+//! row leaves a marker, called a tombstone.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,8 +20,9 @@ use crate::store::sync_history::NodeFreshness;
 
 /// The types of requests between nodes about durable rows.
 pub mod topic {
-    /// Change rows of one owner, mostly an account or a chat room. The sender believes that the
-    /// receiver is the owner's home node, which makes all changes of the owner's rows.
+    /// Change rows of one owner, usually an account or a chat room. The request is sent to the node
+    /// that the sender regards as the owner's home node. The home node makes all changes to the
+    /// owner's rows.
     pub const CHANGE: u8 = 1;
     /// Store rows that were changed at the sender.
     pub const MERGE: u8 = 2;
@@ -32,11 +37,12 @@ pub mod topic {
     pub const FUTURE_ROWS: u8 = 6;
     /// Request an intact copy of a row that is damaged on the sender's disk.
     pub const DAMAGED_ROW: u8 = 7;
-    /// Ask the receiver to compare its rows with the sender's, because it may lack some of them.
-    /// The receiver may not know this itself, for example if its process was suspended for a while.
+    /// Ask the receiver to compare its rows with the sender's, because the receiver may have missed
+    /// some rows. The receiver may be unaware of that, for example if its process was suspended for
+    /// a while.
     pub const COMPARE: u8 = 8;
-    /// Request the rows in ranges of keys. Older versions do not answer this request. Nodes that
-    /// answer it show this by a [`StoreSummary`](super::StoreSummary) in their answer to
+    /// Request the rows in ranges of keys. Older versions do not support this request. A node
+    /// signals its support by including a [`StoreSummary`](super::StoreSummary) in its answer to
     /// [`GROUP_CHECKSUMS`].
     pub const KEY_RANGES: u8 = 9;
 }
@@ -48,12 +54,12 @@ pub struct ChangeRequest {
     /// The number of the change, which is stored in the rows that it writes. It stays the same when
     /// the change is tried again.
     pub change_id: u64,
-    /// When the change was requested, as a row timestamp ([`RowTimestamp::time`]). The timestamps
-    /// of the new rows are based on this time, even if the receiver of the request was suspended
-    /// and makes the change much later. So the change does not replace later changes of other
-    /// nodes.
+    /// When the change was requested, in the format of [`RowTimestamp::time`]. The timestamps of
+    /// the new rows are based on this time, not on when the receiver makes the change. So if the
+    /// receiver was suspended and makes the change much later, it does not overwrite what other
+    /// nodes have written in the meantime.
     pub requested_at: u64,
-    /// The rows to write or remove, all or none.
+    /// The rows to write or remove. They are changed atomically.
     pub changes: Vec<DurableChange>,
 }
 
@@ -64,8 +70,8 @@ pub enum ChangeAnswer {
     Made(ChangeConfirmation),
     /// The change was not made.
     Refused(ChangeError),
-    /// The answering node has made the change, but another node had a later version of a row, which
-    /// the answering node has stored by now. The sender of the request tries the change again.
+    /// The change was made, but was superseded by a later version of a row on another node. The
+    /// answering node has now stored that later version. The requesting node must retry the change.
     Superseded,
 }
 
@@ -79,16 +85,16 @@ pub struct MergeRequest {
     pub rows: StoredRows,
 }
 
-/// Answer to a [`MergeRequest`]. The answering node has the rows of the request, or later versions
-/// of them, on its disk. Only the refused rows are missing.
+/// Answer to a [`MergeRequest`]. It confirms that the answering node has stored every row of the
+/// request, or a later version of it, except for the rows in `refused_rows`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MergeAnswer {
     /// The time of the answering node's clock, in milliseconds since 1970.
     pub wall: u64,
     /// The refused rows: their keys in the store and their timestamps.
     pub refused_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// Rows of the answering node that are later than those in the request. Beyond a size limit,
-    /// only their keys are sent, with empty rows.
+    /// The answering node's versions of those rows in the request for which it has a later version.
+    /// Once a size limit is reached, the remaining entries contain only the key and an empty row.
     #[serde(with = "encoded_rows")]
     pub later_rows: StoredRows,
 }
@@ -109,8 +115,8 @@ pub struct GroupChecksumsAnswer {
     pub wall: u64,
     /// How current the answering node's rows are.
     pub freshness: NodeFreshness,
-    /// The answering node has no tombstones with a timestamp before this time
-    /// ([`RowTimestamp::time`]).
+    /// The time up to which the answering node has discarded expired tombstones, in the format of
+    /// [`RowTimestamp::time`]. The node has no older tombstones.
     pub horizon: u64,
     /// The checksums of all groups of buckets, in order.
     pub groups: Vec<u64>,
@@ -162,7 +168,7 @@ pub struct BucketRowsAnswer {
     /// All rows from the requested position up to `next`.
     #[serde(with = "encoded_rows")]
     pub rows: StoredRows,
-    /// The position at which the next request begins; `None`: there are no more rows.
+    /// The position at which the next request begins, or `None` if there are no more rows.
     pub next: Option<BucketCursor>,
 }
 
@@ -175,11 +181,12 @@ pub struct KeyRange {
     pub until: Vec<u8>,
 }
 
-/// Request for the rows in ranges of keys, with which a node copies whole tables
-/// ([`topic::KEY_RANGES`]).
+/// Request for the rows in ranges of keys ([`topic::KEY_RANGES`]). A node uses it to copy whole
+/// tables.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KeyRangesRequest {
-    /// The requested ranges. The rows are sent in this order, and in the order of their keys.
+    /// The requested ranges, in the order in which they are to be sent. Within a range, the rows
+    /// are sent in key order.
     pub ranges: Vec<KeyRange>,
 }
 
@@ -189,7 +196,7 @@ pub struct KeyRangesAnswer {
     /// The first rows of the requested ranges, as many as fit into an answer.
     #[serde(with = "encoded_rows")]
     pub rows: StoredRows,
-    /// The ranges whose rows are still to be requested; empty: there are no more rows.
+    /// The ranges that still have to be requested. Empty if there are no more rows.
     pub rest: Vec<KeyRange>,
 }
 
@@ -229,8 +236,9 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Decodes a message that may be followed by a second value, which older versions do not send.
-/// `None`: the message is malformed. `Some((_, None))`: there is no second value.
+/// Decodes a message and an optional value appended to it, which older versions do not send.
+/// Returns `None` if the message is malformed. Returns `Some((message, None))` if no value is
+/// appended.
 pub fn decode_with_addition<'a, T: Deserialize<'a>, A: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Option<(T, Option<A>)> {

@@ -1,7 +1,9 @@
-//! Restores the rows of a backup. By default, rows that were removed after the backup stay removed.
-//! Rows that were useful only at the time of the backup, such as offline messages, are left out. If
-//! the cluster has lost its data since the backup, missing rows count as lost and not as removed,
-//! and are restored.
+//! Restores the rows of a backup into the running cluster. By default, rows that were removed after
+//! the backup stay removed. Rows that are probably outdated, such as offline messages, are also
+//! left out.
+//!
+//! A row of the backup that is missing in the cluster normally counts as removed. But if the
+//! cluster has lost its data since the backup, missing rows count as lost, and are restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -47,10 +49,12 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// The name of the rows of `table` in [`RestoreSummary::left_out`]; `None`: they are restored by
-/// default. Tables are left out so that read messages, lifted blocks and deleted entries do not
-/// come back. `missing_were_removed`: rows that are missing here were removed since the backup.
-/// Otherwise the cluster has lost its data, and only offline messages are left out.
+/// Decides whether the rows of `table` are left out by default, so that messages already read,
+/// lifted blocks and deleted entries do not come back. If they are left out, returns their label
+/// for [`RestoreSummary::left_out`]. Returns `None` if they are restored.
+///
+/// `missing_were_removed` is false if the cluster has lost its data since the backup. In that case,
+/// only offline messages are left out.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
@@ -177,9 +181,9 @@ impl DurableTables {
         Ok(summary)
     }
 
-    /// Whether a row was last written at the same time here as in the backup. One such row shows
-    /// that this cluster has kept its data since the backup, and that rows that are missing here
-    /// were removed.
+    /// Whether this row of the backup still exists on this node with the same write time. A single
+    /// such row proves that the cluster has kept its data since the backup, so any missing rows
+    /// were removed and not lost.
     fn is_same_as_backup(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         let row = self.row(backup_row.table, &backup_row.key)?;
         Ok(row.is_some_and(|row| {
@@ -187,8 +191,9 @@ impl DurableTables {
         }))
     }
 
-    /// Whether this node has another account than the backup under the same name. Such an account
-    /// was created after the backup, or on the other side of a network split.
+    /// Whether the account in `backup_row` has the same name as an account on this node, but is a
+    /// different account. That happens if the local account was created after the backup, or on the
+    /// other side of a network split.
     fn is_other_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         let backup_incarnation =
             split_field_times(&backup_row.value).1.map_or(0, |times| times.incarnation);
@@ -199,8 +204,9 @@ impl DurableTables {
             && backup_incarnation != current_incarnation)
     }
 
-    /// Decides what to do with a row of a backup. `missing_were_removed`: whether a row that is
-    /// missing here counts as removed since the backup, even if no tombstone is left.
+    /// Decides what to do with a row of a backup. If `missing_were_removed` is true, a row that is
+    /// missing on this node counts as removed since the backup, even if no record of its removal
+    /// (tombstone) is left.
     fn decide_restore(
         &self,
         backup_row: &BackupRow,

@@ -1,4 +1,5 @@
-//! A durable row: a last-writer-wins register with its timestamp.
+//! A row of a durable (replicated) table: a last-writer-wins register with its timestamp. A removed
+//! row is kept as a tombstone, a row without a value.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,16 +14,16 @@ const VERSION: u8 = 2;
 /// millisecond.
 const COUNTER_BITS: u32 = 16;
 
-/// A timestamp of a hybrid logical clock (Kulkarni and others, 2014): the time of day, but always
-/// later than the timestamp of the replaced row. If two times are equal, the node ids decide which
-/// timestamp is later.
+/// A timestamp of a hybrid logical clock (Kulkarni et al., 2014). It follows the wall clock, but is
+/// always later than the timestamp of the row that is replaced. If two times are equal, the node
+/// ids break the tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RowTimestamp {
     /// Milliseconds since 1970, shifted left by 16 bits, plus a counter for changes within one
     /// millisecond.
     pub time: u64,
-    /// The node that wrote the row. In a row that a merge has created, this is not a node's id, but
-    /// is computed from the row (`merge`).
+    /// The node that wrote the row. If the row is the result of merging two versions, this is a
+    /// synthetic id that is computed from the row (see `merge`).
     pub node: NodeId,
 }
 
@@ -31,17 +32,18 @@ pub struct RowTimestamp {
 pub struct DurableRow {
     /// When and by which node the row was written.
     pub stamp: RowTimestamp,
-    /// The number of the change that wrote the row. If the change is tried again, this number shows
-    /// that the row is written already. From the number, `row_owners` also derives whether the row
-    /// belongs to the present account or to a removed one of the same name.
+    /// The id of the change that wrote the row. When a change is retried, this id shows that the
+    /// row has already been written. `row_owners` also uses the id to tell whether the row belongs
+    /// to the current account or to a removed account of the same name.
     pub change_id: u64,
     /// The content; `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
 impl RowTimestamp {
-    /// The timestamp for a row that `node` writes: later than `last`, the timestamp of the replaced
-    /// row, and not earlier than `clock`, a time in the format of [`RowTimestamp::time`].
+    /// Returns the timestamp for a row that `node` writes. The result is later than `last`, the
+    /// timestamp of the row that is replaced. It is also not earlier than `clock`, which has the
+    /// format of [`RowTimestamp::time`].
     pub fn after(last: Option<RowTimestamp>, clock: u64, node: NodeId) -> Self {
         let next = last.map_or(0, |last| last.time.saturating_add(1));
         Self { time: clock.max(next), node }
@@ -65,7 +67,8 @@ impl DurableRow {
         [&[VERSION][..], &stable_hash(&content).to_le_bytes(), &content].concat()
     }
 
-    /// Decodes a row. `None`: the bytes are no row, or the row has another version or is damaged.
+    /// Decodes a row. Returns `None` if the bytes are damaged, are not a row, or have a different
+    /// format version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (version, rest) = bytes.split_first()?;
         let (checksum, content) = rest.split_first_chunk::<8>()?;

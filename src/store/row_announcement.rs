@@ -1,23 +1,23 @@
-//! Collects the keys of offline messages and archived messages that a comparison with another node
-//! has fetched. They are reported to the rest of the server when the comparison has ended, and
-//! clients then get the messages. If they were reported earlier, clients could get some messages
-//! out of order.
+//! Collects the keys of the offline messages and archived messages that this node fetches while it
+//! synchronises its rows with another node (a comparison). When the comparison has ended, the keys
+//! are reported to the rest of the server, which then delivers the messages to clients. If the keys
+//! were reported earlier, clients could get some messages out of order.
 
 use std::collections::BTreeSet;
 
 use crate::store::events::is_announced;
 use crate::store::{Table, owner_of};
 
-/// Approximate maximum size of the collected keys in memory, in bytes. At this size, the messages
-/// are reported before the comparison has ended. It is enough for the keys of 200,000 archived
-/// messages (not measured).
+/// Approximate maximum memory for the collected keys, in bytes. When it is reached, the keys are
+/// reported without waiting for the end of the comparison. This is an unmeasured default, enough
+/// for the keys of 200,000 archived messages.
 const BYTES_MAX: usize = 16 << 20;
 
 /// Approximate number of bytes that a collected key takes in memory in addition to its own length.
 const KEY_OVERHEAD_BYTES: usize = 48;
 
-/// The keys in the store of fetched offline messages and archived messages that have not been
-/// reported yet.
+/// The keys of the offline messages and archived messages that have been fetched but not reported
+/// yet.
 #[derive(Debug, Default)]
 pub(super) struct RowAnnouncement {
     keys: BTreeSet<Vec<u8>>,
@@ -25,8 +25,8 @@ pub(super) struct RowAnnouncement {
 }
 
 impl RowAnnouncement {
-    /// Adds the offline messages and archived messages among these rows, which are given by their
-    /// keys in the store. Ignores other rows.
+    /// Adds those of `stored_keys` that belong to offline messages or archived messages. Other keys
+    /// are ignored.
     pub(super) fn add(&mut self, stored_keys: Vec<Vec<u8>>) {
         for mut key in stored_keys.into_iter().filter(|key| is_announced(key)) {
             // one key for each account is enough, because a client fetches all of its messages
@@ -46,8 +46,8 @@ impl RowAnnouncement {
         self.bytes >= BYTES_MAX
     }
 
-    /// Removes and returns all keys. One key stands for all offline messages of an account. It
-    /// consists of the table's prefix and the account.
+    /// Removes and returns all keys. All offline messages of an account are represented by a single
+    /// key, which consists of the table's prefix and the account's name.
     pub(super) fn take(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(self).keys.into_iter().collect()
     }

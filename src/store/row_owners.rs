@@ -23,8 +23,8 @@ impl AccountIncarnation {
         Self(hlc_from_millis(millis))
     }
 
-    /// A hash of the time of creation, which distinguishes the account from others of the same
-    /// name; never 0.
+    /// A hash of the account's creation time, which distinguishes the account from others of the
+    /// same name. It is never 0.
     pub fn tag(self) -> u32 {
         incarnation_tag(self.0)
     }
@@ -36,23 +36,24 @@ impl AccountIncarnation {
     }
 }
 
-/// The times when the fields of an account's row were last written (`fields`). `stored`: the
-/// encoded row. `None`: there is no such account, or an older version of the program, which does
-/// not record these times, has written the row.
+/// Extracts from `stored`, the encoded row of an account, the time when each of its fields was last
+/// written (see `fields`). Returns `None` if the account does not exist. Also returns `None` if the
+/// row was written by an older version of the program, which does not record these times.
 pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
     split_field_times(&DurableRow::decode(&stored?)?.value?).1
 }
 
-/// Remembers the account that was looked up last, and when the fields of its row were written.
-/// Useful because rows are read in the order of their owners.
+/// Caches the most recently looked-up account, with the times when the fields of its row were
+/// written. One entry is enough, because the rows of an account are read consecutively.
 #[derive(Debug, Default)]
 pub(super) struct RowOwnerCache {
     last_account: Option<(Vec<u8>, Option<FieldTimes>)>,
 }
 
 impl RowOwnerCache {
-    /// Whether a row, given by its key in the store, belongs to the present account, and not to a
-    /// removed one of the same name. Always true for tables that do not belong to accounts.
+    /// Whether a row belongs to the current account and not to a removed account of the same name.
+    /// `stored_key` is the row's key in the store. Always true in tables whose rows are not owned
+    /// by accounts.
     pub(super) fn is_owned(
         &mut self,
         reader: &dyn StoreReader,
@@ -66,8 +67,8 @@ impl RowOwnerCache {
         Ok(self.account_times(reader, owner_of(key))?.is_none_or(|account| account.owns(row)))
     }
 
-    /// The times when the fields of an account's row were written. `None`: there is no such
-    /// account, or an older version of the program has written the row.
+    /// Returns the time when each field of the account `owner` was last written. Returns `None` if
+    /// the account does not exist, or if an older version of the program wrote its row.
     pub(super) fn account_times(
         &mut self,
         reader: &dyn StoreReader,
@@ -82,8 +83,9 @@ impl RowOwnerCache {
 }
 
 impl DurableTables {
-    /// The incarnation of an account; `None`: there is no such account, or an older version has
-    /// created it.
+    /// Returns the incarnation of an account, which distinguishes it from former accounts of the
+    /// same name. Returns `None` if the account does not exist, or was created by an older version
+    /// of the program.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -98,9 +100,10 @@ impl DurableTables {
         Ok(account_times(self.store.get(&row_key(Table::Accounts, owner))?))
     }
 
-    /// Chooses the number of a change. It contains a hash of the time when the account or chat room
-    /// was created, so that the written rows do not count for a later one of the same name. The
-    /// other bits are random, except in the removal of an account or a room.
+    /// Chooses the id of a change, which is stored in every row that the change writes. The id
+    /// contains a hash of the creation time of the account or chat room that owns the rows. This
+    /// keeps a later account or room of the same name from seeing these rows. The remaining bits
+    /// are random, unless the change removes the account or room itself.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };

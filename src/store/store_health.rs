@@ -1,7 +1,9 @@
-//! Observes whether a store of this node accepts changes, and reports to the cluster when it stops
-//! or starts accepting them. While a store fails, its disk does not answer, or the node's clock is
-//! too far from cluster time, this node is the home node of no account: other nodes make the
-//! changes.
+//! Tracks whether this node's store accepts changes, and tells the cluster when that stops or
+//! resumes.
+//!
+//! All changes to an account are made at one node, the account's home node. This node cannot be a
+//! home node while its store fails, its disk does not respond, or its clock is too far from the
+//! time that the cluster agrees on (cluster time). Other nodes then make the changes instead.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,33 +11,33 @@ use std::time::{Duration, Instant};
 use crate::store::engine::StoreError;
 use crate::util::metrics;
 
-/// If one commit takes longer than this, the disk counts as not answering, and changes that wait
-/// for it are made at other nodes. Unmeasured default: longer than a commit takes on a disk under
-/// load.
+/// If a commit takes longer than this, the disk counts as unresponsive, and the changes that are
+/// waiting for it are made at other nodes. This is an unmeasured default, chosen to be longer than
+/// a commit takes on a disk under load.
 const COMMIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a store that failed must work before this node is the home node of accounts again. A
-/// nearly full disk fails and recovers repeatedly, and the accounts would move each time.
-/// Unmeasured default.
+/// How long a store must work after a failure before this node becomes a home node again. Without
+/// this delay, a nearly full disk that fails and recovers repeatedly would move accounts between
+/// nodes each time. This is an unmeasured default.
 const TRUSTED_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a node whose store has recovered waits for the rows that it missed, before it becomes
-/// the home node of accounts even without them. Without this limit, the node would wait for ever if
-/// a member of the cluster does not answer. In this time, a node can copy about a million rows (not
-/// measured).
+/// After its store has recovered, a node waits at most this long for the rows that it missed. Then
+/// it becomes a home node again even without them. Without this limit, the node would wait forever
+/// if a member of the cluster did not answer. This is an unmeasured default, enough to copy about a
+/// million rows.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// The state of the store.
 #[derive(Debug, Default)]
 struct State {
-    /// The error of a failing store; `None`: the store works.
+    /// The error with which the store is failing, or `None` if the store works.
     error: Option<StoreError>,
-    /// When the running commit began; `None`: no commit is running.
+    /// When the running commit began, or `None` if no commit is running.
     commit_started: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
-    /// When the store began to work again after a failure. Becomes `None` when the store has worked
-    /// for long enough; until then, this node is the home node of no account.
+    /// When the store began to work again after a failure. While this is set, this node cannot be a
+    /// home node. It is reset to `None` once the store has worked for long enough.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
     is_reported_down: bool,
@@ -91,7 +93,8 @@ impl StoreHealth {
         }
     }
 
-    /// Records that the store fails: this node is the home node of no account until it works again.
+    /// Records that the store has failed. This node cannot be a home node until the store works
+    /// again.
     pub fn record_failure(&self, now: Instant, error: StoreError) {
         metrics::add(metrics::STORE_ERRORS, 1);
         self.lock().error = Some(error);
@@ -105,10 +108,12 @@ impl StoreHealth {
         state.recovered_at = Some(now);
     }
 
-    /// Reports to the cluster if this node can no longer be the home node of accounts, or can be
-    /// one again. Must be called regularly. `has_caught_up`: this node has fetched the rows that it
-    /// missed from all other nodes. `is_clock_in_sync`: this node's clock is close enough to
-    /// cluster time; otherwise the other nodes would refuse its rows.
+    /// Checks whether this node can be a home node, and tells the cluster if the answer has
+    /// changed. Must be called regularly.
+    ///
+    /// `has_caught_up` says whether this node has fetched the rows that it missed from all other
+    /// nodes. `is_clock_in_sync` says whether this node's clock is close enough to cluster time for
+    /// the other nodes to accept its rows.
     pub fn update(&self, now: Instant, has_caught_up: bool, is_clock_in_sync: bool) {
         let mut state = self.lock();
         let is_down = !(state.update(now, has_caught_up) && is_clock_in_sync);
@@ -118,7 +123,7 @@ impl StoreHealth {
         }
     }
 
-    /// The error of the store, if it fails; `None`: the store works.
+    /// Returns the error with which the store is failing, or `None` if the store works.
     pub fn error(&self) -> Option<StoreError> {
         self.lock().error.clone()
     }

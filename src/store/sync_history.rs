@@ -1,7 +1,10 @@
-//! Record of when a node was running, and when it last had the same rows as others, stored on its
-//! disk. After a restart, the record shows whether the node was away for longer than tombstones are
-//! kept. In that case, other nodes may have deleted the tombstones of rows that this node still
-//! has, and this node must discard such rows.
+//! A node's on-disk record of when it last ran, and when it was last in sync with other nodes, that
+//! is, had the same rows.
+//!
+//! A removed row leaves a marker, called a tombstone, which is kept for a limited time: the
+//! retention period (`tombstones_kept`). After a restart, the record shows whether the node was
+//! away for longer than that. If so, the node may still have rows that were removed in the meantime
+//! and whose tombstones are gone. The node must discard such rows.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -12,35 +15,35 @@ use crate::cluster::hash::stable_hash;
 use crate::cluster::node::NodeName;
 use crate::store::row::hlc_from_millis;
 
-/// Maximum number of other nodes whose names are remembered. No cluster has this many nodes at a
-/// time. When the maximum is reached, a new name replaces the oldest one.
+/// Maximum number of other nodes whose names are remembered. This is more than any cluster has at
+/// one time. When the maximum is reached, a new name replaces the oldest one.
 const KNOWN_MAX: usize = 1_024;
 
-/// The time that tombstones are kept is divided into this number of steps, and tombstones expire
-/// only at the end of a step. So nodes whose clocks differ a little remove the same tombstones.
+/// Tombstones expire in steps, not continuously. This is the number of steps per retention period.
+/// As a result, nodes whose clocks differ slightly still remove the same tombstones.
 const EXPIRY_STEPS: u64 = 168;
 
-/// A node that stays alone keeps tombstones for longer than usual, but at most for about this many
-/// times as long. Unmeasured default.
+/// A node that is cut off from all other nodes keeps its tombstones beyond the retention period,
+/// but for at most about this many retention periods. This is an unmeasured default.
 const ISOLATED_KEPT_FACTOR: u64 = 10;
 
-/// Record of when this node was running, and when it last had the same rows as other nodes, as
-/// stored on its disk. Times are milliseconds since 1970 in cluster time (`clock`).
+/// The on-disk record of when this node last ran, and when it was last in sync with other nodes.
+/// All times are milliseconds since 1970, by the clock that the cluster agrees on (see `clock`).
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncHistory {
     /// When this node was last known to run.
     pub last_running: u64,
-    /// When this node last had the same rows as other nodes; `None`: it has always been alone.
+    /// When this node was last in sync with other nodes, or `None` if it has always been alone.
     pub last_in_sync: Option<u64>,
-    /// The last period in which this node did not run, if that was longer than tombstones are kept.
-    /// Set to `None` when this node has taken over the rows of a more current node, or has run for
-    /// as long as tombstones are kept.
+    /// The last period in which this node was stopped, if it was longer than the retention period.
+    /// Reset to `None` when this node has adopted the rows of a more up-to-date node, or has been
+    /// running for a full retention period.
     pub downtime: Option<Downtime>,
-    /// The hashes of the names of the nodes with which this node has had the same rows, the oldest
-    /// first.
+    /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
-    /// When this node last ran before its present start. From this, [`Self::judge_downtime`]
-    /// computes `downtime`. `None`: the value of `downtime` is final.
+    /// When this node last ran before the current process started. [`Self::judge_downtime`]
+    /// computes `downtime` from this time. It is `None` once `downtime` no longer needs to be
+    /// recomputed.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
 }
@@ -59,10 +62,11 @@ pub struct Downtime {
 pub struct NodeFreshness {
     /// How current the rows are.
     pub rank: FreshnessRank,
-    /// How many milliseconds ago the node last had the same rows as another node; `None`: never.
+    /// How many milliseconds ago the node was last in sync with another node, or `None` if it never
+    /// was.
     pub age: Option<u64>,
-    /// The hashes of the names of all nodes with which the node has had the same rows, and of the
-    /// node's own name. If two nodes have none in common, they were never in the same cluster.
+    /// Hashes of the node's own name and of the names of all nodes that it has been in sync with.
+    /// If the lists of two nodes have no entry in common, the nodes were never in the same cluster.
     pub known_nodes: Vec<u64>,
 }
 
@@ -71,7 +75,7 @@ pub struct NodeFreshness {
 pub enum FreshnessRank {
     /// The node was never in a cluster, so no other node can have removed any of its rows.
     New,
-    /// The node had the same rows as others within the time that tombstones are kept.
+    /// The node was last in sync with other nodes less than a retention period ago.
     Good,
     /// The node was running, but alone, for longer than tombstones are kept.
     Alone,
@@ -79,23 +83,25 @@ pub enum FreshnessRank {
     Down,
 }
 
-/// Which of two nodes must discard old rows, because it was away for longer than tombstones are
-/// kept. If both were, it is the one whose rows are less current ([`FreshnessRank`]).
+/// Says which of two nodes must discard old rows, because it was away for longer than the retention
+/// period. If both nodes were away that long, the node with the worse [`FreshnessRank`] discards
+/// rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleNode {
     /// Neither node discards rows: their rows are equally current, or the nodes were never in the
     /// same cluster.
     Neither,
-    /// This node. Its old rows that the other node lacks were removed while this node was away.
+    /// This node is stale. If it has an old row that the other node lacks, the row was removed
+    /// while this node was away.
     Local,
-    /// The other node. Its old rows that this node lacks were removed while the other node was
-    /// away.
+    /// The other node is stale. If it has an old row that this node lacks, the row was removed
+    /// while the other node was away.
     Remote,
 }
 
 impl SyncHistory {
-    /// The history of a node that starts now. `stored`: the encoded history on the disk; `None`:
-    /// the disk has no history. `tombstones_kept`: how long tombstones are kept.
+    /// Creates the history of a node that is starting now. `stored` is the encoded history from the
+    /// disk, if there is one. `tombstones_kept` is the retention period.
     pub fn at_start(stored: Option<&[u8]>, now: u64, tombstones_kept: Duration) -> Self {
         let history = stored.and_then(|stored| postcard::from_bytes(stored).ok());
         let mut history: Self = history.unwrap_or_default();
@@ -107,9 +113,10 @@ impl SyncHistory {
         history
     }
 
-    /// Sets `downtime` if the node did not run for longer than tombstones are kept before its start
-    /// at the time `started`. Called repeatedly, because the clock, and with it `started`, may
-    /// still be corrected. [`Self::record_sync`] makes the result final.
+    /// Sets `downtime` if this node had been stopped for longer than the retention period when it
+    /// started. `started` is the time of that start. This method is called repeatedly, because a
+    /// correction of the clock can still change `started`. [`Self::record_sync`] makes the result
+    /// final.
     pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
         if let Some(last_running) = self.last_running_before_start {
             let is_down = has_elapsed(last_running, started, tombstones_kept);
@@ -129,8 +136,8 @@ impl SyncHistory {
         postcard::to_stdvec(self).expect("the history has only fields that postcard knows")
     }
 
-    /// Records that the node is running. Sets `downtime` to `None` when the node has run for as
-    /// long as tombstones are kept.
+    /// Records that the node is running at `now`. Clears `downtime` once the node has been running
+    /// for a full retention period.
     pub fn record_running(&mut self, now: u64, tombstones_kept: Duration) {
         self.last_running = now;
         // a node that has run for this long without meeting a more current one counts as current
@@ -153,10 +160,12 @@ impl SyncHistory {
         NodeFreshness { rank, age, known_nodes }
     }
 
-    /// The time before which tombstones expire, as a row timestamp. `now`: cluster time in
-    /// milliseconds. Tombstones are kept for an eighth longer than configured, because clocks may
-    /// differ. Tombstones do not age while this node is down or alone, because the other nodes may
-    /// not know of the removals yet.
+    /// Returns the expiry cutoff as a row timestamp: tombstones older than the cutoff have expired.
+    /// `now` is the cluster's time in milliseconds.
+    ///
+    /// To allow for clock differences, tombstones are kept one eighth longer than
+    /// `tombstones_kept`. They do not age while this node is stopped or alone, because the other
+    /// nodes may not know of the removals yet.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);
@@ -169,9 +178,9 @@ impl SyncHistory {
         hlc_from_millis(until.saturating_sub(kept.saturating_add(kept / 8)) / step * step)
     }
 
-    /// Remembers the name of a node with which this node has had the same rows. If `KNOWN_MAX`
-    /// names are remembered already, the new name replaces the oldest one that is not in `visible`,
-    /// the names of the present members.
+    /// Remembers the name of a node that this node has been in sync with. `visible` lists the
+    /// current members of the cluster. If `KNOWN_MAX` names are already remembered, the oldest name
+    /// that is not a current member is forgotten.
     pub fn remember_node(&mut self, name: &NodeName, visible: impl IntoIterator<Item = NodeName>) {
         let hash_of = |name: &NodeName| stable_hash(name.as_str().as_bytes());
         let hash = hash_of(name);

@@ -1,6 +1,7 @@
-//! Copy of the tables to a node that lacks most rows, such as a new one. The rows are sent in the
-//! order of their keys, so both disks access adjacent rows. This is faster than fetching rows by
-//! bucket (`anti_entropy`), because the rows of a bucket are spread over all tables.
+//! Copies whole tables to a node that lacks most rows, such as a new node. Normally, nodes fetch
+//! missing rows by bucket (see `anti_entropy`). A bucket is a set of rows selected by a hash of
+//! their keys, so its rows are spread over all tables. Copying is faster, because it sends the rows
+//! in key order, so both disks access adjacent rows.
 //!
 //! After the copy, the node compares its rows with those of another node, and fetches what has
 //! changed in the meantime. So the copy can be interrupted and continued with another node.
@@ -9,16 +10,16 @@ use crate::store::Table;
 use crate::store::layout::BUCKETS;
 use crate::store::requests::{KeyRange, StoreSummary};
 
-/// The tables are copied if the rows of many buckets differ between the two nodes: at least 1 in
-/// `DIFFERING_SHARE_DIVISOR` of the buckets that contain rows. Unmeasured default: fetching a row
-/// with its bucket costs several times as much as copying it.
+/// The tables are copied only if at least one in this many non-empty buckets differs between the
+/// two nodes. This is an unmeasured default, which assumes that fetching a row by bucket costs
+/// several times as much as copying it.
 const DIFFERING_SHARE_DIVISOR: u64 = 4;
 
 /// Progress of copying whole tables from other nodes. Each range of keys is copied at most once
 /// after each start of this node.
 #[derive(Debug)]
 pub(super) struct TableCopy {
-    /// The ranges that are still to be copied; empty: the copy is complete.
+    /// The ranges of keys that still have to be copied. Empty when the copy is complete.
     rest: Vec<KeyRange>,
 }
 
@@ -32,11 +33,13 @@ impl Default for TableCopy {
 }
 
 impl TableCopy {
-    /// The ranges of keys whose rows are to be copied from the other node. `None`: everything was
-    /// copied, or it is faster to fetch only the rows of the differing buckets, or the other node
-    /// cannot send ranges. `own_rows`: number of rows on this node. `peer`: the size of the other
-    /// node's store; `None`: its version cannot send ranges. `differing_buckets`: the number of
-    /// buckets whose rows differ between the two nodes.
+    /// Decides whether to copy tables from another node, and returns the ranges of keys to copy.
+    /// Returns `None` if everything has been copied, if fetching only the differing buckets is
+    /// faster, or if the other node does not support copying.
+    ///
+    /// `own_rows` is the number of rows on this node. `peer` is the size of the other node's store,
+    /// or `None` if that node's version does not support copying. `differing_buckets` is the number
+    /// of buckets that differ between the two nodes.
     pub(super) fn ranges_to_copy(
         &self,
         own_rows: u64,
@@ -50,8 +53,7 @@ impl TableCopy {
         (is_faster && !self.rest.is_empty()).then(|| self.rest.clone())
     }
 
-    /// Records that a part of the tables was copied. `rest`: the ranges that are still to be
-    /// copied.
+    /// Records that a part of the tables was copied, and that the ranges in `rest` remain.
     pub(super) fn record_copied(&mut self, rest: Vec<KeyRange>) {
         self.rest = rest;
     }

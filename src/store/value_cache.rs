@@ -1,5 +1,6 @@
-//! Read-through cache of a value that is computed from rows of a durable table, invalidated by a
-//! change counter.
+//! Read-through cache of a value that is computed from rows of a durable table. The caller supplies
+//! a change counter, which increases whenever those rows are written. The cached value is valid as
+//! long as the counter stays the same.
 
 use std::sync::Mutex;
 
@@ -8,15 +9,15 @@ use tracing::warn;
 use crate::store::engine::StoreError;
 use crate::util::supervision::lock;
 
-/// A cached value, with the change counter of its rows at the time when they were read. `None`:
-/// nothing is cached yet.
+/// A cached value, together with the change counter at the time when the value was computed. Holds
+/// `None` until the first value is cached.
 #[derive(Debug, Default)]
 pub struct ValueCache<T>(Mutex<Option<(u64, T)>>);
 
 impl<T: Clone + Default> ValueCache<T> {
-    /// Returns the cached value if the change counter of its rows is still `changes`. Otherwise,
-    /// calls `read` to compute the value again. If `read` fails, returns the outdated value, or the
-    /// default if there is none.
+    /// Returns the cached value if it is still valid. `changes` is the current change counter. If
+    /// the counter has changed or nothing is cached, calls `read` to compute the value. If `read`
+    /// fails, returns the outdated value, or `T::default()` if nothing is cached.
     pub fn get_or_read(&self, changes: u64, read: impl FnOnce() -> Result<T, StoreError>) -> T {
         // no lock is held during `read`, because it reads the disk
         let cached = lock(&self.0).clone();

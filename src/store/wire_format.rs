@@ -1,5 +1,6 @@
-//! Wire-format tests of the durable tables: what nodes of other versions have stored, and what they
-//! ask each other. The expected bytes are in `tests/wire/durable`.
+//! Checks that the stored rows of the durable tables, and the requests about them, keep their
+//! encoding, so that nodes of different versions understand each other. The expected bytes are in
+//! `tests/wire/durable`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -9,12 +9,12 @@ use hashbrown::DefaultHashBuilder;
 use crate::store::engine::StoreWrite;
 use crate::store::{Table, owner_of};
 
-/// Number of counters for whole tables. The counter of a table has the table's prefix byte as
-/// index, so this number must be greater than every prefix.
+/// Number of per-table counters. They are indexed by the first byte of a table's keys (its prefix),
+/// so this number must be greater than every prefix.
 const PREFIXES_MAX: usize = 16;
 
-/// Number of counters for the owners in one table; they take 8 KiB. Owners are assigned to counters
-/// by hash, so several owners share one.
+/// Number of per-owner counters for each table (8 KiB in total). Owners are assigned to counters by
+/// hash, so several owners share a counter.
 const OWNER_COUNTERS: usize = 1_024;
 
 /// Counters of writes to the local disk since this process started.
@@ -44,9 +44,9 @@ impl WriteCounters {
         count.map_or(0, |count| count.load(Ordering::Acquire))
     }
 
-    /// The number of writes to the rows of `owner` in this table. Includes writes to the rows of
-    /// other owners that share the counter. In the archive table, only writes of archiving
-    /// preferences are counted, not of messages.
+    /// The number of writes to the rows of `owner` in this table. Owners share counters, so the
+    /// number may include writes to other owners' rows. In the archive table, only writes of
+    /// archiving preferences are counted; archived messages are not.
     pub(super) fn of_owner(&self, table: Table, owner: &[u8]) -> u64 {
         let count = self.owners.get(self.owner_index(table.prefix(), owner));
         count.map_or(0, |count| count.load(Ordering::Acquire))
@@ -76,8 +76,8 @@ impl WriteCounters {
         }
     }
 
-    /// Increments all counters, so that every cache reads its rows again. Called after an error of
-    /// the store, because it is unknown what was written.
+    /// Increments all counters, so that every cache reloads its rows. Called after a store error,
+    /// because it is then unknown which rows were written.
     pub(super) fn count_all(&self) {
         for count in self.tables.iter().chain(&self.owners) {
             count.fetch_add(1, Ordering::Release);

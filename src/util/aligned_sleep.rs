@@ -1,4 +1,5 @@
-//! Pauses of periodic tasks that end at the same time, so that an idle process wakes rarely.
+//! Aligns the pauses of periodic tasks so that the tasks wake at the same time, and an idle process
+//! wakes rarely.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -9,9 +10,9 @@ use tokio::time::{Instant, sleep_until};
 /// after this time.
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Waits until the next multiple of `interval`, counted from the first call in this process. So all
-/// tasks that pause for the same `interval` wake at the same time. The pause is at most one
-/// `interval` long. Cancel safe.
+/// Sleeps for at most `interval`, so that all tasks that use the same `interval` wake together. The
+/// sleep ends at the next multiple of `interval`, counted from the first call in this process.
+/// Cancel safe.
 pub async fn aligned_sleep(interval: Duration) {
     sleep_until(next_time(*START, Instant::now(), interval)).await;
 }

@@ -1,7 +1,7 @@
 //! Keeps stanzas in order when their route changes (RFC 6120 §10.1). A flow is a sequence of
-//! stanzas that must stay in order, such as the messages for one archive. It changes its route only
-//! when none of its stanzas is in transit. Until then, a new stanza either takes the old route
-//! ([`FlowOrder::follow`]) or waits ([`FlowOrder::begin`]).
+//! stanzas that must stay in order, such as the messages for one archive. A flow switches to a new
+//! route only when none of its stanzas is in transit. Until then, a new stanza either takes the old
+//! route ([`FlowOrder::follow`]) or waits ([`FlowOrder::begin`]).
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -12,23 +12,25 @@ use dashmap::mapref::one::RefMut;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// The routes `R` of the flows with the keys `K`. A flow takes memory only while one of its stanzas
-/// is in transit or waits.
+/// Tracks the current route of each flow. `K` identifies a flow, and `R` is a route. A flow uses
+/// memory only while one of its stanzas is in transit or waiting.
 #[derive(Debug)]
 pub struct FlowOrder<K: Eq + Hash, R> {
-    /// No other lock is taken while one of this map is held, so guards may be dropped anywhere.
+    /// The state of each flow. No other lock is taken while this map is locked, so a `FlowGuard`
+    /// can be dropped anywhere without risk of deadlock.
     flows: DashMap<K, FlowState<R>>,
 }
 
-/// A stanza in transit. Must be dropped when later stanzas cannot overtake the stanza any more.
+/// Marks a stanza as in transit. Drop the guard once later stanzas can no longer overtake the
+/// stanza.
 #[derive(Debug)]
 pub struct FlowGuard<K: Eq + Hash, R> {
     order: Arc<FlowOrder<K, R>>,
     key: K,
 }
 
-/// A stanza that must wait for earlier ones. While it exists, later stanzas of the flow wait too,
-/// so it must be dropped only after the stanza was sent or given up.
+/// Marks a stanza as waiting for earlier stanzas of its flow. While the waiter exists, later
+/// stanzas of the flow wait too. Drop the waiter only after the stanza has been sent or abandoned.
 #[derive(Debug)]
 pub struct FlowWaiter<K: Eq + Hash, R> {
     order: Arc<FlowOrder<K, R>>,
@@ -52,8 +54,9 @@ impl<K: Eq + Hash, R> Default for FlowOrder<K, R> {
 }
 
 impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
-    /// Registers a stanza that does not wait, and returns the route that it must take: that of the
-    /// earlier stanzas in transit, or `route` if there are none.
+    /// Registers a stanza that is sent without waiting, and returns the route that it must take. If
+    /// earlier stanzas of the flow are in transit, the stanza must take their route. Otherwise it
+    /// takes `route`.
     pub fn follow(self: &Arc<Self>, key: &K, route: R) -> (R, FlowGuard<K, R>) {
         let mut flow = self.lock(key, route);
         let route = if flow.is_free_for(route) { route } else { flow.route };
@@ -63,9 +66,9 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
     /// Registers a stanza that is about to be sent on `route`.
     ///
     /// # Errors
-    /// The stanza must wait, because earlier ones are in transit on another route or wait
-    /// themselves. The caller queues it, and calls [`FlowWaiter::wait`] for one stanza of the flow
-    /// after the other.
+    /// Returns a waiter if the stanza must wait, because earlier stanzas are in transit on another
+    /// route or are waiting themselves. The caller must then queue the stanza, and call
+    /// [`FlowWaiter::wait`] for the queued stanzas of the flow one at a time, in order.
     pub fn begin(self: &Arc<Self>, key: &K, route: R) -> Result<FlowGuard<K, R>, FlowWaiter<K, R>> {
         let mut flow = self.lock(key, route);
         if flow.waiter_count == 0 && flow.is_free_for(route) {
@@ -88,9 +91,10 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
 }
 
 impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowWaiter<K, R> {
-    /// Waits until the stanza can overtake no earlier one, but at most for `time_max`. Then
-    /// registers the stanza, and returns its route. `route` returns the route that the stanza would
-    /// take at the time of the call.
+    /// Waits until the stanza can be sent without overtaking an earlier one, or until `time_max`
+    /// has passed. Then registers the stanza as in transit, and returns its route and its guard.
+    /// The closure `route` is called on each check, and must return the route that the stanza would
+    /// take at that moment.
     pub async fn wait(&self, time_max: Duration, route: impl Fn() -> R) -> (R, FlowGuard<K, R>) {
         let deadline = Instant::now() + time_max;
         loop {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Minimum time between two log messages. Unmeasured default.
+/// Minimum time between two log messages. This is an unmeasured default.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Limits how often one kind of event is logged, and counts the events in between.
@@ -15,7 +15,7 @@ pub struct LogRateLimiter {
 
 impl LogRateLimiter {
     /// Counts an event. If the caller may log a message now, returns the number of events since the
-    /// last message, including this one; `None`: it is too early for another message.
+    /// last message, including this event. Returns `None` if it is too early for another message.
     pub fn record_event(&mut self) -> Option<u64> {
         self.count = self.count.saturating_add(1);
         let now = Instant::now();

@@ -1,8 +1,9 @@
-//! The names of the metrics of all modules but features, with their descriptions. A feature defines
-//! each of its metrics as a [`Metric`].
+//! The names and descriptions of the server's metrics. The metrics of features (the modules that
+//! implement XMPP extensions) are not listed here: a feature defines each of its own as a
+//! [`Metric`].
 //!
-//! `admin::http` exports them. Labels have few values, never addresses of clients or servers,
-//! because each value makes a time series of its own.
+//! `admin::http` exports the metrics. Each value of a label creates a separate time series, so
+//! labels have few values, and never contain addresses of clients or servers.
 
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ pub const MESH_REFUSED: &str = "jabiru_cluster_mesh_refused_total";
 pub const GOSSIP_BYTES: &str = "jabiru_cluster_gossip_bytes_total";
 /// Bytes that were written to connections between nodes, before TLS.
 pub const MESH_BYTES: &str = "jabiru_cluster_mesh_bytes_total";
-/// Number of other nodes that do not acknowledge what this node sends them: the first message in
-/// the queue for such a node has waited for `blocked_after` (`cluster::core_settings`) or longer.
+/// Number of other nodes that are not acknowledging this node's messages. A node is counted when
+/// the oldest message in its queue has waited for at least `blocked_after` (see
+/// `cluster::core_settings`).
 pub const QUEUES_BLOCKED: &str = "jabiru_cluster_queues_blocked";
 /// Messages to other nodes of the cluster that were not sent, because they exceed the maximum size
 /// of such a message.
@@ -33,7 +35,7 @@ pub const NODES_GONE: &str = "jabiru_cluster_nodes_gone";
 pub const CERTIFICATE_FAULTS: &str = "jabiru_certificate_faults";
 /// Nodes whose clock differs from that of this node by more than five seconds.
 pub const CLOCKS_OFF: &str = "jabiru_cluster_clocks_off";
-/// Addresses of other nodes, from the setting `seeds` of this node, at which no node answers.
+/// Number of addresses in this node's `seeds` setting at which no other node answers.
 pub const SEEDS_SILENT: &str = "jabiru_cluster_seeds_silent";
 /// Stanzas that this node has received from clients.
 pub const STANZAS_IN: &str = "jabiru_c2s_stanzas_in_total";
@@ -48,8 +50,8 @@ pub const LOGINS_FAILED: &str = "jabiru_c2s_logins_failed_total";
 /// Failed logins that may be attempts to guess a password (`SaslFailure::counts_as_attempt`).
 /// [`LOGINS_FAILED`] counts them as well.
 pub const AUTHENTICATION_FAILED: &str = "jabiru_c2s_authentication_failed_total";
-/// Answers of the authentication services in `[[auth]]`, by answer. `cached` counts the answers
-/// that this node had in its cache, without asking the service.
+/// Answers of the authentication services configured in `[[auth]]`, labelled by the kind of answer.
+/// The label value `cached` counts answers that came from this node's cache instead of the service.
 pub const AUTH_ANSWERS: &str = "jabiru_auth_answers_total";
 /// Routes to components that are connected to this node. Each connection of a component has one
 /// route for each of its domains.
@@ -84,14 +86,13 @@ pub const OFFLINE_STORED: &str = "jabiru_session_manager_offline_stored_total";
 pub const OFFLINE_REFUSED: &str = "jabiru_session_manager_offline_refused_total";
 
 /// Messages and requests whose handling was abandoned, for example because of a panic. The label
-/// `reason` says where they came from. The node then tries to handle a message again, a few times
-/// at most.
+/// `reason` says where they came from. An abandoned message is retried a few times at most.
 pub const DELIVERIES_ABANDONED: &str = "jabiru_delivery_abandoned_total";
 /// Seconds until the certificate in a file expires. Negative after that.
 pub const CERTIFICATE_SECONDS_LEFT: &str = "jabiru_certificate_seconds_left";
-/// Orders of certificates by ACME that this node has made, by result.
+/// Certificate orders that this node has placed through ACME, by result.
 pub const ACME_ORDERS: &str = "jabiru_acme_orders_total";
-/// Certificates whose last order by ACME has failed. All nodes report the same number.
+/// Certificates whose last ACME order has failed. All nodes report the same number.
 pub const ACME_FAILING: &str = "jabiru_acme_failing";
 /// 1 if load balancers should send clients to this node, else 0. `/readyz` gives the reason for 0.
 pub const READY: &str = "jabiru_ready";
@@ -107,18 +108,19 @@ pub const STORE_FAILING: &str = "jabiru_store_failing";
 pub const COMMIT_TIME: &str = "jabiru_store_commit_seconds";
 /// Number of rows in the durable tables on this node.
 pub const ROWS: &str = "jabiru_store_rows";
-/// Time from the receipt of a client's message until it is safe (`session_manager::client_tokens`):
-/// delivered, stored, or in the memory of two nodes. Only for clients with stream management.
+/// Time from receiving a client's message until the message is safe from loss, that is, delivered,
+/// stored, or held in the memory of two nodes (see `session_manager::client_tokens`). Measured only
+/// for clients that use stream management.
 pub const DELIVERY_TIME: &str = "jabiru_delivery_seconds";
 /// Unfinished work of this node, by kind. Examples are the number of accounts with queued jobs, and
 /// of messages that other nodes have not acknowledged (`queue_lengths` in `admin::activity`).
 pub const WORK_IN_PROGRESS: &str = "jabiru_waiting";
-/// Resident memory of the process. This name, [`DESCRIPTORS`] and [`DESCRIPTORS_MAX`] are the
-/// standard names of Prometheus clients.
+/// Resident memory of the process. Like [`DESCRIPTORS`] and [`DESCRIPTORS_MAX`], this metric has
+/// the standard name that Prometheus client libraries use.
 pub const MEMORY: &str = "process_resident_memory_bytes";
-/// Memory that processes on the machine, or in the container, can still get.
+/// Memory that is still available to processes on the machine, or in the container.
 pub const MEMORY_AVAILABLE: &str = "jabiru_memory_available_bytes";
-/// Memory of the machine, or of the container if that is limited to less.
+/// Total memory of the machine, or the container's memory limit if that is lower.
 pub const MEMORY_SIZE: &str = "jabiru_memory_size_bytes";
 /// Open file descriptors of the process. Most are connections.
 pub const DESCRIPTORS: &str = "process_open_fds";
@@ -376,20 +378,21 @@ pub fn describe() {
     }
 }
 
-/// A counter, if its name ends in `_total`, or else a gauge.
+/// Definition of a metric. The metric is a counter if its name ends in `_total`, and otherwise a
+/// gauge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metric {
     /// The name that Prometheus gets.
     pub name: &'static str,
     /// The help text that Prometheus gets.
     pub description: &'static str,
-    /// All values of a counter's label `reason`; empty: the metric has no label.
+    /// All values of a counter's label `reason`. Empty if the metric has no label.
     pub reasons: &'static [&'static str],
 }
 
 impl Metric {
-    /// Describes the metric to the exporter, and starts it at 0. Must be called before a gauge is
-    /// first set.
+    /// Registers the metric's description with the exporter, and initialises the metric to 0. For a
+    /// gauge, this must be called before the gauge is first set.
     pub fn describe(&self) {
         let Self { name, description, reasons } = *self;
         if name.ends_with("_total") {

@@ -19,9 +19,9 @@ use crate::util::metrics;
 static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
     LazyLock::new(|| watch::Sender::new(None));
 
-/// Owned by the critical task or thread with this name. If the task panics, it drops the guard,
-/// which reports the panic. A cancelled task also drops the guard, but is not reported, because
-/// tasks are cancelled when their runtime ends or when the task that started them ends.
+/// Reports the panic of a critical task or thread, whose name it contains. The task owns the guard,
+/// so a panic drops the guard during unwinding. Cancelling the task also drops the guard, but is
+/// not reported, because cancellation is normal when the runtime or the parent task ends.
 struct CriticalTaskGuard(&'static str);
 
 impl Drop for CriticalTaskGuard {
@@ -44,8 +44,8 @@ pub fn critical<T>(name: &'static str, task: impl Future<Output = T>) -> impl Fu
     }
 }
 
-/// Spawns a task. The future is boxed to shorten the compilation of this crate: `tokio::spawn` is
-/// compiled once for each type of future, so with boxes only once for each type of output.
+/// Spawns a task, like `tokio::spawn`. The future is boxed to reduce compile time: `tokio::spawn`
+/// is then instantiated once per output type instead of once per future type.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
     tokio::spawn(task)
@@ -88,7 +88,7 @@ pub fn for_each_caught<T>(items: impl IntoIterator<Item = T>, mut act: impl FnMu
     }
 }
 
-/// Locks a mutex, also if a thread has panicked while it held the lock.
+/// Locks a mutex, even if it is poisoned because a thread panicked while holding it.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -116,10 +116,10 @@ fn message(payload: &(dyn Any + Send)) -> &str {
     text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
-/// Panics on purpose, for tests with real processes. A test chooses the place with the environment
-/// variable `JABIRU_FAULT`, which has the form `PLACE:WORD:COUNT`: the first `COUNT` calls with
-/// this `place`, and with `WORD` in `bytes`, panic. Other calls, and all calls in release builds,
-/// do nothing.
+/// Injects a panic, for tests that run real server processes. A test enables it by setting the
+/// environment variable `JABIRU_FAULT` to `PLACE:WORD:COUNT`. A call matches if `place` is `PLACE`
+/// and `bytes` contains `WORD`. The first `COUNT` matching calls panic. All other calls, and all
+/// calls in release builds, do nothing.
 #[cfg(debug_assertions)]
 pub fn fault(place: &str, bytes: &[u8]) {
     use std::sync::atomic::{AtomicU32, Ordering};

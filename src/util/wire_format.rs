@@ -1,6 +1,7 @@
-//! Helps to test that data which is sent to other nodes or stored on disk keeps the encoding of
-//! released versions. The module that defines an encoding compares it, in its own tests, with the
-//! test vectors in `tests/wire`, which are in hex, one on each line.
+//! Test helper that checks that data sent to other nodes or stored on disk keeps the encoding of
+//! released versions. The expected bytes (test vectors) are in the files in `tests/wire`. Each file
+//! is divided into sections, and each line of a section holds one named test vector in hex. Every
+//! module that defines an encoding has tests that compare the encoding with these vectors.
 
 use std::fmt::{Debug, Write as _};
 use std::fs;
@@ -52,9 +53,9 @@ impl WireFormatTest {
         self.check_encoding(name, &encode(value));
     }
 
-    /// Checks that the test vector `name` is decoded to `value`, but not that `value` is encoded as
-    /// this vector. For encodings that only older versions write. `encode` serves only to compare
-    /// the decoded value with `value`.
+    /// Checks that the test vector `name` decodes to `value`, without checking the reverse
+    /// direction. Use this for encodings that only older versions write. `encode` is needed only to
+    /// compare the decoded value with `value`.
     pub(crate) fn check_decoding<T: Debug>(
         &mut self,
         name: &str,
@@ -81,8 +82,8 @@ impl WireFormatTest {
         self.actual.push((name.to_owned(), bytes.to_vec()));
     }
 
-    /// Reports the result, so it must be the last call of each test: panics if a check has failed,
-    /// or if a line of the section was not checked.
+    /// Panics if a check has failed, or if a test vector of the section was never checked. The
+    /// checks do not report failures themselves, so every test must end with this call.
     #[track_caller]
     pub(crate) fn finish(mut self) {
         for (name, bytes) in &self.actual {

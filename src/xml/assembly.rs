@@ -1,5 +1,5 @@
-//! Reads one first-level element as it arrives, tag by tag, and validates its content. The stream
-//! around it is read by `framer`.
+//! Reads one first-level element (a child of the stream's root, such as a stanza) as it arrives,
+//! tag by tag, and validates its content. The stream around it is read by `framer`.
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
@@ -13,16 +13,16 @@ use crate::xml::limits::Limits;
 use crate::xml::namespaces::Scope;
 use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
-/// Maximum length in bytes of the namespaces of two attributes that have the same local name in one
-/// tag. With a longer one, the tag is rejected. The namespaces must differ, and comparing long ones
-/// in every tag could take seconds for one stanza. Unmeasured default: well above the length of any
-/// known namespace.
+/// If two prefixed attributes of a tag have the same local name, their namespaces are compared,
+/// because they must differ. If either namespace is longer than this many bytes, the tag is
+/// rejected instead. Comparing long namespaces in every tag could take seconds for one stanza. This
+/// is an unmeasured default, well above the length of any known namespace.
 const COMPARED_NS_BYTES_MAX: usize = 256;
 
 /// State of a first-level element that is not complete yet.
 #[derive(Debug, Default)]
 pub(super) struct Assembly {
-    /// Open elements, the first-level one first.
+    /// The elements whose end tags have not been read yet, outermost first.
     open: SmallVec<[OpenElement; 4]>,
     scope: Scope,
     /// Number of bytes that have been read of the current first-level element.
@@ -30,8 +30,8 @@ pub(super) struct Assembly {
     end: EndOfTag,
     head: Option<Head>,
     elements: u32,
-    /// A prefix that the element uses and does not declare itself, but that the stream header
-    /// declares. [`Self::inherit`] then adds the declaration to the element.
+    /// A prefix that the element uses, but that is declared only in the stream header. If this is
+    /// set, [`Self::inherit`] copies the declaration into the element.
     inherited: Option<Box<str>>,
 }
 
@@ -65,12 +65,12 @@ impl Assembly {
         self.read_bytes
     }
 
-    /// Reads the next tag or run of text. `bytes` are all received bytes from the start of the
-    /// first-level element.
+    /// Reads the next tag or run of text. `bytes` contains everything received so far, starting at
+    /// the beginning of the first-level element.
     ///
     /// # Errors
-    /// [`XmlError`]. The caller then calls [`Self::inherit`]: if that adds a missing declaration,
-    /// the element is read again, otherwise the stream is invalid.
+    /// [`XmlError`]. After an error, the caller must call [`Self::inherit`]. If that call adds a
+    /// missing namespace declaration, the element is read again. Otherwise the stream is invalid.
     pub(super) fn step(
         &mut self,
         bytes: &[u8],
@@ -88,9 +88,9 @@ impl Assembly {
         }
     }
 
-    /// Reads a tag if its end has arrived. Most tags are complete and are read at once. After an
-    /// incomplete tag, only its end is searched when more bytes arrive, so that the tag is not
-    /// parsed again each time.
+    /// Reads the next tag, if all of it has arrived. Most tags arrive whole and are parsed at once.
+    /// If a tag is incomplete, later calls only search the new bytes for its end, so that the tag
+    /// is not parsed again on every call.
     fn tag(
         &mut self,
         bytes: &[u8],
@@ -120,8 +120,8 @@ impl Assembly {
         found
     }
 
-    /// Length of the next tag if it ends the innermost open element and has no spaces, like nearly
-    /// all end tags. Such a tag need not be parsed.
+    /// Fast path for end tags, nearly all of which need no parsing. If the next tag closes the
+    /// innermost open element and contains no white space, returns the length of the tag.
     fn plain_end_tag(&self, bytes: &[u8], rest: &[u8]) -> Option<usize> {
         let tag = rest.strip_prefix(b"</")?;
         let after = tag.strip_prefix(self.open.last()?.name.bytes(bytes))?;
@@ -265,9 +265,10 @@ impl Assembly {
         Ok((attributes, kind))
     }
 
-    /// Namespace of an element's name. A first-level element may use the prefixes that the stream
-    /// header declares for stream and dialback elements. If it uses another prefix of the header,
-    /// the result is an error, and [`Self::inherit`] adds the declaration to the element.
+    /// Resolves the namespace of an element's name. A first-level element may use the prefixes that
+    /// the stream header declares for the stream and dialback namespaces. Any other use of a prefix
+    /// that only the header declares returns an error. [`Self::inherit`] then recovers by copying
+    /// the declaration into the element.
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();
@@ -278,10 +279,10 @@ impl Assembly {
         ns.ok_or(XmlError::NotWellFormed)
     }
 
-    /// Copies declarations of the stream header into the first-level element that uses them, so
-    /// that the element has the same meaning on any other stream. The element is then read again
-    /// from its beginning. Returns `false`, and changes nothing, if no declaration of the header is
-    /// missing in the element.
+    /// If the first-level element uses a prefix that only the stream header declares, copies the
+    /// header's declarations into the element, so that it has the same meaning on any other stream.
+    /// In that case returns `true`, and the element is read again from its beginning. Otherwise
+    /// returns `false` and changes nothing.
     pub(super) fn inherit(&mut self, buffer: &mut BytesMut, root: &Root) -> bool {
         let Some(used) = self.inherited.take() else { return false };
         let mut reader = Reader::new(buffer, 0);
@@ -375,9 +376,9 @@ impl Assembly {
     }
 }
 
-/// Whether two namespaces may be the same. They are passed as written in their declarations, where
-/// `&#117;` is the same as `u`. If one is longer than [`COMPARED_NS_BYTES_MAX`], they are not
-/// compared, and the result is `true`.
+/// Whether two namespaces may be equal. Both are passed with references unresolved, and are
+/// compared after resolving them, so `&#117;` equals `u`. If either is longer than
+/// [`COMPARED_NS_BYTES_MAX`], returns `true` without comparing.
 fn may_be_same_ns(one: &str, other: &str) -> bool {
     one.len().max(other.len()) > COMPARED_NS_BYTES_MAX
         || attribute_value(one) == attribute_value(other)

@@ -6,8 +6,9 @@ use crate::xml::error::XmlError;
 /// than for 16.
 const CHUNK_BYTES: usize = 32;
 
-/// Number of bytes, in text or an attribute value, before the first one that needs a closer check:
-/// a control character such as a tab or line break, `<`, `&`, `]`, or a byte outside ASCII.
+/// Returns the number of leading bytes of a text or attribute value that need no further check. The
+/// run ends at the first control character (including tabs and line breaks), `<`, `&`, `]`, or
+/// non-ASCII byte.
 pub fn plain_run(bytes: &[u8]) -> usize {
     // bytes outside ASCII are negative as signed numbers
     let is_printed = |byte: u8| byte.cast_signed() >= 0x20;
@@ -30,9 +31,9 @@ pub fn run_until(bytes: &[u8], stops: impl Fn(u8) -> bool) -> usize {
     before + here.iter().position(|byte| stops(*byte)).unwrap_or(here.len())
 }
 
-/// The last [`CHUNK_BYTES`] bytes of a text. If the text is shorter, the chunk contains all its
-/// bytes, some of them several times. `None`: the text has fewer than 8 bytes, which the caller
-/// checks one by one.
+/// Returns the last [`CHUNK_BYTES`] bytes of a text. If the text is shorter than a chunk, the chunk
+/// is filled with all bytes of the text, some of them repeated. Returns `None` if the text has
+/// fewer than 8 bytes; the caller then checks the bytes one by one.
 #[inline]
 fn last_chunk(bytes: &[u8]) -> Option<[u8; CHUNK_BYTES]> {
     const HALF: usize = CHUNK_BYTES / 2;
@@ -50,9 +51,9 @@ fn last_chunk(bytes: &[u8]) -> Option<[u8; CHUNK_BYTES]> {
     Some(chunk)
 }
 
-/// Number of leading bytes that encode characters from U+0080 to U+07FF or from U+1000 to U+CFFF.
-/// These cover most alphabets, and XML allows all of them. [`wide`] checks all other characters
-/// outside ASCII.
+/// Fast path for non-ASCII text: returns the number of leading bytes that encode characters from
+/// U+0080 to U+07FF or from U+1000 to U+CFFF. These ranges cover most alphabets, and XML allows
+/// every character in them. [`wide`] checks all other non-ASCII characters.
 pub fn letters(bytes: &[u8]) -> usize {
     let mut rest = bytes;
     while let [0xC2..=0xDF, 0x80..=0xBF, after @ ..]
@@ -68,7 +69,7 @@ pub fn letters(bytes: &[u8]) -> usize {
 pub enum Step {
     /// An allowed character, or a reference to one, that takes this many bytes.
     Character(usize),
-    /// The bytes end within a character or a reference.
+    /// The input ends in the middle of a character or a reference.
     Cut,
 }
 
@@ -154,8 +155,8 @@ pub fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }
 
-/// Whether each byte is an ASCII character that XML names may contain. Digits, `-` and `.` are
-/// included, although no name begins with them.
+/// Lookup table that says for each byte value whether it is an ASCII character allowed in XML
+/// names. Digits, `-` and `.` are included, although a name cannot begin with them.
 const IN_NAMES: [bool; 256] = {
     let mut names = [false; 256];
     let mut byte = 0u8;

@@ -1,8 +1,9 @@
 //! Element tree for the XML that the server itself reads and writes: negotiation, requests to the
 //! server, presence.
 //!
-//! quick-xml parses this XML after the framer has accepted it, because only the framer limits size
-//! and depth. Forwarded XML is never parsed into a tree.
+//! The tree is parsed by quick-xml, which does not limit size or depth. The XML must therefore
+//! first pass the framer, the validating stream parser in `framer`, which does. Forwarded XML is
+//! never parsed into a tree.
 
 use quick_xml::NsReader;
 use quick_xml::events::{BytesStart, Event};
@@ -10,9 +11,10 @@ use quick_xml::name::{NamespaceResolver, ResolveResult};
 
 use crate::xml::escape::{attribute_value, escape_text, unescape, write_attribute};
 
-/// Maximum length of a declared namespace in characters; the rest is cut off. Each element has a
-/// copy of its namespace, so thousands of elements with a long one would take gigabytes. Unmeasured
-/// default: well above the length of any namespace that means something to this server.
+/// Maximum length of a declared namespace in characters. Longer namespaces are truncated. Each
+/// element holds a copy of its namespace, so without a limit, thousands of elements with a long
+/// namespace could take gigabytes. This is an unmeasured default, well above the length of any
+/// namespace that this server knows.
 const NS_CHARS_MAX: usize = 1_000;
 
 /// An element with its content.
@@ -22,9 +24,9 @@ pub struct Element {
     pub name: String,
     /// The namespace.
     pub ns: String,
-    /// Name and value of each attribute. A name includes its prefix. The declarations of the
-    /// prefixes are attributes too, so that the element has the same meaning wherever it is
-    /// written.
+    /// Name and value of each attribute. A name includes its prefix. The list also contains the
+    /// `xmlns:` declaration of each prefix used, so that the element has the same meaning wherever
+    /// it is written.
     attributes: Vec<(String, String)>,
     children: Vec<Node>,
 }
@@ -150,8 +152,9 @@ impl Element {
         texts.collect()
     }
 
-    /// Writes the element. `outer_ns`: the default namespace at the place where it is written; the
-    /// element declares its own namespace only if it differs.
+    /// Serialises the element to `out`. `outer_ns` is the default namespace in effect where the
+    /// element is written. The element gets an `xmlns` attribute only if its namespace differs from
+    /// `outer_ns`.
     pub fn write(&self, outer_ns: &str, out: &mut Vec<u8>) {
         out.push(b'<');
         out.extend_from_slice(self.name.as_bytes());
@@ -177,7 +180,8 @@ impl Element {
         out.push(b'>');
     }
 
-    /// The element as bytes. `outer_ns`: the default namespace at the place where they are written.
+    /// Serialises the element. `outer_ns` is the default namespace in effect where the result will
+    /// be inserted.
     pub fn to_bytes(&self, outer_ns: &str) -> bytes::Bytes {
         let mut out = Vec::new();
         self.write(outer_ns, &mut out);
@@ -206,8 +210,8 @@ impl Element {
                     else {
                         continue;
                     };
-                    // if this namespace were cut, it could become the same as another one, and two
-                    // attributes the same
+                    // truncating the namespace could make it equal to another one, and so turn two
+                    // attributes into duplicates
                     if ns.0.len() > NS_CHARS_MAX {
                         continue;
                     }
@@ -232,8 +236,8 @@ impl Element {
     }
 }
 
-/// The namespace that a declaration such as `xmlns='…'` states, cut to about [`NS_CHARS_MAX`]
-/// characters. `raw`: the declaration's value as written.
+/// Returns the namespace in a declaration such as `xmlns='…'`, truncated to about [`NS_CHARS_MAX`]
+/// characters. `raw` is the declaration's value with references unresolved.
 fn namespace(raw: &str) -> String {
     if raw.len() <= NS_CHARS_MAX {
         return attribute_value(raw).into_owned();

@@ -71,9 +71,10 @@ pub fn attribute_value(raw: &str) -> Cow<'_, str> {
     Cow::Owned(unescape(&spaced).into_owned())
 }
 
-/// Whether the XML in `bytes` may contain the text `value`: a fast check, after which most XML need
-/// not be parsed. Also `true` if there is any numeric character reference, because it may stand for
-/// a part of `value`.
+/// Quickly checks whether the XML in `bytes` might contain the text `value`, so that the caller can
+/// skip parsing most XML. Returns `true` if `value` occurs literally. Also returns `true` if the
+/// XML contains any numeric character reference, because the reference could encode a part of
+/// `value`.
 pub fn may_hold(bytes: &[u8], value: &Finder<'_>) -> bool {
     if bytes.is_empty() {
         return false;
@@ -82,8 +83,8 @@ pub fn may_hold(bytes: &[u8], value: &Finder<'_>) -> bool {
     value.find(bytes).is_some() || references.any(|at| bytes.get(at + 1) == Some(&b'#'))
 }
 
-/// Text of a raw value that the framer has accepted, with resolved references. An invalid
-/// reference, which the framer rejects, stays as it is.
+/// Resolves the entity and character references in `raw`. An invalid reference is left as it is,
+/// but cannot occur in XML that the stream parser (`framer`) has accepted.
 pub fn unescape(raw: &str) -> Cow<'_, str> {
     if memchr::memchr(b'&', raw.as_bytes()).is_none() {
         return Cow::Borrowed(raw);

@@ -1,9 +1,10 @@
-//! Splits a stream into its header, its stanzas and its end, and rejects everything that RFC 6120
-//! §11 forbids.
+//! The framer splits a stream into its header, its stanzas and its end, and rejects everything that
+//! RFC 6120 §11 forbids.
 //!
-//! The framer continues where it stopped when more bytes arrive. It reads text once, and tags that
-//! arrive in pieces twice. It copies an element only to add declarations of the stream header, and
-//! its memory does not grow with the stream. The content of an element is read by `assembly`.
+//! When more bytes arrive, the framer continues where it stopped. Text is scanned only once; a tag
+//! that arrives in pieces is scanned twice. An element is copied only if namespace declarations of
+//! the stream header have to be added to it. The framer's memory does not grow with the stream. The
+//! content of an element is read by `assembly`.
 
 use bytes::{Buf, BytesMut};
 
@@ -49,8 +50,8 @@ enum State {
     Prolog,
     /// The header was read. Elements or the end of the stream follow.
     Stream,
-    /// After `<stream:stream/>`, which begins and ends the stream: the next call returns
-    /// [`Frame::Close`].
+    /// The header was the empty tag `<stream:stream/>`, which also ends the stream. The next call
+    /// returns [`Frame::Close`].
     Ending,
     /// After the end: further bytes are ignored.
     Ended,
@@ -70,15 +71,15 @@ impl Framer {
         }
     }
 
-    /// Framer for XML that has no stream header, such as the payload of a stanza: it expects
-    /// elements at once.
+    /// Creates a framer for XML that has no stream header, such as the payload of a stanza. The
+    /// input must begin directly with elements.
     pub fn inside(limits: Limits) -> Self {
         Self { state: State::Stream, ..Self::new(limits) }
     }
 
-    /// Framer for the content of an element. `declared`: the prefixes that the element declares,
-    /// with their namespaces as written. A child element that uses one of them gets a copy of the
-    /// declaration.
+    /// Creates a framer for the content of a parent element. `declared` lists the prefixes that the
+    /// parent declares, each with its namespace as written in the XML. A child element that uses
+    /// one of these prefixes gets a copy of the declaration.
     pub(super) fn within_declarations<'a>(
         limits: Limits,
         declared: impl Iterator<Item = (&'a str, &'a str)>,
@@ -86,8 +87,8 @@ impl Framer {
         Self { root: header::Root::declaring(declared), ..Self::inside(limits) }
     }
 
-    /// Sets other limits for everything that is read from now on, also for an element that is
-    /// incomplete.
+    /// Replaces the limits. The new limits apply immediately, even to an element that is partly
+    /// read.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
@@ -98,7 +99,8 @@ impl Framer {
         *self = Self { state: State::Again, ..Self::new(self.limits) };
     }
 
-    /// Takes the next complete part of the stream from `buffer`; `None`: more bytes are needed.
+    /// Removes the next complete part of the stream from `buffer`, and returns it. Returns `None`
+    /// if more bytes are needed.
     ///
     /// # Errors
     /// [`XmlError`]; all later calls return the same error.

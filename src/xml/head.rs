@@ -1,5 +1,5 @@
-//! Name, attributes and first child of an element, stored as positions in the element's bytes, so
-//! that no tree has to be built.
+//! Name, attributes and first child of a first-level element (a child of the stream's root, such as
+//! a stanza). They are stored as positions in the element's bytes, so that no tree has to be built.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -46,12 +46,12 @@ impl Span {
 pub enum Ns {
     /// The stream's default namespace, because the element declares none.
     Inherited,
-    /// Declared in the element itself. The value is the position of the namespace in the
-    /// declaration, where references are not resolved.
+    /// The namespace is declared in the element itself. The span locates the value of the
+    /// declaration, in which references are not resolved yet.
     Declared(Span),
-    /// `http://etherx.jabber.org/streams`: the stream header declares the element's prefix for it.
+    /// `http://etherx.jabber.org/streams`, to which the stream header binds the element's prefix.
     Stream,
-    /// `jabber:server:dialback`: the stream header declares the element's prefix for it.
+    /// `jabber:server:dialback`, to which the stream header binds the element's prefix.
     Dialback,
     /// The namespace of the prefix `xml`, which needs no declaration.
     Xml,
@@ -89,9 +89,10 @@ pub struct Head {
 
 /// A complete first-level element.
 ///
-/// Its bytes have the same meaning in any context with the same default namespace: the element
-/// declares all its prefixes itself. The only exception is the name of a stream or dialback
-/// element, such as `stream:features`: the stream header may declare its prefix.
+/// The element declares all prefixes that it uses, so its bytes have the same meaning in any
+/// context with the same default namespace. The only exception is the prefix in the name of a
+/// stream or dialback element, such as `stream:features`, which may be declared in the stream
+/// header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Raw {
     /// The element from `<` to `>`.
@@ -146,8 +147,8 @@ impl Raw {
         found.map(|attribute| attribute_value(attribute.value.of(&self.bytes)))
     }
 
-    /// The number in the attribute `name`; `None`: the attribute is missing, or its value does not
-    /// fit the type.
+    /// Parses the attribute `name` as a number. Returns `None` if the attribute is missing, or is
+    /// not a valid `N`.
     pub fn number<N: FromStr>(&self, name: &str) -> Option<N> {
         self.attribute(name)?.parse().ok()
     }

@@ -1,4 +1,8 @@
-//! Start of a stream: XML declaration and root tag.
+//! Reads and writes the start of a stream: the XML declaration and the root tag (the stream
+//! header).
+//!
+//! A stanza may use a namespace prefix that only the header declares. The stanza then inherits the
+//! declaration: it is copied into the stanza, so that the stanza can be forwarded to other streams.
 
 use bytes::Bytes;
 
@@ -15,13 +19,14 @@ const DIALBACK_URI: &str = "jabber:server:dialback";
 
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
-/// An XML declaration without an end after this number of bytes is rejected. Unmeasured default.
+/// If an XML declaration has not ended after this many bytes, it is rejected. This is an unmeasured
+/// default.
 const DECLARATION_BYTES_MAX: usize = 256;
 
 /// Maximum total size in bytes of the prefixes and namespaces that stanzas can inherit from the
-/// header. A stanza that uses one of these prefixes is forwarded with the declarations.
-/// Declarations beyond the limit are not inherited, and stanzas that need them are rejected.
-/// Unmeasured default: clients declare one or two.
+/// header. This limits how much a stanza grows before it is forwarded. Declarations beyond the
+/// limit are not inherited, and stanzas that need them are rejected. This is an unmeasured default:
+/// clients declare only one or two prefixes.
 const INHERITED_BYTES_MAX: usize = 1_024;
 
 /// Information from the root tag that is needed to read stanzas.
@@ -61,16 +66,18 @@ impl Root {
         }
     }
 
-    /// A copy of `prefix`, if elements can inherit its declaration from the header; otherwise
-    /// `None`.
+    /// Returns a copy of `prefix` if elements can inherit its declaration from the header, and
+    /// otherwise `None`.
     pub(super) fn declared(&self, prefix: &str) -> Option<Box<str>> {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }
 
-    /// The declarations to add to an element that uses the header's prefix `used` without declaring
-    /// it. The header's other prefixes are declared too, in case the element also uses them.
-    /// Prefixes that the element declares itself (`own`), and those for stream and dialback
-    /// elements, are left out.
+    /// Returns the `xmlns:` attributes to add to an element that uses the header's prefix `used`
+    /// without declaring it. `own` lists the prefixes that the element declares itself.
+    ///
+    /// The result always declares `used`. It also declares the header's other prefixes, in case the
+    /// element uses them too, except for those in `own` and those of the stream and dialback
+    /// namespaces.
     pub(super) fn declarations(&self, used: &str, own: &[&str]) -> String {
         let is_wanted = |prefix: &str| {
             prefix == used || (self.meaning(prefix).is_none() && !own.contains(&prefix))
@@ -83,8 +90,8 @@ impl Root {
         wanted.map(declaration).collect()
     }
 
-    /// Creates a `Root` for reading the content of an element instead of a stream. `declared`: the
-    /// prefixes that the element declares, with their namespaces as written.
+    /// Creates a `Root` for reading the content of an element instead of a stream. `declared` lists
+    /// the prefixes that the element declares, each with its namespace as written in the XML.
     pub(super) fn declaring<'a>(declared: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut root = Self::default();
         declared.for_each(|(prefix, uri)| root.declare(prefix, uri));
@@ -164,8 +171,8 @@ fn check_declaration(inside: &str) -> Result<(), XmlError> {
     if has_version { Ok(()) } else { Err(XmlError::NotWellFormed) }
 }
 
-/// Reads the root tag, which is the whole content of `tag`. The returned [`Kind`] is `Empty` if the
-/// tag also ends the stream.
+/// Parses the root tag of a stream. `tag` must contain exactly that tag. The returned [`Kind`] is
+/// `Empty` if the tag is self-closing, which also ends the stream.
 ///
 /// # Errors
 /// [`XmlError`].
@@ -221,8 +228,8 @@ pub fn read(tag: &[u8], limits: &Limits) -> Result<(Header, Root, Kind), XmlErro
     Ok((header, root, kind))
 }
 
-/// The start of a stream whose root tag has these attributes and declarations. Those without a
-/// value are left out.
+/// Writes the XML declaration and a stream header with these attributes, which may include
+/// namespace declarations. Attributes whose value is `None` are left out.
 pub fn write_header(attributes: &[(&str, Option<&str>)]) -> Bytes {
     let mut out = b"<?xml version='1.0'?><stream:stream".to_vec();
     attributes.iter().for_each(|(name, value)| write_attribute(name, *value, &mut out));

@@ -1,4 +1,4 @@
-//! Size limits of stream elements.
+//! Size limits that the framer, the validating parser of XML streams, applies to elements.
 
 /// Limits of the framer. Exceeding one ends the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,15 +16,15 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Limits for a peer that is not authenticated. The size is enough for the longest SASL message
-    /// that the server accepts: 8 KiB, in base64. The number of elements is the same as in
-    /// ejabberd.
+    /// Limits for a peer that is not authenticated. The size limit leaves room for the longest SASL
+    /// message that the server accepts (8 KiB) after base64 encoding. The limit on the number of
+    /// elements is the same as in ejabberd.
     pub const fn unauthenticated() -> Self {
         Self { stanza_bytes_max: 16 * 1024, elements_max: 32, ..Self::client() }
     }
 
-    /// Limits for an authenticated client. 256 KiB is Prosody's limit; the others are unmeasured
-    /// defaults, well above what clients send.
+    /// Limits for an authenticated client. The size limit of 256 KiB is the same as in Prosody. The
+    /// other limits are unmeasured defaults, well above what clients send.
     pub const fn client() -> Self {
         Self {
             stanza_bytes_max: 256 * 1024,
@@ -35,10 +35,12 @@ impl Limits {
         }
     }
 
-    /// Limits of the first of two framers that read what WebSocket and BOSH clients send. The
-    /// second framer applies the configured limits. The first one limits only the attributes and
-    /// declarations of a tag, because the time to read a tag grows with the cube of their number.
-    /// Higher configured limits have no effect for these clients.
+    /// Limits for the first parsing pass over input from WebSocket and BOSH clients. A second pass
+    /// applies the configured limits.
+    ///
+    /// The first pass limits only the number of attributes and namespace declarations in a tag,
+    /// because the time to parse a tag grows with the cube of that number. For these clients,
+    /// configuring either limit higher than it is here has no effect.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

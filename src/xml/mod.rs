@@ -1,9 +1,9 @@
-//! XML of streams, without I/O: validates the bytes of a stream and splits them into header,
-//! stanzas and end.
+//! XML of streams, without I/O. The framer (`framer`) validates the bytes of a stream and splits
+//! them into header, stanzas and end.
 //!
-//! quick-xml does not validate streams: it is a tokenizer and accepts much that RFC 6120 §11
-//! forbids, such as comments. After the framer has accepted an element, quick-xml parses it only if
-//! the server itself evaluates it (`element`).
+//! quick-xml is not used for validation, because it is a tokenizer and accepts much that
+//! RFC 6120 §11 forbids, such as comments. It only parses those elements, already accepted by the
+//! framer, that the server itself has to interpret (see `element`).
 
 mod assembly;
 pub mod characters;

@@ -18,16 +18,16 @@ struct NamespaceDeclaration {
     uri: Span,
 }
 
-/// The declarations in force, the outermost first. The list is empty after each stanza, and is kept
-/// only to reuse its memory.
+/// The namespace declarations in force at the current position, outermost first. The list is empty
+/// after each stanza, but is reused for the next stanza to avoid allocations.
 #[derive(Debug, Default)]
 pub struct Scope {
     declarations: SmallVec<[NamespaceDeclaration; 2]>,
 }
 
 impl Scope {
-    /// Number of declarations in force. With this number, [`Self::back`] removes all declarations
-    /// that are added later.
+    /// Returns the number of declarations in force. Pass it to [`Self::back`] later to remove all
+    /// declarations added since this call.
     pub fn mark(&self) -> usize {
         self.declarations.len()
     }
@@ -69,7 +69,8 @@ impl Scope {
         Ok(true)
     }
 
-    /// Namespace of an element's name. `None`: the stanza does not declare the prefix.
+    /// Resolves the namespace of an element's name. Returns `None` if the name's prefix is not
+    /// declared within the stanza.
     pub fn of_element(&self, name: QName, bytes: &[u8]) -> Option<Ns> {
         let prefix = name.prefix.bytes(bytes);
         match self.find(prefix, bytes) {

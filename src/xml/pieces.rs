@@ -1,5 +1,6 @@
-//! Splits a payload into its elements. The bytes of each element have the same meaning in any
-//! context, so that it can be stored and forwarded unchanged.
+//! Splits a payload (the content of a stanza or of another element) into its elements. The bytes of
+//! each element have the same meaning in any context, so that the element can be stored and
+//! forwarded unchanged.
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,14 +9,14 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// Maximum number of children that inherit the declarations of their parent. If an element has more
-/// children, none inherits, and [`children`] fails if a child uses a prefix that only the parent
-/// declares. Each child that inherits declarations costs up to 1 KiB and a copy of the payload.
-/// Unmeasured default: stanzas have few children.
+/// [`children`] copies a parent's namespace declarations into its children only if there are at
+/// most this many children. Each child that gets the declarations costs up to 1 KiB and one copy of
+/// the payload. If there are more children, and one of them uses a prefix that only the parent
+/// declares, [`children`] fails. This is an unmeasured default: stanzas have few children.
 const INHERITING_MAX: u32 = 16;
 
-/// Splits a payload into its elements, and leaves out the white space between them. The framer must
-/// have accepted the payload.
+/// Splits a payload into its elements, and leaves out the white space between them. The payload
+/// must already have been validated by the stream parser (`framer`).
 ///
 /// # Errors
 /// [`XmlError`] if there is text between the elements, or if an element uses a prefix that it does
@@ -24,9 +25,9 @@ pub fn pieces(payload: &Bytes) -> Result<Vec<Raw>, XmlError> {
     split_elements(payload, Framer::inside(Limits::passed()))
 }
 
-/// Splits the content of `parent` into its child elements, as [`pieces`] does. Children that use a
-/// prefix which `parent` declares get the declaration themselves, unless there are more than
-/// `INHERITING_MAX` children.
+/// Splits the content of `parent` into its child elements, as [`pieces`] does. If a child uses a
+/// prefix that `parent` declares, the declaration is copied into the child. No declarations are
+/// copied if there are more than `INHERITING_MAX` children.
 ///
 /// # Errors
 /// As [`pieces`].

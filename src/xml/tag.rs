@@ -33,8 +33,8 @@ pub struct Reader<'a> {
     at: usize,
 }
 
-/// Search for the `>` that ends a tag. It continues where it stopped when more bytes arrive. A `>`
-/// within quotes does not count.
+/// State of an incremental search for the `>` that ends a tag. When more bytes arrive, the search
+/// continues where it stopped. A `>` within quotes is skipped.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EndOfTag {
     quote: Option<u8>,
@@ -52,8 +52,8 @@ impl EndOfTag {
         self.searched > 0
     }
 
-    /// Length of the tag at the start of `bytes`; `None`: more bytes are needed. Each byte is
-    /// examined once.
+    /// Returns the length of the tag at the start of `bytes`, or `None` if more bytes are needed.
+    /// Repeated calls do not examine the same bytes again.
     pub fn find(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(rest) = bytes.get(self.searched..).filter(|rest| !rest.is_empty()) {
             let found = match self.quote {
@@ -74,8 +74,8 @@ impl EndOfTag {
         None
     }
 
-    /// Position after the `]]>` that ends a CDATA section whose text begins at `start`; `None`:
-    /// more bytes are needed.
+    /// Searches for the end of a CDATA section whose text begins at `start`. Returns the position
+    /// after the closing `]]>`, or `None` if more bytes are needed.
     pub fn find_data_end(&mut self, bytes: &[u8], start: usize) -> Option<usize> {
         let from = self.searched.max(start);
         let found = bytes.get(from..).and_then(|rest| memchr::memmem::find(rest, b"]]>"));
@@ -91,8 +91,8 @@ impl<'a> Reader<'a> {
         Self { bytes, at: start }
     }
 
-    /// Reads `<name` or `</name`. Returns [`Kind::Start`] for an empty tag too, because only
-    /// [`Self::attribute`] reads its end.
+    /// Reads `<name` or `</name`. A self-closing tag is also reported as [`Kind::Start`], because
+    /// its `/>` is only read later, by [`Self::attribute`].
     ///
     /// # Errors
     /// [`XmlError::NotWellFormed`].

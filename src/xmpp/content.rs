@@ -2,8 +2,9 @@
 //! components each have their own default namespace, and a stanza that is forwarded between them
 //! must keep its meaning.
 //!
-//! Elements without a declaration take the namespace of their stream automatically. This module
-//! replaces explicit declarations. They are rare, so nothing is copied unless one is found.
+//! Elements without a declaration take the namespace of their stream automatically, so this module
+//! only has to replace explicit declarations. Those are rare, and nothing is copied unless one is
+//! found.
 
 use std::ops::Range;
 
@@ -18,17 +19,17 @@ use crate::xmpp::stanza::Stanza;
 /// Which declarations of a content namespace [`translated`] replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// Replaces all declarations, also those within elements of other namespaces. Used for the
-    /// namespace of components, which no recipient may see.
+    /// Replaces all declarations, even within elements of other namespaces. Used for the content
+    /// namespace of components, which must never reach a recipient.
     All,
-    /// Replaces only the declarations of elements that belong, like all their ancestors, to the
-    /// stream's own namespace. So a stanza that is forwarded within an element of another namespace
-    /// keeps its declaration (XEP-0297 §3.2).
+    /// Replaces a declaration only if its element and all of that element's ancestors are in the
+    /// stream's content namespace. A forwarded stanza that is wrapped in an element of another
+    /// namespace therefore keeps its declaration (XEP-0297 §3.2).
     Content,
 }
 
-/// Translates a stanza from a stream with the content namespace `from` into the internal form,
-/// which uses the content namespace of clients.
+/// Converts a received stanza to the server's internal form, which uses `jabber:client`. `from` is
+/// the content namespace of the stream on which the stanza arrived.
 pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
     stanza.payload = translated(&stanza.payload, from, CLIENT, depth);
     if !stanza.extra.is_empty() {
@@ -43,9 +44,9 @@ pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
     stanza
 }
 
-/// Replaces the namespace `from` by `to` in the declarations that `depth` selects. If an element
-/// takes the namespace `to` from its stream anyway, its declaration is removed instead. Incomplete
-/// XML, which the framer rejects, stays unchanged.
+/// Replaces the namespace `from` with the namespace `to` in the declarations that `depth` selects.
+/// If an element would inherit `to` from its stream anyway, its declaration is removed instead.
+/// Incomplete XML is returned unchanged (the stream parser never lets it through).
 pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
     if memchr::memmem::find(bytes, from.as_bytes()).is_none() {
         return bytes.clone();
@@ -63,14 +64,14 @@ pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
 /// A namespace declaration that [`translated`] has to replace.
 struct ReplacedDeclaration {
     is_default: bool,
-    /// Position in the bytes at which the declaration begins, with the space before it.
+    /// Offset at which the declaration begins, including the white space before it.
     before: usize,
     value: Range<usize>,
 }
 
-/// Does the work of [`translated`] for the start of `bytes`, up to the last change, and writes the
-/// result to `out`. Returns the length of this start; the caller copies the rest of `bytes`. 0:
-/// nothing changes; `None`: the XML is incomplete.
+/// Implements [`translated`]: writes the translation of `bytes` to `out`, but stops after the last
+/// replacement. Returns the number of input bytes consumed, so that the caller can copy the rest
+/// unchanged. Returns `Some(0)` if nothing needs replacing, and `None` if the XML is incomplete.
 fn rewrite(bytes: &[u8], from: &str, to: &str, depth: Depth, out: &mut Vec<u8>) -> Option<usize> {
     const DATA: &[u8] = b"<![CDATA[";
     let (mut at, mut copied) = (0, 0);

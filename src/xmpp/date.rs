@@ -7,8 +7,8 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::util::unix_time::since_1970;
 
-/// Parses a date with a time and a time zone. Returns microseconds since 1970, negative before
-/// that; `None`: the text is invalid.
+/// Parses a date with a time and a time zone. Returns microseconds since 1970, which are negative
+/// for earlier dates. Returns `None` if the text is invalid.
 pub fn parse(text: &str) -> Option<i64> {
     let nanoseconds = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
     i64::try_from(nanoseconds.div_euclid(1_000)).ok()

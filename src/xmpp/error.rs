@@ -1,7 +1,7 @@
 //! Stanza errors and stream errors, and their XML.
 //!
-//! A stanza error ends one exchange, a stream error ends one stream. There are no process errors
-//! here: nothing that a peer sends ends the process.
+//! A stanza error ends one exchange, and a stream error ends one stream. No error in this module
+//! ends the process, because nothing that a peer sends may do that.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -88,8 +88,8 @@ conditions! {
         BadFormat = "bad-format",
         /// A prefix that is not allowed or not declared.
         BadNamespacePrefix = "bad-namespace-prefix",
-        /// The stream was replaced by another one, or a component wants a domain that this server
-        /// serves itself.
+        /// The stream was replaced by another one, or a component has requested a domain that this
+        /// server serves itself.
         Conflict = "conflict",
         /// The peer does not answer.
         ConnectionTimeout = "connection-timeout",
@@ -175,15 +175,17 @@ pub struct StreamError {
     pub condition: StreamCondition,
     /// Description in English, for people.
     pub text: Option<Cow<'static, str>>,
-    /// Text in the condition's element. Only `see-other-host` has one: the address.
+    /// Text content of the condition's element. Only `see-other-host` has any: the address of the
+    /// other host.
     pub content: Option<Box<str>>,
-    /// Address for WebSocket clients to continue at (RFC 7395 §3.6.1). Other clients can ignore it,
-    /// as it is an application-specific condition (RFC 6120 §4.9.4).
+    /// The URI to which WebSocket clients are redirected (RFC 7395 §3.6.1). It is sent as an
+    /// application-specific condition (RFC 6120 §4.9.4), so other clients can ignore it.
     pub uri: Option<Box<str>>,
 }
 
 impl StanzaCondition {
-    /// The type that RFC 6120 §8.3.3 recommends; the first one if there are several.
+    /// The error type that RFC 6120 §8.3.3 recommends for this condition. If the RFC names several
+    /// types, returns the first.
     pub fn usual_type(self) -> ErrorType {
         match self {
             Self::BadRequest | Self::JidMalformed | Self::NotAcceptable | Self::Redirect => {
@@ -210,8 +212,8 @@ impl StanzaCondition {
         }
     }
 
-    /// The numeric error code that the conditions have replaced (XEP-0086 §2), for clients that
-    /// still evaluate it, such as Profanity. `None`: the condition never had a code.
+    /// The legacy numeric error code for this condition (XEP-0086 §2). Some clients, such as
+    /// Profanity, still read it. Returns `None` if the condition never had a code.
     pub fn legacy_code(self) -> Option<&'static str> {
         let code = match self {
             Self::Gone | Self::Redirect => "302",
@@ -260,7 +262,7 @@ impl StanzaError {
         Self { text: Some(text), ..self }
     }
 
-    /// Replaces the type, which is [`StanzaCondition::usual_type`] otherwise.
+    /// Sets the error type, overriding the default from [`StanzaCondition::usual_type`].
     pub fn with_type(self, kind: ErrorType) -> Self {
         Self { kind, ..self }
     }

@@ -5,8 +5,9 @@ use bytes::Bytes;
 use crate::xmpp::namespaces::{CLIENT, FORWARD};
 use crate::xmpp::stanza::Stanza;
 
-/// Payload of a stanza that forwards another one: an element with this name and namespace, which
-/// contains `<forwarded/>` with `stanza`.
+/// Wraps `stanza` for forwarding. Returns the XML of an element with the given `name` and `ns`,
+/// which contains `<forwarded/>`, which in turn contains `stanza`. The result is meant as the
+/// payload of another stanza.
 pub fn forwarded(stanza: &Stanza, name: &str, ns: &str) -> Bytes {
     let written = stanza.write();
     // within other elements the stanza must declare its namespace
@@ -18,9 +19,9 @@ pub fn forwarded(stanza: &Stanza, name: &str, ns: &str) -> Bytes {
     [before.as_bytes(), begin, declared.as_bytes(), rest, after.as_bytes()].concat().into()
 }
 
-/// The stanza that `stanza` forwards in its child element with this name and namespace, directly or
-/// within `<forwarded/>`. `None`: there is no such element. `Some(None)`: the element contains no
-/// stanza.
+/// Extracts a forwarded stanza from the child element of `stanza` that has the given `name` and
+/// `ns`. The forwarded stanza may be directly in that child, or wrapped in `<forwarded/>`. Returns
+/// `None` if there is no such child, and `Some(None)` if the child contains no stanza.
 pub fn inside(stanza: &Stanza, name: &str, ns: &str) -> Option<Option<Stanza>> {
     let elements = stanza.elements().unwrap_or_default();
     let outer = elements.iter().find(|element| element.is(name, ns))?;

@@ -10,8 +10,8 @@ use crate::xmpp::plain::{self, PlainJidParts};
 use crate::xmpp::prep;
 pub use crate::xmpp::prep::JidError;
 
-/// Version of the normalisation. A node refuses connections to nodes with another version, because
-/// the same user could have different addresses on them.
+/// Version of the rules for normalising addresses. A node refuses to connect to nodes with a
+/// different version, because the two nodes could normalise the same user's address differently.
 pub const NORMALISER: u16 = 1;
 
 /// Any address: `domain`, `local@domain`, `domain/resource` or `local@domain/resource`.
@@ -97,7 +97,7 @@ impl Jid {
         BareJid(Self { text: Arc::from(self.bare_str()), local: self.local, bare: self.bare })
     }
 
-    /// The same address as a [`FullJid`]; `None`: it has no resource.
+    /// Returns the same address as a [`FullJid`], or `None` if it has no resource.
     pub fn to_full(&self) -> Option<FullJid> {
         self.resource().is_some().then(|| FullJid(self.clone()))
     }

@@ -61,8 +61,9 @@ pub enum IqType {
 }
 
 impl Kind {
-    /// Reads the name and the type of an element. `None`: it is not a stanza; `Some(None)`: it is a
-    /// stanza with an invalid type.
+    /// Determines the kind of a stanza from its element name and its `type` attribute (`kind`).
+    /// Returns `None` if the element is not a stanza, and `Some(None)` if it is a stanza with an
+    /// invalid type.
     pub fn read(name: &str, kind: Option<&str>) -> Option<Option<Self>> {
         match name {
             "message" => Some(Some(Self::Message(match kind {
@@ -109,7 +110,7 @@ impl Kind {
         }
     }
 
-    /// The value of `type`; `None`: the attribute is omitted.
+    /// The value of the `type` attribute, or `None` if the attribute is omitted.
     pub fn word(self) -> Option<&'static str> {
         match self {
             Self::Message(kind) => match kind {

@@ -1,5 +1,6 @@
-//! Fast path for plain addresses: those that are in normal form already, as nearly all are. They
-//! are recognised in one pass, without tables. All others are normalised by `prep`.
+//! Fast path for plain addresses: ASCII addresses that are already normalised, as nearly all are.
+//! They are recognised in one pass, without Unicode tables. All other addresses are normalised by
+//! `prep`.
 
 use crate::xmpp::prep::{LABEL_BYTES_MAX, PART_BYTES_MAX};
 
@@ -12,9 +13,9 @@ pub(super) struct PlainJidParts {
     pub(super) bare: usize,
 }
 
-/// Flag of the bytes that may occur in the local part of a plain address. `DOMAIN` and `RESOURCE`
-/// are the flags for the other two parts. `HYPHEN` marks the `-`, with which a label of a domain
-/// may not begin or end.
+/// Bit flag for bytes that are allowed in the local part of a plain address. Likewise, `DOMAIN` and
+/// `RESOURCE` flag the bytes allowed in the domain and in the resource. `HYPHEN` flags `-`, which
+/// is not allowed at the start or end of a domain label.
 const LOCAL: u8 = 1;
 const DOMAIN: u8 = 2;
 const RESOURCE: u8 = 4;
@@ -37,8 +38,8 @@ const CLASSES: [u8; 256] = {
     classes
 };
 
-/// Parts of an address that `prep` would not change; `None`: the address may need normalisation, or
-/// be invalid.
+/// If `text` is a plain address, returns the positions of its parts. Returns `None` otherwise; the
+/// address may then need normalisation, or be invalid.
 pub(super) fn parts(text: &str) -> Option<PlainJidParts> {
     let bytes = text.as_bytes();
     let slash = memchr::memchr(b'/', bytes);
@@ -66,8 +67,9 @@ pub(super) fn parts(text: &str) -> Option<PlainJidParts> {
     Some(PlainJidParts { local: at.unwrap_or(0), bare })
 }
 
-/// Checks that every byte of a part has the flag `class`, and returns all flags that occur in the
-/// part. `None`: a byte lacks the flag, or the part is empty or too long.
+/// Checks that `bytes`, one part of an address, contains only bytes that have the flag `class` in
+/// `CLASSES`. Returns the union of the flags of all its bytes. Returns `None` if a byte lacks the
+/// flag, or if the part is empty or too long.
 fn byte_classes(bytes: &[u8], class: u8) -> Option<u8> {
     let both = |(all, any): (u8, u8), byte: &u8| {
         let of = CLASSES.get(usize::from(*byte)).copied().unwrap_or(0);

@@ -1,9 +1,9 @@
 //! Normalisation of the three parts of an address.
 //!
-//! The server uses Stringprep (RFC 6122), as all other deployed servers still do, not PRECIS (RFC
-//! 7622). If two servers normalised an address differently, it could name two accounts. If two
-//! nodes did, they would disagree on the user's home node, which manages the account. ASCII, which
-//! is nearly all input, takes a path without tables.
+//! The server uses Stringprep (RFC 6122), as all other deployed servers still do, not PRECIS
+//! (RFC 7622). If two servers normalised an address differently, the address could name two
+//! accounts. If two nodes of a cluster did so, they would disagree on which node manages the
+//! account. Nearly all input is ASCII, which takes a fast path without Unicode tables.
 
 use std::borrow::Cow;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -51,9 +51,9 @@ pub fn local(text: &str) -> Result<Cow<'_, str>, JidError> {
         .and_then(|done| if done.chars().all(allowed) { Ok(done) } else { Err(JidError::Local) })
 }
 
-/// Normalises the part after the `/`. Text that Stringprep rejects stays unchanged, because the
-/// tables of Stringprep end with Unicode 3.2, and users of other servers have resources with newer
-/// characters.
+/// Normalises the resource, the part after the `/`. If Stringprep rejects the text, it is accepted
+/// unchanged. The reason is that Stringprep only knows Unicode 3.2, and users of other servers have
+/// resources with newer characters.
 ///
 /// # Errors
 /// [`JidError::Resource`] if the resource is empty, too long, or has control characters.
@@ -121,8 +121,8 @@ pub fn domain(text: &str) -> Result<Cow<'_, str>, JidError> {
     }
 }
 
-/// Converts A-labels such as `xn--bcher-kva` to U-labels such as `bücher`, mapped and validated by
-/// IDNA. `None`: IDNA rejects a label.
+/// Converts A-labels such as `xn--bcher-kva` to U-labels such as `bücher`, applying the mapping and
+/// validation of IDNA. Returns `None` if IDNA rejects a label.
 fn to_unicode(text: &str) -> Option<Cow<'_, str>> {
     let (name, checked) = idna::domain_to_unicode(text);
     checked.ok().map(|()| Cow::Owned(name))
@@ -149,8 +149,9 @@ fn lowercase(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Normalises a text by `prepare`. `None`: the text is invalid, or a second normalisation would
-/// change it again. Such an address could name two different users.
+/// Normalises a text with `prepare`. Returns `None` if the text is invalid. Also returns `None` if
+/// normalising the result a second time would change it, because such an address could name two
+/// different users.
 fn normalise_once<'a>(
     text: &'a str,
     prepare: impl Fn(&str) -> Option<Cow<'_, str>>,

@@ -1,8 +1,9 @@
-//! A stanza with a parsed head and an unparsed payload.
+//! A stanza whose attributes are parsed, and whose content (the payload) is kept as unparsed bytes.
 //!
-//! The payload is forwarded as it arrived, and has the same meaning on every stream. Prefixes that
-//! the stanza's own tag declares are kept in `extra`, and are also declared in the elements that
-//! use them. The framer rejects undeclared prefixes.
+//! The payload is forwarded as it arrived, and has the same meaning on every stream. If the
+//! stanza's own tag declares namespace prefixes, the declarations are kept in `extra`, and are also
+//! copied into the child elements that use them. The stream parser (the framer) rejects undeclared
+//! prefixes.
 
 use bytes::{Bytes, BytesMut};
 
@@ -40,11 +41,12 @@ pub struct Stanza {
     pub id: Option<Box<str>>,
     /// Default language of the texts in the stanza.
     pub lang: Option<Box<str>>,
-    /// Attributes that have no field here, and declarations of prefixes, as written, each preceded
-    /// by a space.
+    /// The raw XML of the stanza's remaining attributes: those without a field in this struct,
+    /// including declarations of namespace prefixes. Each attribute is preceded by a space.
     pub extra: Bytes,
-    /// The bytes between the stanza's tags. They are as written, except that an element which uses
-    /// a prefix of the stanza's own tag also declares it.
+    /// The XML between the stanza's start and end tags. It is kept as received, with one exception:
+    /// if a child element uses a prefix declared in the stanza's start tag, the declaration is
+    /// copied into that child.
     pub payload: Bytes,
     /// The first child element of an IQ, which says what is requested. `None` for messages,
     /// presence, and stanzas that this server creates.
@@ -62,8 +64,8 @@ pub enum ReadError {
     Bad(Fault),
 }
 
-/// Maximum length of an address in bytes (RFC 7622 §3.1). An error answer does not repeat a longer
-/// `to`.
+/// Maximum length of an address in bytes (RFC 7622 §3.1). If the `to` of an invalid stanza is
+/// longer, it is not echoed in the error answer.
 const ADDRESS_BYTES_MAX: usize = 3_071;
 
 /// An invalid stanza, with the error for its sender.
@@ -71,8 +73,8 @@ const ADDRESS_BYTES_MAX: usize = 3_071;
 pub struct Fault {
     name: &'static str,
     id: Option<Box<str>>,
-    /// The addressee as the sender has written it, which may be an invalid address. `None`: the
-    /// stanza has no `to`, or a longer one than an address can be.
+    /// The `to` attribute as the sender wrote it, which may be an invalid address. `None` if the
+    /// attribute is missing, or is longer than any valid address.
     to: Option<Box<str>>,
     /// The error for the sender.
     pub error: StanzaError,
@@ -190,8 +192,9 @@ impl Stanza {
         Bytes::from(out)
     }
 
-    /// Length of the written stanza if its attributes need no escaping, as nearly all do. A `Vec`
-    /// with exactly this capacity becomes `Bytes` without another allocation.
+    /// The length of the serialised stanza, assuming that its attributes need no escaping, which is
+    /// nearly always true. Used as the buffer's capacity: a `Vec` that is exactly full converts to
+    /// `Bytes` without another allocation.
     fn written_bytes(&self) -> usize {
         let length = |opening: &str, value: Option<&str>| {
             value.map_or(0, |value| opening.len() + value.len() + 1)
@@ -268,9 +271,9 @@ impl Stanza {
 }
 
 impl Fault {
-    /// The error answer to the invalid stanza, as a stanza to be routed. `from`: the address on
-    /// this server that answers; `to`: the sender of the invalid stanza. `None`: the invalid stanza
-    /// was an answer itself.
+    /// Builds the error answer to the invalid stanza, as a stanza that can be routed. `from` is the
+    /// address on this server that answers, and `to` is the sender of the invalid stanza. Returns
+    /// `None` if the invalid stanza was itself an answer (an error or an IQ result).
     pub fn returned(&self, from: Jid, to: Jid) -> Option<Stanza> {
         let kind = match self.name {
             "message" => Kind::Message(MessageType::Error),
@@ -283,9 +286,10 @@ impl Fault {
         (!self.is_answer).then(|| Stanza { id: self.id.clone(), ..answer })
     }
 
-    /// The error answer to the invalid stanza, as XML for the stream on which it arrived. `to`: the
-    /// sender of the invalid stanza. The answer's `from` repeats the `to` of the invalid stanza,
-    /// even if that is an invalid address. `None`: the invalid stanza was an answer itself.
+    /// Builds the error answer to the invalid stanza, as XML to write to the stream on which the
+    /// stanza arrived. `to` is the sender of the invalid stanza. The answer's `from` repeats the
+    /// address to which the stanza was sent, even if that address is invalid. Returns `None` if the
+    /// invalid stanza was itself an answer (an error or an IQ result).
     pub fn answer(&self, to: &Jid) -> Option<Bytes> {
         if self.is_answer {
             return None;
@@ -329,8 +333,9 @@ impl<'a> Tag<'a> {
     }
 }
 
-/// The bytes between the tags of a stanza. If the stanza's tag declares prefixes, the elements that
-/// use one get the declaration themselves, so that they have the same meaning alone.
+/// Returns the XML between the start and end tags of a stanza. If the start tag declares prefixes,
+/// the declarations are copied into the child elements that use them, so that each child keeps its
+/// meaning outside the stanza.
 fn payload(raw: &Raw, declares_prefix: bool) -> Bytes {
     match declares_prefix.then(|| children(raw)) {
         Some(Ok(parts)) => parts.iter().flat_map(|part| part.bytes.iter().copied()).collect(),
@@ -347,7 +352,8 @@ pub(super) fn attribute(opening: &str, value: Option<&str>, out: &mut Vec<u8>) {
     out.push(b'\'');
 }
 
-/// Whether an element is a stanza. `piece` must be a first-level element without a prefix.
+/// Whether the XML in `piece` is a stanza, judging by its name. `piece` must be a first-level
+/// element, and its name must have no prefix.
 pub fn is_stanza(piece: &[u8]) -> bool {
     [&b"<message"[..], b"<presence", b"<iq"].iter().any(|name| piece.starts_with(name))
 }
