@@ -14,8 +14,8 @@ use crate::session_manager::contact::Contact;
 /// about 10 MB (not measured).
 const SUMMARIES_MAX: usize = 100_000;
 
-/// Two numbers that increase with each change of an account's rows: one for the table of rosters,
-/// and one for the table of subscriptions.
+/// The change counters of an account: one for the table of rosters, and one for the table of
+/// subscriptions. A counter increases whenever the account's rows in its table change.
 pub(super) type RosterChangeCounters = (u64, u64);
 
 /// The size and version of one roster, and its number of unanswered subscription requests.
@@ -89,7 +89,7 @@ pub(super) fn hash(contact: &Contact) -> u64 {
 }
 
 impl RosterSummaries {
-    /// The cached summary, if it is valid for the account's present change counters.
+    /// Returns the account's cached summary, or `None` if none is cached for these change counters.
     pub(super) fn get(
         &self,
         account: &str,
@@ -110,9 +110,11 @@ impl RosterSummaries {
         self.0.insert(account.into(), (counters, summary));
     }
 
-    /// Updates the cached summary after a change of one contact, which has increased the change
-    /// counters from `from` to `to`. Does nothing if the cached summary is not valid for `from`,
-    /// because another task or node has changed the roster as well.
+    /// Updates the cached summary after one contact has changed from `before` to `after`. `from`
+    /// and `to` are the account's change counters before and after that change.
+    ///
+    /// Does nothing if the summary was not cached for `from`. In that case, another task or node
+    /// has also changed the roster.
     pub(super) fn change(
         &self,
         account: &str,

@@ -1,4 +1,6 @@
-//! Read-through cache of per-account rows of a durable table, invalidated by a change counter.
+//! Read-through cache of the rows that accounts have in a durable (on-disk) table. Each account has
+//! a change counter, which increases whenever its rows change. Cached rows are valid only as long
+//! as the counter stays the same.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,7 +16,7 @@ use crate::store::engine::StoreError;
 #[derive(Debug)]
 pub struct AccountRowCache<T> {
     accounts: DashMap<Box<str>, CachedRows<T>, DefaultHashBuilder>,
-    /// Maximum of the number of cached rows plus the number of accounts.
+    /// Capacity of the cache. Each cached row and each cached account counts as one.
     rows_max: usize,
     rows_count: AtomicUsize,
     /// Locked while [`Self::evict`] runs.
@@ -33,7 +35,8 @@ struct CachedRows<T> {
 }
 
 impl<T> AccountRowCache<T> {
-    /// An empty cache. The number of rows plus the number of accounts is at most `rows_max`.
+    /// Creates an empty cache with the capacity `rows_max`. Each cached row and each cached account
+    /// counts as one.
     pub fn new(rows_max: usize) -> Self {
         Self {
             accounts: DashMap::default(),
@@ -43,9 +46,11 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// The rows of an account. `changes` is the account's present change counter. If the cached
-    /// rows are valid for it, returns these, otherwise the result of `read`. If `read` fails,
-    /// returns the outdated cached rows, or none if there are none.
+    /// Returns the rows of an account. `changes` is the account's current change counter. If no
+    /// rows are cached for that counter value, calls `read` and caches the result.
+    ///
+    /// If `read` fails, returns the outdated rows from the cache, or an empty list if the account
+    /// is not cached.
     pub fn get_or_read(
         &self,
         account: &str,
@@ -74,9 +79,11 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// Applies one change to the cached rows instead of reading them again. The change has
-    /// increased the account's change counter from `from` to `to`. Does nothing if the cached rows
-    /// are not valid for `from`, because another node or task has changed the rows as well.
+    /// Applies one change to the account's cached rows, so that they need not be read again. `from`
+    /// and `to` are the account's change counter before and after the change.
+    ///
+    /// Does nothing if the rows were not cached for `from`. In that case, another node or task has
+    /// also changed the rows.
     pub fn change(
         &self,
         account: &str,
@@ -102,9 +109,9 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// Removes the accounts whose rows were not used since the last call. If the cache is still
-    /// more than half full, half of the other accounts are removed too, so that the next call is
-    /// not needed soon.
+    /// Makes room in the cache by removing the accounts whose rows have not been used since the
+    /// last eviction. If the cache is still more than half full, also removes every second
+    /// remaining account, so that it does not fill up again soon.
     fn evict(&self) {
         let _eviction = self.eviction.lock().unwrap_or_else(PoisonError::into_inner);
         // if another thread has just made room, no account was used since, and all would be removed

@@ -1,5 +1,10 @@
-//! A session of this node: its address, its outbox, its row in the session table, and the presence
-//! that it has sent and received.
+//! A client session on this node: its address, its outbox, its session row, and the presence that
+//! it has sent and received. The outbox is the queue of data to be written to the client. The
+//! session row is the session's entry in the session table, which is shared by all nodes.
+//!
+//! Each queued stanza has a delivery token, which stands for the responsibility to deliver the
+//! stanza. A message that is sent again keeps its deduplication id, so that the session can drop
+//! the second copy.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -39,17 +44,18 @@ pub const BLOCKING: u8 = 4;
 /// store instead of this session.
 pub const DISCONNECTED: u8 = 8;
 
-/// Maximum number of addresses to which a session may send directed presence. Presence to further
-/// ones is refused with `resource-constraint`. A session also remembers at most this many senders
-/// of directed presence. Unmeasured default: more than the chat rooms that a user is in.
+/// Maximum number of addresses to which a session may send directed presence. Presence to any
+/// further address is refused with `resource-constraint`. The same limit applies to the number of
+/// senders of directed presence that a session remembers. This is an unmeasured default, chosen to
+/// be higher than the number of chat rooms that a user joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
-/// After a client has changed its account's data, the account's home node answers the client's
-/// queries for this long. The home node has made the change, which may not have reached the
-/// client's node yet.
+/// How long a client's queries are sent to its account's home node after the client has changed the
+/// account's data. The home node is the node that makes all changes to the account. It already has
+/// the new data, while the client's own node may not.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How the content of a message with an archive result begins.
+/// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
 const ARCHIVE_RESULT_START: &[u8] = b"<result xmlns='urn:xmpp:mam:2'";
 
 /// The presence that a session has sent.
@@ -71,8 +77,8 @@ pub struct BoundSession {
     pub jid: FullJid,
     /// The network address that the client connects from.
     pub address: SocketAddr,
-    /// Tells the session's account from a later one of the same name, which may be created after
-    /// the account was removed. `None` if it is unknown.
+    /// Identifies the session's account. If that account is removed and another one is created with
+    /// the same name, the new account has a different value. `None` if the value is unknown.
     pub incarnation: Option<AccountIncarnation>,
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,
@@ -80,11 +86,11 @@ pub struct BoundSession {
     /// Sessions of this server's domains that have sent directed presence to this session. No other
     /// lock is taken while this one is held.
     directed_from: Mutex<BTreeSet<FullJid>>,
-    /// Sessions that were reported to this session as unavailable because their node was lost, and
-    /// that have not come back since. No other lock is taken while this one is held.
+    /// Sessions on a lost cluster node for which the server has sent unavailable presence to this
+    /// session, and which have not come back since. No other lock is taken while this one is held.
     lost_sessions: Mutex<BTreeSet<FullJid>>,
-    /// Deduplication ids of the messages that this session has got. No other lock is taken while
-    /// this one is held.
+    /// Deduplication ids of the messages that this session has received. No other lock is taken
+    /// while this one is held.
     dedup_window: Mutex<DedupWindow>,
     /// The PEP nodes whose events the client wants. While this lock is held, no other lock is
     /// taken, except to write to the session.
@@ -92,14 +98,15 @@ pub struct BoundSession {
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
-    /// When the client last sent a stanza that changes its account's data: the milliseconds since
-    /// the session was bound, plus one. 0 if it has sent none.
+    /// Time of the client's last stanza that changed its account's data, in milliseconds since the
+    /// session was bound. The value is increased by one, so that 0 can mean that there was no such
+    /// stanza.
     account_changed: AtomicU64,
     is_moving: AtomicBool,
 }
 
-/// Holds back new messages for a session as long as this value exists, so that the messages from
-/// the offline store go first.
+/// A guard that holds back new messages for a session until it is dropped, so that the messages
+/// from the offline store are delivered first.
 #[derive(Debug)]
 #[must_use]
 pub struct MessageHold(Arc<Outbox<DeliveryToken>>);
@@ -172,13 +179,14 @@ impl BoundSession {
         lock(&self.directed_from)
     }
 
-    /// Sessions that were reported to this session as unavailable because their node was lost. They
-    /// are not reported as unavailable again until they have come back.
+    /// Sessions on a lost cluster node for which the server has sent unavailable presence to this
+    /// session. The server does not send it again for such a session until that session has come
+    /// back.
     pub fn lost_sessions(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
         lock(&self.lost_sessions)
     }
 
-    /// Deduplication ids of the messages that this session has got.
+    /// Deduplication ids of the messages that this session has received.
     pub fn dedup_window(&self) -> MutexGuard<'_, DedupWindow> {
         lock(&self.dedup_window)
     }
@@ -189,8 +197,9 @@ impl BoundSession {
         lock(&self.pep_interests)
     }
 
-    /// Returns the object that creates delivery tokens for messages which the client sends without
-    /// stream management. The first call creates this object with `new`.
+    /// Returns the `ClientTokens` for messages that the client sends without stream management
+    /// (XEP-0198). It creates the delivery tokens for those messages. The first call initialises it
+    /// by calling `new`.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
@@ -206,7 +215,7 @@ impl BoundSession {
         self.account_changed.store(millis + 1, Ordering::Relaxed);
     }
 
-    /// Whether the client has sent a stanza that changes its account's data less than `span` ago.
+    /// Whether the client has sent a stanza that changes its account's data within the last `span`.
     pub fn account_changed_within(&self, span: Duration) -> bool {
         let Some(changed) = self.account_changed.load(Ordering::Relaxed).checked_sub(1) else {
             return false;
@@ -214,8 +223,9 @@ impl BoundSession {
         self.bound.elapsed() < Duration::from_millis(changed).saturating_add(span)
     }
 
-    /// Writes a stanza to the client, unless the session has got a message with this deduplication
-    /// id before. `dedup_id` is 0 for a stanza without one.
+    /// Queues a stanza for the client. If the session has already received a message with the same
+    /// `dedup_id`, the stanza is dropped as a duplicate. Pass 0 if the stanza has no deduplication
+    /// id.
     ///
     /// # Errors
     /// [`SessionWriteError`], with the stanzas that the caller must route again.
@@ -300,8 +310,9 @@ impl BoundSession {
         }
     }
 
-    /// Writes a stanza that the client's previous session had not delivered. The stanza goes before
-    /// all messages that are held back, and may exceed the outbox's limit.
+    /// Queues a stanza that the client's previous session did not deliver. The stanza is placed
+    /// ahead of any messages that `hold_messages` is holding back. It is accepted even if the
+    /// outbox is full.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -316,8 +327,8 @@ impl BoundSession {
         Ok(())
     }
 
-    /// Takes all stanzas that wait for the client. Other elements of the stream are dropped,
-    /// because they mean nothing on another stream.
+    /// Removes and returns all stanzas that are queued for the client. Queued elements that are not
+    /// stanzas are dropped, because they would be meaningless on another stream.
     pub fn take_waiting(&self) -> Vec<OutboxItem<DeliveryToken>> {
         let held_back = lock(&self.csi_buffer).release();
         let mut waiting = self.outbox.take_all();
@@ -330,8 +341,8 @@ impl BoundSession {
         waiting
     }
 
-    /// Puts stanzas that were taken from the outbox back into it, in front of newer ones, because
-    /// they were not written to the client.
+    /// Puts stanzas back into the outbox, ahead of any newer ones. Used for stanzas that were taken
+    /// from the outbox but were not written to the client.
     pub fn put_back(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         self.outbox.put_back(items);
     }
@@ -343,9 +354,10 @@ impl BoundSession {
         waiting
     }
 
-    /// Takes all stanzas that wait for the client. The second list has the messages that are held
-    /// back ([`Self::hold_messages`]), and the first list all other stanzas. Used when the client
-    /// resumes the session over another connection.
+    /// Removes all stanzas that are queued for the client, and returns them in two lists. The first
+    /// list contains the stanzas that are ready to be written. The second contains the messages
+    /// that [`Self::hold_messages`] is holding back. Used when the client resumes the session over
+    /// another connection.
     pub fn take_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
         let inactive = lock(&self.csi_buffer).release();
         let [mut waiting, held_back] = self.outbox.take_separately();
@@ -356,8 +368,8 @@ impl BoundSession {
         [waiting, held_back]
     }
 
-    /// Closes the outbox, and returns all stanzas that wait for the client, in the two lists of
-    /// [`Self::take_split`].
+    /// Closes the outbox and returns all queued stanzas in two lists, as [`Self::take_split`] does:
+    /// first the stanzas that are ready to be written, then the messages that are held back.
     pub fn close_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
         let [mut waiting, mut held_back] = self.take_split();
         let [last, last_held_back] = self.outbox.close_separately();
@@ -366,8 +378,7 @@ impl BoundSession {
         [waiting, held_back]
     }
 
-    /// Waits until this session is told to end. Only for a session whose client has lost its
-    /// connection.
+    /// Waits until the server ends this session. Call this only while the client is disconnected.
     pub async fn ended(&self) {
         self.outbox.ended().await;
     }
@@ -382,9 +393,9 @@ impl BoundSession {
         self.outbox.bytes_max()
     }
 
-    /// Asks the client with this stream error to reconnect to another node, and closes the stream
-    /// as [`BoundSession::end`] does. Stanzas that the client sends until it receives the error are
-    /// still handled (RFC 6120 §4.4).
+    /// Asks the client to reconnect to another node: sends the stream error `error` and closes the
+    /// stream, as [`BoundSession::end`] does. Stanzas that the client sends before it receives the
+    /// error are still handled (RFC 6120 §4.4).
     pub fn ask_to_move(&self, error: &StreamError) {
         self.is_moving.store(true, Ordering::Release);
         self.end(error);
@@ -401,9 +412,9 @@ impl BoundSession {
     }
 }
 
-/// Whether a message is a result of an archive query (XEP-0313 §4.2). It must not be held back,
-/// because it has to arrive before the end of the query's answer. Such a message starts with the
-/// result and has no other content.
+/// Whether a message is a result of an archive query (XEP-0313 §4.2). Such a message must not be
+/// held back, because it has to reach the client before the IQ result that ends the query. The
+/// `<result/>` is its only child, so only the start of the content is checked.
 fn is_archive_result(message: &[u8]) -> bool {
     let content = memchr::memchr(b'>', message).and_then(|end| message.get(end + 1..));
     content.is_some_and(|content| content.starts_with(ARCHIVE_RESULT_START))

@@ -27,11 +27,11 @@ pub struct SessionHandover {
     pub directed_to: BTreeSet<Jid>,
     /// Sessions that have sent directed presence to this session.
     pub directed_from: BTreeSet<FullJid>,
-    /// Sessions that were reported to this session as unavailable because their node was lost, and
-    /// that have not come back.
+    /// Sessions on a lost cluster node for which the server has sent unavailable presence to this
+    /// session, and which have not come back since.
     pub lost_sessions: BTreeSet<FullJid>,
-    /// Deduplication ids of the latest messages that the session has got. The successor drops
-    /// further copies of these messages.
+    /// Ids of the latest messages that the session has received, used to detect duplicates. The
+    /// successor drops further copies of these messages.
     pub dedup_ids: Vec<DedupId>,
 }
 
@@ -55,8 +55,8 @@ impl SessionHandover {
         }
     }
 
-    /// Applies the state to `session`, the successor. The priority and the flags are left out,
-    /// because the row of the successor already contains them.
+    /// Copies the state into `session`, the successor. The priority and the flags are not copied,
+    /// because the successor was already created with them.
     pub fn apply_to(self, session: &BoundSession) {
         {
             let mut sent_presence = session.sent_presence();

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::node::NodeId;
 
-/// Identifies a session on its node. A number is never reused while the node runs. After a restart,
-/// the node has another id.
+/// Identifies a session among those of one node. A running node never reuses a number. A restarted
+/// node may reuse numbers, but it has a new `NodeId`.
 pub type SessionNumber = u64;
 
 /// Reference to a session on any node of the cluster.

@@ -1,4 +1,5 @@
-//! The sessions of this node, and access to the session table of the whole cluster.
+//! The sessions of this node, and access to the session table. That table is shared by all nodes,
+//! and has one row for each session in the cluster.
 //!
 //! `delivery` decides which sessions get a message. `conflict` decides which of two sessions with
 //! the same full JID stays.
@@ -34,13 +35,13 @@ use crate::util::unix_time::now_millis;
 use crate::xmpp::error::{StanzaCondition, StanzaError, StreamError};
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 
-/// Number of random bits in a resource that the server generates. With so many, no resource
-/// repeats.
+/// Number of random bits in a resource that the server generates. This is enough to make collisions
+/// practically impossible.
 const RESOURCE_BITS: u32 = 96;
 
-/// Number of low bits of a bind stamp that tell apart the sessions of an account that were bound
-/// within the same millisecond. A bind stamp is a number that orders the sessions of an account.
-/// Its high bits are the time at which the session was bound, in milliseconds since 1970.
+/// Width of the counter in a bind stamp, in bits. A bind stamp is a number that orders the sessions
+/// of an account. Its high bits are the session's bind time, in milliseconds since 1970. Its low
+/// bits are the counter, which orders sessions that were bound in the same millisecond.
 const STAMP_COUNTER_BITS: u32 = 16;
 
 /// The session rows of one account, each with the node and the number of its session.
@@ -80,13 +81,16 @@ impl SessionRegistry {
         }
     }
 
-    /// Binds a resource (RFC 6120 §7). If `resource` is `None`, the server generates one. When this
-    /// function returns, the session is in the session table, and older sessions with its full JID
-    /// on this node have been told to end. Other nodes end theirs when they receive the new row.
+    /// Binds a resource (RFC 6120 §7) and returns the new session. If `resource` is `None`, the
+    /// server generates one.
+    ///
+    /// When this function returns, the session is in the session table, and any older session with
+    /// the same full JID on this node has been told to end. Other nodes end such sessions when they
+    /// learn of the new one.
     ///
     /// # Errors
-    /// `bad-request` for an invalid resource, `conflict` if another session has the full JID and
-    /// the configuration refuses a second one.
+    /// Returns `bad-request` if the resource is invalid. Returns `conflict` if another session has
+    /// the same full JID and the configuration forbids replacing that session.
     pub fn bind(
         &self,
         account: &BareJid,
@@ -102,8 +106,9 @@ impl SessionRegistry {
         Ok(session)
     }
 
-    /// Creates the successor of a session whose client resumes its stream. Other nodes do not see
-    /// the new session until [`Self::publish`] is called.
+    /// Creates the session that replaces an old one when a client resumes its stream (XEP-0198).
+    /// `handover` is the state of the old session. Other nodes do not see the new session until
+    /// [`Self::publish`] is called.
     pub fn resume(
         &self,
         handover: SessionHandover,
@@ -139,8 +144,9 @@ impl SessionRegistry {
         session
     }
 
-    /// Removes the session from the session table, but leaves its outbox open. When the caller
-    /// closes the outbox, it must route the unwritten stanzas again.
+    /// Removes the session from the session table, but leaves its outbox (the queue of stanzas for
+    /// the client) open. The caller must close the outbox later, and route any stanzas that are
+    /// left in it again.
     pub fn release(&self, session: &BoundSession) {
         if self.local.remove(&session.number).is_some() {
             self.congestion.release_client(session.number);
@@ -205,8 +211,9 @@ impl SessionRegistry {
         sessions.has_other_with_flag(jid.bare_str(), flag, jid.as_str())
     }
 
-    /// Writes a stanza to a session of this node, unless the session has got a message with this
-    /// deduplication id before. `dedup_id` is 0 for a stanza without one.
+    /// Queues a stanza for the session `number` of this node. If the session has already received a
+    /// message with the same `dedup_id`, the stanza is dropped as a duplicate. Pass 0 if the stanza
+    /// has no deduplication id.
     ///
     /// # Errors
     /// [`SessionWriteError`], with the stanzas that the caller must route again.
@@ -269,9 +276,9 @@ impl SessionRegistry {
         self.local.iter().take(sessions_max).map(|entry| Arc::clone(entry.value())).collect()
     }
 
-    /// Removes a session from the session table, and asks its client with this stream error to
-    /// reconnect to another node. Stanzas that are queued for the client are still written, and
-    /// stanzas that it has sent are still handled.
+    /// Removes a session from the session table, and sends the stream error `error` to ask its
+    /// client to reconnect to another node. Stanzas that are queued for the client are still
+    /// written, and stanzas that the client has sent are still handled.
     pub fn move_away(&self, session: &BoundSession, error: &StreamError) {
         self.release(session);
         session.ask_to_move(error);
@@ -282,8 +289,9 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Handles changes of the session table: closes the sessions of this node whose full JID now
-    /// belongs to a later session on another node, or that exceed the limit of their account.
+    /// Closes the sessions of this node that conflict with the sessions of other nodes in
+    /// `changes`. A session is closed if a newer session has the same full JID, or if its account
+    /// has too many sessions.
     pub fn check_changes(&self, changes: &[RowChange]) {
         for change in changes {
             if let Some(EphemeralRow::Session(row)) = &change.new
@@ -295,16 +303,17 @@ impl SessionRegistry {
         }
     }
 
-    /// Closes all sessions of this node whose full JID belongs to a later session, or that exceed
-    /// the limit of their account. Needed when this node reaches other nodes again, because they
-    /// may have sessions with the same full JIDs.
+    /// Checks all sessions of this node for conflicts. A session is closed if a newer session has
+    /// the same full JID, or if its account has too many sessions. This is needed when this node
+    /// reconnects to other nodes, because they may have sessions with the same full JIDs.
     pub fn close_all_conflicting(&self) {
         let accounts: Vec<_> = self.local.iter().map(|entry| entry.jid.bare()).collect();
         accounts.iter().for_each(|account| self.close_conflicting(account));
     }
 
-    /// Closes the account's sessions on this node whose full JID belongs to a later session, or
-    /// that exceed `sessions_per_user_max`.
+    /// Checks the account's sessions on this node for conflicts. A session is closed if a newer
+    /// session has the same full JID, or to bring the account down to `sessions_per_user_max`
+    /// sessions.
     fn close_conflicting(&self, account: &BareJid) {
         let mut entries = self.cluster.tables().sessions.find(account.as_str());
         conflict::sort_latest_first(&mut entries);
@@ -355,8 +364,9 @@ impl SessionRegistry {
         }
     }
 
-    /// Returns a bind stamp (see [`STAMP_COUNTER_BITS`]) that is later than all known ones of this
-    /// account, even if the clocks of nodes differ.
+    /// Returns the bind stamp for a new session: the number that orders the sessions of an account
+    /// (see [`STAMP_COUNTER_BITS`]). The result is greater than the stamps of all known sessions of
+    /// the account, even if the clocks of the nodes differ.
     fn next_bind_stamp(&self, account: &BareJid) -> u64 {
         let now = now_millis() << STAMP_COUNTER_BITS;
         let entries = self.cluster.tables().sessions.find(account.as_str());
@@ -365,8 +375,8 @@ impl SessionRegistry {
     }
 }
 
-/// Converts a bind stamp to the approximate time at which the session was bound, in milliseconds
-/// since 1970.
+/// Returns the approximate time at which a session was bound, in milliseconds since 1970. `stamp`
+/// is the field `bound` of the session's row.
 pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }

@@ -1,7 +1,10 @@
-//! Accounts imported from other servers with SCRAM-SHA-1 keys only. A client sees the login
-//! mechanisms before it names its account, so while a domain has such an account, SCRAM-SHA-256 is
-//! not offered to any client of the domain. When the user changes the password, the account gets
-//! both kinds of keys.
+//! Tracks accounts that were imported from other servers and have only SCRAM-SHA-1 keys. Each such
+//! account is marked by a row in the table `Settings`. When its user changes the password, the
+//! account also gets SCRAM-SHA-256 keys.
+//!
+//! The server must offer its SASL mechanisms before it knows which account a client will use. So as
+//! long as a domain has a marked account, SCRAM-SHA-256 is not offered to any client of that
+//! domain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +19,12 @@ use crate::store::value_cache::ValueCache;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// First part of the key of a durable row that marks an account with SCRAM-SHA-1 keys only. The
-/// domain and the account follow in the key.
+/// Key prefix of the rows that mark accounts with only SCRAM-SHA-1 keys. In each key, the prefix is
+/// followed by the domain and the account.
 const NAME: &str = "accounts without SCRAM-SHA-256";
 
-/// Interval at which accounts with SCRAM-SHA-1 keys only are checked for new passwords. Unmeasured
-/// default.
+/// Interval at which accounts with only SCRAM-SHA-1 keys are checked for new passwords. This is an
+/// unmeasured default.
 const LOOK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Maximum number of rows that are read from the store at a time.
@@ -49,7 +52,7 @@ impl Sha1Accounts {
         Self { durable, accounts, domains, cache: ValueCache::default() }
     }
 
-    /// The change that marks an account as having only SCRAM-SHA-1 keys.
+    /// Returns a change to the durable tables that marks `account` as having only SCRAM-SHA-1 keys.
     pub fn mark_change(account: &BareJid) -> DurableChange {
         let rest = [account.domain().as_bytes(), &[0], account.as_str().as_bytes()].concat();
         DurableChange::put(Table::Settings, key_of(NAME, &rest), "")
@@ -86,8 +89,8 @@ impl Sha1Accounts {
         Ok(false)
     }
 
-    /// Regularly removes the row that [`Self::mark_change`] has written for an account, if the
-    /// account has a new password or no longer exists. Never returns.
+    /// Periodically removes the marks ([`Self::mark_change`]) of accounts that have a new password
+    /// or no longer exist. Never returns.
     pub async fn run_cleanup(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -97,9 +100,10 @@ impl Sha1Accounts {
         }
     }
 
-    /// Removes the rows of [`Self::mark_change`] for accounts that have got SCRAM-SHA-256 keys or
-    /// no longer exist. Each node handles only the accounts whose home node it is (the node that
-    /// makes all changes of an account), so each row is removed by one node.
+    /// Removes the marks ([`Self::mark_change`]) of accounts that now have SCRAM-SHA-256 keys or no
+    /// longer exist. Each account has one home node, which makes all changes to it. This node
+    /// handles only the accounts for which it is the home node, so no two nodes remove the same
+    /// mark.
     async fn remove_renewed(&self) -> Result<(), ChangeError> {
         let cluster = self.durable.cluster();
         let mut from = Vec::new();

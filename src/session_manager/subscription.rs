@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Subscription state between an account and one contact (RFC 6121 §A.1). `PendingOut` in a name
-/// means that the contact has not answered a request of the account, and `PendingIn` that the
-/// account has not answered a request of the contact.
+/// Subscription state between an account and one contact (RFC 6121 §A.1). In the variant names,
+/// `PendingOut` means that the account has sent a request which the contact has not answered.
+/// `PendingIn` means that the contact has sent a request which the account has not answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum SubscriptionState {
     /// Neither the account nor the contact is subscribed to the other.
@@ -68,8 +68,9 @@ pub struct InboundTransition {
 }
 
 impl SubscriptionState {
-    /// The state without pending requests in which the account is subscribed to the contact if
-    /// `has_to` is true, and the contact to the account if `has_from` is true.
+    /// Returns the state that has the given subscriptions and no pending requests. `has_to` says
+    /// whether the account is subscribed to the contact. `has_from` says whether the contact is
+    /// subscribed to the account.
     pub fn of(has_to: bool, has_from: bool) -> Self {
         match (has_to, has_from) {
             (false, false) => Self::None,
@@ -213,8 +214,8 @@ impl SubscriptionState {
         }
     }
 
-    /// The state after the account's subscription to the contact has ended. A pending request of
-    /// the account for this subscription ends too.
+    /// Returns this state without the account's subscription to the contact, and without any
+    /// pending request for that subscription.
     fn without_to(self) -> Self {
         match self {
             Self::NonePendingOut | Self::To => Self::None,
@@ -224,8 +225,8 @@ impl SubscriptionState {
         }
     }
 
-    /// The state after the contact's subscription to the account has ended. A pending request of
-    /// the contact for this subscription ends too.
+    /// Returns this state without the contact's subscription to the account, and without any
+    /// pending request for that subscription.
     fn without_from(self) -> Self {
         match self {
             Self::NonePendingIn | Self::From => Self::None,

@@ -1,12 +1,14 @@
-//! The home node of an account (the node that makes all changes of the account) also hands out its
-//! offline messages. Before that, it waits for rows of the durable tables that other nodes have and
-//! that have not arrived yet. After a network split, each side has stored messages of its own, and
-//! the latest message of a sender may arrive here before the sender's first one.
+//! Delays the delivery of offline messages until this node has fetched the stored rows that it is
+//! missing from other nodes. This keeps the messages in order: after a network split, each side has
+//! stored messages of its own, and a sender's last message may reach this node before the first
+//! one. The wait takes place on the account's home node, which makes all changes to the account and
+//! hands out its offline messages.
 //!
-//! A request that would have to wait too long is answered with "not yet", so that the requesting
-//! node knows that this node is alive and asks again. If the disk of another node cannot be read,
-//! its rows will not come. So the wait for each node has a time limit, and begins anew only when
-//! the node has joined the cluster again.
+//! If a request for offline messages would have to wait too long, it is answered with "not yet".
+//! The requesting node then knows that this node is alive, and asks again.
+//!
+//! The rows of another node may never arrive, for example if its disk cannot be read. So the total
+//! wait for each node is limited too. It starts again only when that node rejoins the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,36 +18,38 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::node::NodeId;
 
-/// How long a request for offline messages waits for the rows of other nodes. This is less than the
-/// timeout of the node that has sent the request. The rows mostly arrive within a tenth of a
-/// second. On a machine with two busy cores, 400 rows took 1.2 s.
+/// Maximum time that one request for offline messages waits for the rows of other nodes. It is
+/// shorter than the requesting node's timeout. The rows usually arrive within 0.1 s. On a machine
+/// with two busy cores, 400 rows took 1.2 s.
 const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-/// How long the home node waits for the rows of one node, over all requests for offline messages.
-/// Unmeasured default: time for three attempts to fetch rows from that node.
+/// Maximum time to wait for the rows of one node, shared by all requests for offline messages. This
+/// is an unmeasured default, chosen to allow three attempts to fetch the rows.
 const NODE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How often the home node checks whether the rows of the other nodes have arrived.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The connected nodes from which some rows have not arrived at this node yet. The value is the
-/// node's `ClusterMember::arrival`, which changes when the node joins the cluster again.
+/// The connected nodes that have rows which this node is still missing. Each node maps to its
+/// `ClusterMember::arrival`, a number that changes when the node rejoins the cluster.
 pub(super) type UnsyncedNodes = BTreeMap<NodeId, u64>;
 
-/// The nodes for whose rows this node waits, or has waited in vain, before it hands out offline
-/// messages.
+/// Tracks how long this node has been waiting for the rows of each other node.
 #[derive(Debug, Default)]
 pub(super) struct SyncWait {
-    /// For each node whose rows are missing: its `ClusterMember::arrival`, which changes when the
-    /// node joins the cluster again, and when the wait for its rows began.
+    /// The nodes whose rows are missing. The first value is the node's `ClusterMember::arrival`, a
+    /// number that changes when the node rejoins the cluster. The second is the time at which the
+    /// wait for the node began.
     since: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 
 impl SyncWait {
-    /// Waits until each node that `unsynced` returns has sent its rows or has used up
-    /// [`NODE_TIME_MAX`]. Returns `false` if some rows are still missing after
-    /// [`REQUEST_TIME_MAX`]. No offline messages may be handed out then, and the caller has to wait
-    /// again.
+    /// Waits for missing rows. `unsynced` returns the nodes whose rows are missing at the moment.
+    ///
+    /// Returns `true` when each of these nodes has either sent its rows or been waited for longer
+    /// than [`NODE_TIME_MAX`]. Returns `false` if that has not happened after [`REQUEST_TIME_MAX`].
+    /// In that case, the caller must not hand out offline messages yet, and has to call this
+    /// function again.
     pub(super) async fn wait(&self, unsynced: impl Fn() -> UnsyncedNodes) -> bool {
         let deadline = Instant::now() + REQUEST_TIME_MAX;
         while self.must_wait(&unsynced()) {
@@ -57,7 +61,8 @@ impl SyncWait {
         true
     }
 
-    /// Whether there is a node in `unsynced` for which the wait has not reached [`NODE_TIME_MAX`].
+    /// Whether this node must keep waiting: `true` if it has waited less than [`NODE_TIME_MAX`] for
+    /// any of the nodes in `unsynced`.
     fn must_wait(&self, unsynced: &UnsyncedNodes) -> bool {
         let now = Instant::now();
         let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);

@@ -29,8 +29,9 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds `item` to the stanzas that this error returns to the caller. To be called if writing
-    /// the held-back stanzas that precede `item` has failed, so that `item` was not written either.
+    /// Adds `item` to the stanzas that this error hands back to the caller. Before a session writes
+    /// a new stanza, it writes those that it has held back from an inactive client (XEP-0352). If
+    /// that fails, the new stanza `item` is not written either, and must be handed back.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

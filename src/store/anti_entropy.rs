@@ -1,9 +1,12 @@
-//! Anti-entropy: fetches durable rows that this node missed. The rows are divided into buckets by a
-//! hash of their keys, and the buckets into groups. Two nodes compare checksums: first those of the
-//! groups, then those of the buckets in differing groups. Then this node fetches the rows of the
-//! differing buckets. It compares its rows with those of each other node when that node becomes a
-//! member of the cluster, and then at a regular interval. Only one comparison runs at a time. A
-//! node that lacks most rows first copies the tables (`table_copy`).
+//! Anti-entropy: finds and fetches the durable rows that this node has missed.
+//!
+//! The rows are divided into **buckets** by a hash of their keys, and the buckets into **groups**.
+//! In a **comparison** with another node, this node first compares the checksums of the groups, and
+//! then the checksums of the buckets in each group that differs. Finally it fetches the rows of the
+//! buckets that differ. If this node lacks most rows, it first copies whole tables (`table_copy`).
+//!
+//! A comparison with a node runs when that node becomes a member of the cluster, and then at a
+//! regular interval. Only one comparison runs at a time.
 //!
 //! Rows are fetched in pages, one after the other. The next pages are fetched while earlier ones
 //! wait for the disk, so that a slow disk writes many pages with one sync. About 32 MiB of fetched
@@ -33,13 +36,13 @@ use crate::store::requests::{
 use crate::store::row_announcement::RowAnnouncement;
 use crate::store::sync_history::{FreshnessRank, NodeFreshness, StaleNode};
 
-/// While at least this many bytes of fetched rows wait for the disk, no further page of rows is
-/// requested.
+/// Limit on the size of the rows that have been fetched but not yet written to the disk, in bytes.
+/// At this limit, no further page is requested.
 const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
 
 impl DurableCore {
-    /// Starts the comparison with another node that has been due for the longest time, unless none
-    /// is due or one is running.
+    /// Starts the most overdue comparison. Does nothing if no comparison is due, or if one is
+    /// already running.
     pub(super) fn start_next_comparison(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         if self.comparisons.running.is_some() {
             return;
@@ -93,8 +96,8 @@ impl DurableCore {
         );
     }
 
-    /// Answers a request of another node for checksums, with which that node compares its rows with
-    /// those of this node. `None`: the request is malformed.
+    /// Returns the answer to a request for checksums from the node `from`, which is running a
+    /// comparison with this node. Returns `None` if the request is malformed.
     pub(super) fn answer_comparison_request(
         &mut self,
         at: ClockReading,
@@ -126,8 +129,9 @@ impl DurableCore {
         }
     }
 
-    /// Continues the comparison with the number `serial` after an answer of the other node, unless
-    /// the comparison has ended. `answer` is `None` if the request failed.
+    /// Handles an answer from the other node in the comparison `serial`, and continues that
+    /// comparison. `answer` is `None` if the request failed. Does nothing if the comparison has
+    /// already ended.
     pub(super) fn handle_comparison_answer(
         &mut self,
         at: ClockReading,
@@ -156,8 +160,8 @@ impl DurableCore {
         self.continue_comparison(at, comparison, action, out);
     }
 
-    /// Passes a fetched page of rows to the commit thread. Returns the next step of the comparison;
-    /// `None`: the other node's answer is malformed.
+    /// Passes a fetched page of rows to the commit thread, which writes it to the disk. Returns the
+    /// next step of the comparison, or `None` if `answer` is malformed.
     fn handle_page(
         &mut self,
         at: ClockReading,
@@ -197,9 +201,10 @@ impl DurableCore {
         Some(ComparisonAction::FetchRows)
     }
 
-    /// How current this node's rows are. Two nodes compare this to find out whether one of them was
-    /// away for longer than tombstones are kept. Computed with the clock that is furthest ahead, so
-    /// that this node's absence is not underestimated.
+    /// Returns how up to date this node's rows are. Two nodes compare these values to find out
+    /// whether one of them was away for so long that the tombstones of removed rows have expired.
+    /// The calculation uses the node clock that is furthest ahead, so that it never underestimates
+    /// how long this node was away.
     fn freshness(&mut self, at: ClockReading) -> NodeFreshness {
         let (now, tombstones_kept) = (self.clock.latest(at), self.settings.tombstones_kept);
         self.history.judge_downtime(now.saturating_sub(at.steady), tombstones_kept);
@@ -273,9 +278,9 @@ impl DurableCore {
         Some(ComparisonAction::RequestBucketChecksums(groups))
     }
 
-    /// Finds the buckets whose checksums differ between the two nodes. Their rows are fetched next,
-    /// or whole tables if there are many such buckets. Returns the next step of the comparison;
-    /// `None`: the other node's answer is malformed.
+    /// Finds the buckets whose checksums differ between the two nodes, and prepares to fetch their
+    /// rows. If many buckets differ, prepares to copy whole tables instead. Returns the next step
+    /// of the comparison, or `None` if `answer` is malformed.
     fn handle_bucket_checksums(
         &self,
         checksums: &BucketChecksums,
@@ -368,9 +373,11 @@ impl DurableCore {
         self.members.get(self.me).is_some_and(|me| me.state == NodeState::Joining)
     }
 
-    /// Requests the next page of rows, unless a page is requested already or too many fetched rows
-    /// wait for the disk. When all pages are written, ends the comparison. Exception: after a copy
-    /// of whole tables, the comparison begins again, because rows may have changed during the copy.
+    /// Requests the next page of rows. Waits instead if a request is still outstanding, or if too
+    /// many fetched rows have not been written yet.
+    ///
+    /// When all pages have been written, finishes the comparison. If the pages were a copy of whole
+    /// tables, restarts the comparison instead, because rows may have changed during the copy.
     fn fetch_rows(
         &mut self,
         at: ClockReading,

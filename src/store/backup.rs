@@ -1,15 +1,16 @@
-//! Writes backups: one file with all rows of the durable tables at one point in time. The module
-//! `restore` reads backups. The list of nodes is left out, because an old list could exclude
-//! present nodes from the cluster. The login tokens of devices (XEP-0484) and the stored answers of
-//! authentication services are left out, because revoked tokens and old passwords must not work
-//! again. The file contains its version and ends with a checksum, so a truncated or modified file
-//! is refused before anything is restored.
+//! Writes backups. A backup is one file with the rows of the durable tables at one point in time.
+//! The module `restore` restores backups. The file states its format version and ends with a
+//! checksum, so a truncated or modified file is refused before anything is restored.
+//!
+//! The list of nodes is left out, because an old list could exclude current nodes from the cluster.
+//! The login tokens of devices (XEP-0484) and the stored answers of authentication services are
+//! also left out, because revoked tokens and old passwords must not become valid again.
 //!
 //! Format, version 1:
 //!
 //! - a line of text,
-//! - parts: for each, its length in bytes (u32, little endian) and a list of rows in postcard
-//!   encoding; a row consists of table, key, value and time,
+//! - any number of **parts**. A part is a list of rows in postcard encoding, preceded by its length
+//!   in bytes (u32, little endian). A row consists of table, key, value and time.
 //! - the end: a length of 0, the number of rows (u64), and the SHA-256 of all bytes before it.
 
 use std::fs::{self, File};
@@ -39,21 +40,22 @@ const HEADER_PREFIX: &[u8] = b"jabiru backup ";
 /// Maximum number of rows of the durable tables that are written to one part of a backup.
 const PART_ROWS: usize = 512;
 
-/// When a backup is read, a part with more bytes than this counts as damaged. This version writes
-/// much smaller parts.
+/// Maximum size of a part that is accepted when a backup is read, in bytes. A larger part is
+/// treated as damage. This version writes much smaller parts.
 const PART_BYTES_MAX: u32 = 512 << 20;
 
-/// When a backup is written, a part ends as soon as its rows have at least this many bytes.
+/// Target size of a part, in bytes. The writer starts a new part as soon as the rows of the current
+/// one reach this size.
 const PART_BYTES: usize = 1 << 20;
 
-/// Marks the rows in the table `Last` that record to which addresses an account has sent messages
-/// (`features::abuse::contacted`). The key of such a row consists of the account, a NUL, this text
-/// and the address.
+/// Key prefix of the rows in `Table::Last` that record the addresses to which an account has sent
+/// messages (`features::abuse::contacted`). The full key consists of the account, a NUL, this
+/// prefix and the address.
 pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
 
-/// Marks the rows in the table `Last` that contain an account's credentials for SCRAM-SHA-512
+/// Identifies the rows in `Table::Last` that contain an account's credentials for SCRAM-SHA-512
 /// (`session_manager::accounts::sha512_keys`). The key of such a row begins with the account, a NUL
-/// and this text.
+/// and these bytes.
 pub const SHA512_KEYS: &[u8] = b"scram-sha-512";
 
 /// How many rows a backup contains, and how many it lacks because they are damaged.
@@ -103,13 +105,15 @@ pub enum BackupError {
     Stopping,
 }
 
-/// The part of a backup that does not come from the durable tables: archived messages, which are
-/// kept in a separate log. They arrive in pages. The first error ends the backup.
+/// Additional rows for a backup: the archived messages, which are kept in a separate log rather
+/// than in the durable tables. The rows arrive over a channel, in pages. An error in the channel
+/// aborts the backup.
 #[derive(Debug)]
 pub struct FurtherBackupRows(mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>);
 
 impl FurtherBackupRows {
-    /// Takes the pages from the channel `pages`. They are complete when its sender is dropped.
+    /// Wraps the channel on which the pages of rows arrive. The sender signals the end of the rows
+    /// by closing the channel.
     pub fn new(pages: mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>) -> Self {
         Self(pages)
     }
@@ -120,32 +124,33 @@ impl FurtherBackupRows {
     }
 }
 
-/// A row of a durable table, as it is written to a backup. Messages from the log of the archives
-/// have the same form.
+/// A row in a backup. It holds either a row of a durable table or a message from the separate log
+/// of archived messages.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackupRow {
     pub(super) table: Table,
     pub(super) key: Vec<u8>,
     pub(super) value: Bytes,
     /// When the row was written, in milliseconds since 1970. If the row belongs to an account, this
-    /// is not before the account's creation: otherwise the row would count as left by a former
-    /// account of the same name.
+    /// time is never earlier than the account's creation. An earlier row would be mistaken for a
+    /// leftover from a removed account of the same name.
     pub(super) time: u64,
 }
 
 impl BackupRow {
-    /// Creates a row of a backup from its table, key and value. `time`: when the row was written,
-    /// in milliseconds since 1970. For a row that belongs to an account, this must not be before
-    /// the account's creation.
+    /// Creates a row for a backup. `time` is when the row was written, in milliseconds since 1970.
+    /// If the row belongs to an account, `time` must not be earlier than the account's creation.
     pub fn new(table: Table, key: Vec<u8>, value: Bytes, time: u64) -> Self {
         Self { table, key, value, time }
     }
 }
 
 impl DurableTables {
-    /// Writes a backup with all present rows and `further_rows`. It is written to `file` if the
-    /// caller has opened one, and otherwise to a new file at `path`, which replaces an existing
-    /// one. `path` also appears in errors and in the log.
+    /// Writes a backup of the durable tables and of `further_rows`.
+    ///
+    /// If `file` is given, the backup is written to it, and `path` is used only in errors and in
+    /// the log. Otherwise the backup is written to a new file at `path`, which replaces any
+    /// existing file.
     ///
     /// # Errors
     /// [`BackupError`].
@@ -174,11 +179,12 @@ impl DurableTables {
     }
 }
 
-/// Writes a file that only the user of this process may read. An existing file at `path` is
-/// replaced when the new one is complete. If `write` leaves the file empty, `path` stays as it is.
+/// Creates or atomically replaces the file at `path`. `write` writes the content to a temporary
+/// file, which is then renamed to `path`. If `write` writes nothing, `path` is left untouched. Only
+/// the user of this process may read the new file.
 ///
 /// # Errors
-/// The errors of `write`, and errors of the operating system, which `failed` converts.
+/// Returns any error from `write`. I/O errors are converted with `failed`.
 pub fn replace_file<T, E>(
     path: &Path,
     failed: impl Fn(io::Error) -> E,
@@ -305,9 +311,9 @@ fn write_backup(
     Ok(summary)
 }
 
-/// Whether a row is a login token or the stored answer of an authentication service, which backups
-/// leave out. The other rows of the table `Last` are an account's last activity, the addresses that
-/// it has sent messages to, and its credentials for SCRAM-SHA-512.
+/// Whether a row is a login token or the stored answer of an authentication service. Backups leave
+/// such rows out. They share `Table::Last` with rows that are backed up: an account's last
+/// activity, the addresses that it has sent messages to, and its credentials for SCRAM-SHA-512.
 fn is_login_row(table: Table, key: &[u8]) -> bool {
     let rest = key.get(owner_of(key).len() + 1..);
     let is_kept = |rest: &[u8]| rest.starts_with(CONTACTED_PREFIX) || rest.starts_with(SHA512_KEYS);

@@ -1,5 +1,9 @@
-//! Tells whether this node has fetched all durable rows of the other nodes since they joined or
-//! returned to the cluster. Operations that need all rows of an account wait for this.
+//! Tells whether this node has caught up with the other nodes. It has caught up with a node if it
+//! has fetched all of that node's durable rows since the node last joined or rejoined the cluster.
+//! Operations that need all rows of an account wait until this node has caught up.
+//!
+//! Nodes whose clocks are too far from cluster time (the time of day that the nodes agree on)
+//! exchange no rows with the others.
 
 use std::sync::PoisonError;
 
@@ -42,8 +46,9 @@ impl DurableTables {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).has_caught_up()
     }
 
-    /// The nodes that exchange no rows with this node, because their clocks are too far from
-    /// cluster time. For each, returns how many milliseconds its clock is ahead of the local one.
+    /// Returns the nodes whose clocks are too far from cluster time, and which therefore exchange
+    /// no rows with this node. The number says how many milliseconds the node's clock is ahead of
+    /// the local clock.
     pub fn clock_deviations(&self) -> Vec<(NodeId, i64)> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).clock.deviations()
     }

@@ -1,6 +1,8 @@
-//! A change of a durable row: its contents, preconditions and errors. `core` processes it. In some
-//! tables, the value of a row is followed by **field times**: they say when each field of the value
-//! was last written (`fields`).
+//! A change to a row of the durable (replicated, on-disk) tables, with its preconditions and
+//! errors. `core` processes changes.
+//!
+//! In some tables, a row's value consists of fields that can be changed independently. Such a value
+//! is followed by **field times**, which say when each field was last written (`fields`).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,7 +12,7 @@ use crate::store::engine::StoreError;
 use crate::store::fields::{FieldCodec, without_field_times};
 use crate::store::merge::encode_edit;
 
-/// Maximum size in bytes of all rows of one change together, without their field times. A larger
+/// Maximum total size of the rows in one change, in bytes, not counting their field times. A larger
 /// change is refused, because its rows might not fit into one request to another node.
 pub const CHANGE_BYTES_MAX: usize = 512 << 10;
 
@@ -47,8 +49,8 @@ pub enum ChangeError {
     /// The store failed, or the change cannot be made for another reason, which the text states.
     #[error("{0}")]
     Store(String),
-    /// Another node has changed a row from which this change was computed. The caller must read the
-    /// row again.
+    /// The new value was computed from a row that another node has changed in the meantime. The
+    /// caller must read the row again.
     #[error("another node has changed it at the same time")]
     Conflict,
 }
@@ -66,9 +68,9 @@ pub struct DurableChange {
     pub(super) key: Vec<u8>,
     pub(super) value: Option<Bytes>,
     pub(super) precondition: Precondition,
-    /// The value from which the caller has computed the new one, as set by [`Self::based_on`]. Only
-    /// the fields that differ between the two values are changed. [`Self::record_changed_fields`]
-    /// appends the list of these fields to the new value, and sets `base_value` to `None`.
+    /// The old value from which the caller computed the new one, if [`Self::based_on`] was called.
+    /// Only the fields that differ between the two values are changed.
+    /// [`Self::record_changed_fields`] resets this to `None` once it has determined those fields.
     #[serde(skip)]
     pub(super) base_value: Option<Bytes>,
     /// Whether the change fails if another node changes the row at the same time
@@ -109,7 +111,7 @@ impl DurableChange {
         (self.table, &self.key, self.value.is_none())
     }
 
-    /// The new value; `None`: the row is removed.
+    /// The new value, or `None` if the change removes the row.
     pub fn value(&self) -> Option<&Bytes> {
         self.value.as_ref()
     }
@@ -124,33 +126,38 @@ impl DurableChange {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 
-    /// The size of key and value in bytes, without the field times behind the value.
+    /// The size of the key and the value in bytes, not counting the field times that follow the
+    /// value.
     pub(super) fn content_bytes(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, |value| without_field_times(value).len())
     }
 
-    /// Changes only those fields of the row in which the new value differs from `base_value`, the
-    /// value that the caller has read. Concurrent changes of other fields stay. Only for tables
-    /// with a [`FieldCodec`]. The change fails with [`ChangeError::Missing`] if the row has been
-    /// removed in the meantime.
+    /// Restricts this change to the fields in which the new value differs from `base_value`, the
+    /// value that the caller has read. Concurrent changes to other fields are preserved. This works
+    /// only for tables with a [`FieldCodec`]. If the row has been removed in the meantime, the
+    /// change fails with [`ChangeError::Missing`].
     #[must_use]
     pub fn based_on(self, base_value: Bytes) -> Self {
         Self { base_value: Some(base_value), ..self }
     }
 
-    /// Declares that the new value was computed from the present one. If another node changes the
-    /// row at the same time, this change fails with [`ChangeError::Conflict`], and the caller has
-    /// to read the row and compute the value again. Without this declaration, this change is
-    /// repeated and overwrites the other node's change.
+    /// Makes this change fail with [`ChangeError::Conflict`] if another node changes the row at the
+    /// same time. Use this if the new value was computed from the old one. After a conflict, the
+    /// caller has to read the row and compute the value again.
+    ///
+    /// By default, a conflicting change is retried and overwrites the other node's change.
     #[must_use]
     pub fn fail_on_conflict(self) -> Self {
         Self { fails_on_conflict: true, ..self }
     }
 
-    /// For a change made with [`Self::based_on`]: compares the new value with the value that the
-    /// caller has read, and appends the list of changed fields to the new value. `now`: the time of
-    /// the change, as a row timestamp ([`RowTimestamp::time`](super::row::RowTimestamp::time)).
-    /// [`DurableTables::change`](super::DurableTables::change) calls this.
+    /// Determines which fields this change modifies, and appends that information to the new value.
+    /// The new value is compared with the one that was passed to [`Self::based_on`]. Does nothing
+    /// if `based_on` was not called.
+    ///
+    /// `now` is the time of the change, in the format of
+    /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
+    /// [`DurableTables::change`](super::DurableTables::change) calls this method.
     pub fn record_changed_fields(&mut self, field_codecs: &[FieldCodec], now: u64) {
         let codec = field_codecs.iter().find(|codec| codec.table == self.table);
         let (Some(base_value), Some(codec)) = (self.base_value.take(), codec) else { return };

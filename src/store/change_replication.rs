@@ -1,6 +1,7 @@
-//! Records which nodes have stored a batch of changed rows that this node has sent to all others,
-//! and decides when the callers that requested the changes get their answers. `replication` sends
-//! the rows and evaluates the answers of the other nodes.
+//! Tracks the replication of a batch of changed rows. This node writes the rows to its own disk
+//! and, at the same time, sends them to all other nodes. This module records which nodes have
+//! stored the rows, and decides when the changes can be confirmed to their callers. `replication`
+//! sends the rows and evaluates the answers of the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,21 +14,21 @@ use crate::store::clock::ClockReading;
 use crate::store::engine::{StoreError, StoredRows};
 use crate::store::pending::ChangeOrigin;
 
-/// How long a change that is on enough disks waits for the acknowledgements of all other nodes,
-/// counted from the time when its rows were sent. Nodes that take longer are counted as late, and
-/// asked to compare their rows with those of this node.
+/// How long to wait for all other nodes to acknowledge a change, counted from when its rows were
+/// sent. After this time, the change is confirmed as soon as enough disks have it. A node that has
+/// not answered by then counts as late, and is asked to check for rows that it has missed.
 pub(super) const ACKNOWLEDGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How many disks must have a change before it is confirmed. Fewer suffice if fewer nodes have a
 /// working disk, or if the other nodes do not answer in time.
 const DISKS_MIN: u32 = 2;
 
-/// A batch of changed rows that were sent to the other nodes in one request, and which nodes have
-/// stored them.
+/// The replication state of one batch of changed rows, which were sent to each other node in a
+/// single request.
 #[derive(Debug)]
 pub(super) struct ChangeReplication {
     pub(super) origins: Vec<(ChangeOrigin, StoredRows)>,
-    /// When the rows were sent, by the steady clock.
+    /// When the rows were sent, in milliseconds of the monotonic clock (`ClockReading::steady`).
     pub(super) since: u64,
     /// Whether the write to the local disk is still in progress.
     pub(super) is_unwritten: bool,
@@ -35,7 +36,7 @@ pub(super) struct ChangeReplication {
     pub(super) unanswered_nodes: BTreeSet<NodeId>,
     pub(super) confirmation: ChangeConfirmation,
     pub(super) later_rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Why the local disk could not write the rows; `None`: it has not failed.
+    /// The error from writing the rows to the local disk, or `None` if that write has not failed.
     pub(super) disk_error: Option<StoreError>,
     /// The members of the cluster when the rows were sent.
     pub(super) members: Arc<ClusterMembers>,
@@ -50,10 +51,12 @@ pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
 impl ChangeReplication {
     /// Whether the callers that requested the changes can be answered. Two conditions must be met:
     ///
-    /// - The local disk has finished, because the next change of a row reads the row from it. A
-    ///   node that can no longer be the home node of any account does not wait for its disk.
-    /// - All other nodes have answered. If enough disks have the rows, no answer is needed from
-    ///   nodes that are joining, are late, or were late a short time ago (`slow_nodes`).
+    /// - The write to the local disk has finished. This matters because the next change to a row
+    ///   reads the row from that disk. If this node has stopped making changes because its store is
+    ///   failing (`has_lost_home_role`), it is enough that another node has stored the rows.
+    /// - All other nodes have answered. Once enough disks have the rows, this node does not wait
+    ///   for nodes that are still joining the cluster, that are overdue, or that were recently late
+    ///   (`slow_nodes`).
     pub(super) fn has_ended(
         &self,
         at: ClockReading,
@@ -80,8 +83,9 @@ impl ChangeReplication {
         self.members.get(node).is_some_and(|member| member.state == NodeState::Joining)
     }
 
-    /// How many disks must have the rows before the change is confirmed. Nodes whose disk fails
-    /// report the state `Joining` and do not count.
+    /// How many disks must have the rows before the change is confirmed: `DISKS_MIN`, or fewer if
+    /// the cluster does not have that many working disks. Other nodes in the state `Joining` are
+    /// not counted, because a node with a failing disk reports that state.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();

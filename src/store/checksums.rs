@@ -1,9 +1,11 @@
-//! Checksums of a node's rows, which are divided into buckets by a hash of their keys. Each bucket
-//! has one checksum. The checksums do not depend on the order of the rows, so two nodes with the
-//! same rows have the same checksums. A starting node need not read all rows to compute them: the
-//! store contains the checksums of each group of buckets as of an earlier commit, and a journal of
-//! the changes by later commits. `commit_planner` decides when the checksums of each group are
-//! written.
+//! Checksums of a node's rows. The rows are divided into **buckets** by a hash of their keys, and
+//! the buckets into **groups**. Each bucket and each group has a checksum. The checksums do not
+//! depend on the order of the rows, so two nodes with the same rows have the same checksums.
+//!
+//! The checksums are saved in the store, so that a starting node need not read all rows. They are
+//! saved one group at a time, and `commit_planner` decides when. In addition, each commit records
+//! how it changes the checksums in a **journal**. A starting node reads the saved checksums of each
+//! group, and applies the journal entries of later commits.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -33,19 +35,20 @@ pub struct BucketChecksums {
 /// How one commit changes the checksums and the number of rows.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub struct ChecksumDelta {
-    /// For each changed bucket, the number to add to its checksum, wrapping.
+    /// For each changed bucket, the number to add to its checksum with wrapping addition.
     pub buckets: BTreeMap<u16, u64>,
     /// The change of the number of rows.
     pub rows: i64,
 }
 
-/// Which commits the store's checksums include. The store contains the checksums of each group of
-/// buckets as of an earlier commit, and a journal of the changes by later commits.
+/// Tracks which commits are in the journal, and which commits the saved checksums of each group
+/// already include.
 #[derive(Debug, Clone)]
 pub struct JournalExtent {
     /// The numbers of the commits whose changes are in the journal.
     pub journal: Range<u64>,
-    /// For each group: the first commit that its stored checksums do not include.
+    /// For each group, the number of the first commit that the group's saved checksums do not
+    /// include.
     groups: Vec<u64>,
 }
 
@@ -60,7 +63,8 @@ impl JournalExtent {
         self.groups.get(usize::from(group)).copied().unwrap_or(0)
     }
 
-    /// The group whose stored checksums are the oldest; it is written next.
+    /// Returns the group whose checksums were saved longest ago. This group is the next to be
+    /// saved.
     pub fn oldest_group(&self) -> u8 {
         (0..=u8::MAX).min_by_key(|group| self.first_commit_after(*group)).unwrap_or(0)
     }
@@ -85,9 +89,9 @@ impl Default for BucketChecksums {
 }
 
 impl ChecksumDelta {
-    /// Adds a change of one row in `bucket`. `old` and `new` are the hashes of the row
-    /// ([`row_hash`]) before and after the change; `None`: the row did not exist, or no longer
-    /// exists.
+    /// Records that one row in `bucket` has changed. `old` and `new` are the row's hashes
+    /// ([`row_hash`]) before and after the change. `old` is `None` for a new row, and `new` is
+    /// `None` for a deleted row.
     pub fn replace(&mut self, bucket: u16, old: Option<u64>, new: Option<u64>) {
         let sum = self.buckets.entry(bucket).or_default();
         *sum = sum.wrapping_sub(old.unwrap_or(0)).wrapping_add(new.unwrap_or(0));
@@ -151,9 +155,11 @@ impl BucketChecksums {
         Ok((checksums, extent))
     }
 
-    /// Returns the writes that store the checksums of `group`, and the number of rows in all
-    /// groups. `last`: the changes by the latest commit, which `self` does not include yet.
-    /// `as_of`: the number of the latest commit plus one.
+    /// Returns two writes for the commit that is being planned. One saves the checksums of `group`,
+    /// and the other saves the total number of rows.
+    ///
+    /// `last` is how that commit changes the checksums. It is included in the saved values, and
+    /// must not have been added to `self` yet. `as_of` is the number of that commit plus one.
     pub fn encode_group(&self, group: u8, last: &ChecksumDelta, as_of: u64) -> [StoreWrite; 2] {
         let added = |bucket| last.buckets.get(&bucket).copied().unwrap_or(0);
         let buckets = (u16::from(group) << 8..=u16::MAX).zip(self.group(group));
@@ -178,7 +184,7 @@ impl BucketChecksums {
         self.rows = self.rows.saturating_add_signed(delta.rows);
     }
 
-    /// The number of rows, including tombstones.
+    /// The number of rows, including tombstones (the records of removed rows).
     pub fn row_count(&self) -> u64 {
         self.rows
     }
@@ -206,15 +212,15 @@ impl BucketChecksums {
         self.buckets.get(begin..begin + GROUP_BUCKETS).unwrap_or_default()
     }
 
-    /// The groups whose checksums differ from those of another node. `other`: the checksums of all
-    /// groups of that node.
+    /// Returns the groups whose checksums differ from those of another node. `other` holds that
+    /// node's checksum for each group.
     pub fn differing_groups(&self, other: &[u64]) -> Vec<u8> {
         let pairs = (0..=u8::MAX).zip(self.groups.iter().zip(other));
         pairs.filter(|(_, (own, other))| own != other).map(|(group, _)| group).collect()
     }
 
-    /// The buckets of `group` whose checksums differ from those of another node. `other`: that
-    /// node's checksums of the buckets in this group.
+    /// Returns the buckets of `group` whose checksums differ from those of another node. `other`
+    /// holds that node's checksum for each bucket of the group.
     pub fn differing_buckets(&self, group: u8, other: &[u64]) -> Vec<u16> {
         let first = u16::from(group) << 8;
         let pairs = (0..GROUP_BUCKETS as u16).zip(self.group(group).iter().zip(other));
@@ -227,8 +233,8 @@ fn decode_words(stored: &[u8]) -> Vec<u64> {
     stored.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect()
 }
 
-/// The hash of a row, which is added to the checksum of its bucket. `stored_key`: the row's key in
-/// the store. `stored`: the encoded row.
+/// Returns the hash of a row. The checksum of a bucket is the sum of the hashes of its rows.
+/// `stored_key` is the row's key in the store, and `stored` is the encoded row.
 pub fn row_hash(stored_key: &[u8], stored: &[u8]) -> u64 {
     let mut sip = SipHasher::default();
     sip.write(&(stored_key.len() as u64).to_le_bytes());

@@ -1,10 +1,10 @@
 //! Cluster time: the time of day that the nodes agree on, so that a node with a wrong clock follows
 //! the others.
 //!
-//! Cluster time is the median of all clocks that differ little from each other. A clock that is far
-//! from the majority is wrong and does not count. Without a majority, as in a cluster of two nodes,
-//! it cannot be known which clock is wrong: each node uses its own clock, and the nodes exchange no
-//! rows until an operator corrects one.
+//! Cluster time is the median of the clocks that roughly agree with each other. A clock that is far
+//! from the majority is considered wrong and is ignored. If there is no majority, as when the two
+//! nodes of a cluster disagree, the wrong clock cannot be identified. Each node then uses its own
+//! clock, and the nodes exchange no rows until an operator corrects the wrong clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,16 +16,18 @@ use crate::store::row::hlc_from_millis;
 /// because later changes could not replace them.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Rows with timestamps in the future are refused. If a timestamp is more than this ahead, the node
-/// that sent the row gives it a new one. Otherwise the row keeps its timestamp, and is accepted
-/// when that time has come. Unmeasured default.
+/// How far in the future a row's timestamp must be for the row to get a new one. When another node
+/// refuses a row because its timestamp is in the future, the sender checks this threshold. If the
+/// row is further ahead, the sender gives it a new timestamp. Otherwise the row keeps its
+/// timestamp, and is accepted once enough time has passed. This is an unmeasured default.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
-/// The system clock counts as having been set if, from one event to the next, it advances by this
-/// many milliseconds more or less than the steady clock.
+/// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the
+/// system clock and the monotonic clock should advance by the same amount. If the amounts differ by
+/// more than this, the system clock is assumed to have been set.
 const LEAP_MILLIS_MIN: i64 = 1_000;
 
-/// What this node's two clocks show at one moment.
+/// A simultaneous reading of this node's monotonic clock and its system clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClockReading {
     /// Milliseconds since the start of the process; never goes back.
@@ -46,8 +48,8 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Creates a clock that knows no other node's time yet. `deviation_max`: how far a node's clock
-    /// may be from cluster time.
+    /// Creates a clock that does not know the time of any other node yet. `deviation_max` is how
+    /// far a node's clock may be from cluster time.
     pub fn new(deviation_max: Duration) -> Self {
         let deviation_millis_max = u64::try_from(deviation_max.as_millis()).unwrap_or(u64::MAX);
         Self { deviation_millis_max, offsets_millis: BTreeMap::new(), last_reading: None }
@@ -67,8 +69,8 @@ impl ClusterClock {
         self.last_reading = Some(at);
     }
 
-    /// Records the difference between the local clock and that of another node. `wall`: the time of
-    /// the other clock, which that node has just sent.
+    /// Records the difference between the local clock and the clock of `node`. `wall` is the system
+    /// time that `node` has just reported.
     pub fn record_peer_time(&mut self, at: ClockReading, node: NodeId, wall: u64) {
         self.offsets_millis.insert(node, difference(wall, at.wall));
     }
@@ -78,15 +80,15 @@ impl ClusterClock {
         self.offsets_millis.retain(|node, _| is_member(*node));
     }
 
-    /// Cluster time in milliseconds since 1970: the median of the nodes' clocks, without those that
-    /// differ too much from the others. If there are only two clocks, the one that is behind
-    /// counts, because timestamps that are too early do no harm.
+    /// Returns cluster time in milliseconds since 1970: the median of the nodes' clocks, ignoring
+    /// outliers. With only two clocks, the earlier time is used, because timestamps that are too
+    /// early do no harm.
     pub fn now(&self, at: ClockReading) -> u64 {
         at.wall.saturating_add_signed(median(&self.agreeing_offsets()))
     }
 
-    /// The time of the clock that is furthest ahead, among the clocks of all nodes that are close
-    /// enough to cluster time. Used to judge how long a node was away, so that this period is never
+    /// Returns the latest time that any node's clock shows, ignoring clocks that are too far from
+    /// cluster time. Used to calculate how long a node was away, which must never be
     /// underestimated.
     pub fn latest(&self, at: ClockReading) -> u64 {
         at.wall.saturating_add_signed(self.agreeing_offsets().last().copied().unwrap_or(0))
@@ -112,9 +114,10 @@ impl ClusterClock {
         offsets.filter(|(_, offset)| is_deviating(*offset)).collect()
     }
 
-    /// How many milliseconds each clock is ahead of the local one, in ascending order. Clocks that
-    /// differ too much from the majority are left out. If there is no majority, those that differ
-    /// too much from the local clock are left out.
+    /// Returns the offsets of the clocks that agree with each other, in ascending order. An offset
+    /// is how many milliseconds a clock is ahead of the local clock. If a majority of the clocks
+    /// agree, their offsets are returned. Otherwise, the offsets of the clocks that agree with the
+    /// local clock are returned.
     fn agreeing_offsets(&self) -> Vec<i64> {
         let mut all: Vec<i64> = self.offsets_millis.values().copied().chain([0]).collect();
         all.sort_unstable();
@@ -127,7 +130,7 @@ impl ClusterClock {
         if 2 * majority.len() > all.len() { majority } else { agreeing_with(0) }
     }
 
-    /// The latest timestamp that this node accepts in rows of other nodes, as
+    /// The latest timestamp that this node accepts in a row from another node, in the format of
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
     pub fn time_max(&self, at: ClockReading) -> u64 {
         hlc_after(self.now(at), AHEAD_MAX)
@@ -139,8 +142,9 @@ fn median(sorted: &[i64]) -> i64 {
     sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0)
 }
 
-/// The time `span` after `millis` (milliseconds since 1970), in the format of row timestamps
-/// ([`RowTimestamp::time`](super::row::RowTimestamp::time)), so that it can be compared with them.
+/// Adds `span` to `millis`, a time in milliseconds since 1970. Returns the sum in the format of
+/// [`RowTimestamp::time`](super::row::RowTimestamp::time), so that it can be compared with row
+/// timestamps.
 pub fn hlc_after(millis: u64, span: Duration) -> u64 {
     hlc_from_millis(millis.saturating_add(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)))
 }

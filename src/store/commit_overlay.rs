@@ -1,6 +1,9 @@
-//! The store as it will be after a commit that is being planned: the stored rows, overlaid with the
-//! changes planned for this commit. Each planned change also updates the indexes and the checksums.
-//! There is one checksum for each bucket of rows (`checksums`).
+//! A view of the store as it will be after the next commit: the stored rows, overlaid with the
+//! changes planned for that commit.
+//!
+//! Each planned change also updates the checksums and the indexes. Rows are divided into
+//! **buckets** by a hash of their keys, and each bucket has a checksum (`checksums`). One index
+//! lists the rows of each bucket. Another lists the **tombstones**, the rows that record a removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +17,11 @@ pub struct CommitOverlay<'a> {
     store: &'a dyn StoreReader,
     writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     delta: ChecksumDelta,
-    /// A range of keys without rows in the store, found by [`Self::is_absent`]: its first key, and
-    /// the key before which it ends. `None`: no such range is known.
+    /// The last range of keys that [`Self::is_absent`] found to be empty in the store. The start is
+    /// inclusive, and the end is exclusive. `None` if no such range is known.
     gap: Option<(Vec<u8>, Vec<u8>)>,
-    /// Buckets in which a damaged row was replaced. What the damaged row had added to the checksum
-    /// is unknown, so the checksums of these buckets are computed again.
+    /// Buckets in which a damaged row was replaced. Their checksums must be recomputed from
+    /// scratch, because the damaged row's original hash is unknown and cannot be subtracted.
     damaged_buckets: BTreeSet<u16>,
 }
 
@@ -50,18 +53,19 @@ impl<'a> CommitOverlay<'a> {
         self.store
     }
 
-    /// Reads a row, by its key in the store, as the row will be after the planned changes. `None`:
-    /// there is no such row. The inner error says that the row is damaged.
+    /// Reads a row as it will be after the planned changes. `key` is the row's key in the store.
+    /// The inner result is `Ok(None)` if there is no such row, and an error if the row is damaged.
     ///
     /// # Errors
-    /// [`StoreError`]: the store cannot be read.
+    /// [`StoreError`] if the store cannot be read.
     pub fn row(&self, key: &[u8]) -> Result<Result<Option<DurableRow>, StoreError>, StoreError> {
         let decode = |stored: &Vec<u8>| DurableRow::decode(stored).ok_or_else(damaged_row_error);
         Ok(self.stored(key)?.as_ref().map(decode).transpose())
     }
 
-    /// Whether there is no row with this key. Called for many keys in ascending order, this
-    /// function reads the store only once for each gap between existing rows.
+    /// Returns `true` if there is no row with this key. This is efficient for checking many keys in
+    /// ascending order: all keys that fall between the same two existing rows need only one read of
+    /// the store.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -82,7 +86,7 @@ impl<'a> CommitOverlay<'a> {
         Ok(is_absent)
     }
 
-    /// Writes a row under a key that has no row yet. `stored`: the encoded row.
+    /// Plans to write a row under a key that has no row yet. `stored` is the encoded form of `row`.
     pub fn put_new(&mut self, key: Vec<u8>, stored: Vec<u8>, row: &DurableRow) {
         self.delta.replace(bucket_of(&key), None, Some(row_hash(&key, &stored)));
         self.writes.insert(index_key(&key), Some(Vec::new()));
@@ -125,8 +129,8 @@ impl<'a> CommitOverlay<'a> {
         self.writes.insert(key, None);
     }
 
-    /// Ends the planning. Returns all planned writes, and how they change the checksums.
-    /// `checksums`: the checksums before the planned changes.
+    /// Ends the planning. Returns all planned writes, and how they change the checksums. Pass the
+    /// checksums from before the planned changes as `checksums`.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -145,8 +149,8 @@ impl<'a> CommitOverlay<'a> {
         Ok((self.writes.into_iter().map(write).collect(), self.delta))
     }
 
-    /// The value that a key of the store will have after the planned changes; `None`: there will be
-    /// no such key.
+    /// Returns the raw value that a key of the store will have after the planned changes, or `None`
+    /// if the key will not exist.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -157,10 +161,12 @@ impl<'a> CommitOverlay<'a> {
         }
     }
 
-    /// Prepares the indexes and the checksums for the replacement or removal of the row under
-    /// `key`: if that row is a tombstone, removes it from the index of tombstones. `new`: the
-    /// encoded new row; `None`: the row is removed. Returns `true` if there is no row under `key`
-    /// yet.
+    /// Does the bookkeeping for replacing or removing the row under `key`. Updates the checksum of
+    /// the row's bucket. If the old row is a tombstone, also removes it from the index of
+    /// tombstones.
+    ///
+    /// `new` is the encoded new row, or `None` if the row is being removed. Returns `true` if there
+    /// was no old row.
     fn remove_from_indexes(&mut self, key: &[u8], new: Option<&[u8]>) -> Result<bool, StoreError> {
         let old = self.stored(key)?;
         let bucket = bucket_of(key);

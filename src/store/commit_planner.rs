@@ -1,6 +1,10 @@
 //! Plans a commit: computes its writes from the contents of the store and a batch of **intents**,
-//! operations on this node's rows (`intent`). Writes nothing itself. All decisions about rows are
-//! made here, one after the other, so changes of one row cannot overtake each other.
+//! which are operations on this node's rows (`intent`). The planner writes nothing itself. It makes
+//! all decisions about rows, one after the other, so changes to one row cannot overtake each other.
+//!
+//! A commit also maintains the checksums of the rows (`checksums`). There is one checksum for each
+//! **bucket** of rows, and the checksums are saved one **group** of buckets at a time. A
+//! **journal** records how each commit has changed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,19 +26,20 @@ use crate::store::row::{DurableRow, RowTimestamp};
 use crate::store::row_owners::account_times;
 use crate::store::{Table, owner_of};
 
-/// One commit in this many also writes the checksums of a group of buckets (`checksums`). There are
-/// 256 groups, so each group is written once in 1,024 commits, and a starting node reads about
-/// 1,024 journal entries at most. The checksums of all groups take half a MiB, so a single commit
-/// that writes all of them would delay other changes. Unmeasured default.
+/// The checksums of one group of buckets are saved once in this many commits. Saving all checksums
+/// (half a MiB) in a single commit would delay other changes. There are 256 groups, so each group
+/// is saved once in 1,024 commits, and a starting node reads at most about 1,024 journal entries.
+/// This is an unmeasured default.
 const COMMITS_PER_GROUP: u64 = 4;
 
-/// If another node sends outdated rows, the answer contains this node's later versions. After this
-/// many bytes of rows, the answer contains only the keys of further rows. The first row is always
-/// sent whole.
+/// When another node sends outdated rows, this node answers with its newer versions. This constant
+/// limits the size of the rows in that answer, in bytes. Rows beyond the limit are listed by key
+/// only. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
-/// If another node sends at least this number of rows in the order of their keys, the store is
-/// searched for ranges without rows, which is faster than looking up each key. Unmeasured default.
+/// Minimum size of a batch of received rows for which the planner uses range scans to find out
+/// which rows are new. For a large batch that is sorted by key, this is faster than looking up each
+/// key. This is an unmeasured default.
 const RANGE_ROWS_MIN: usize = 16;
 
 /// Plans commits, and keeps the state that is needed from one commit to the next.
@@ -45,21 +50,22 @@ pub struct CommitPlanner {
     /// How long a row remembers when each of its fields was last written (`fields`).
     field_times_kept: Duration,
     journal_extent: JournalExtent,
-    /// Whether the next commit must store the version of the layout, because the store has an older
-    /// one or is empty.
+    /// Whether the next commit must write the layout version, because the store is empty or has an
+    /// older version.
     has_old_layout: bool,
-    /// The latest timestamp of rows that were sent to other nodes before they were written to the
-    /// local disk. If the write fails, new timestamps must be later ([`Self::record_unwritten`]).
+    /// The latest timestamp of any row that was sent to other nodes before it was written to the
+    /// local disk. If the local write fails, new timestamps must be later than this one
+    /// ([`Self::record_unwritten`]).
     sent_time_max: u64,
-    /// The minimum for new timestamps of this node. It is later than the timestamps of rows that
-    /// this node has sent to others, but could not write to its own disk.
+    /// Lower bound for the timestamps that this node assigns. It is later than the timestamp of any
+    /// row that this node has sent to other nodes but failed to write to its own disk.
     time_min: u64,
 }
 
 /// The writes of a planned commit, and their effects.
 #[derive(Debug, Default)]
 pub struct CommitPlan {
-    /// The writes, to be made all or none.
+    /// The writes, which must be applied atomically.
     pub writes: Vec<StoreWrite>,
     /// The outcome of each intent, in the order of the intents.
     pub outcomes: Vec<IntentOutcome>,
@@ -67,14 +73,14 @@ pub struct CommitPlan {
     pub delta: ChecksumDelta,
     /// Which commits the stored checksums and the stored journal will include after this commit.
     journal_extent: JournalExtent,
-    /// The latest timestamp that the plan gives to a changed row; 0: the plan changes no row.
+    /// The latest timestamp that the plan gives to a changed row, or 0 if the plan changes no row.
     latest_time: u64,
 }
 
 impl CommitPlan {
-    /// Takes the changed rows out of the plan, to be sent to other nodes. Returns them with the
-    /// number of the intent that changed them. `numbers`: the numbers of all planned intents, in
-    /// order.
+    /// Takes the changed rows out of the plan, so that they can be sent to other nodes. `numbers`
+    /// holds the number of each planned intent, in order. The result has one entry for each intent
+    /// that changed rows: the intent's number and its rows.
     pub fn take_changed_rows(&mut self, numbers: &[u64]) -> Vec<(u64, StoredRows)> {
         let outcomes = numbers.iter().zip(&mut self.outcomes);
         let made = outcomes.filter_map(|(number, outcome)| match outcome {
@@ -127,9 +133,10 @@ impl CommitPlanner {
         Self { field_codecs, ..self }
     }
 
-    /// Sets how long tombstones are kept. For the same time, but at least for
-    /// `FIELD_TIMES_KEPT_MIN`, a row remembers when each of its fields was last written. After a
-    /// network split, these times decide which side's value of a field wins.
+    /// Sets how long a row remembers when each of its fields was last written. This period is
+    /// `tombstones_kept` (how long records of removed rows are kept), but at least
+    /// `FIELD_TIMES_KEPT_MIN`. After a network split, the remembered times decide which side's
+    /// value of a field wins.
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
         Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }
@@ -156,8 +163,8 @@ impl CommitPlanner {
         Ok(checksums)
     }
 
-    /// Records that the rows of `plan` were sent to other nodes before they are written here. If
-    /// the write fails, their timestamps must not be used again.
+    /// Records that the rows of `plan` have been sent to other nodes ahead of the local write. If
+    /// that write fails, their timestamps must not be used again.
     pub fn record_sent(&mut self, plan: &CommitPlan) {
         self.sent_time_max = self.sent_time_max.max(plan.latest_time);
     }
@@ -171,7 +178,7 @@ impl CommitPlanner {
     /// Plans the writes that carry out `intents`, which are operations on this node's rows.
     ///
     /// # Errors
-    /// [`StoreError`]: no intent was planned.
+    /// [`StoreError`]. In that case, none of the intents has been planned.
     pub fn plan(
         &self,
         reader: &dyn StoreReader,

@@ -2,10 +2,11 @@
 //! node's rows (`intent`). Intents that arrive together share one commit, and so one sync to the
 //! disk.
 //!
-//! When the store fails, it is reopened for reading, and the disk is tried every second. Until the
-//! store accepts writes again, this node writes nothing and is the home node of no account
-//! (`store_health`). Other nodes may send changes to this node before they learn of the failure.
-//! Such changes are stored on the other nodes only.
+//! When the store fails, the thread reopens it for reading, and then tests the disk at most once a
+//! second. Until the store accepts writes again, this node writes nothing. It also stops being a
+//! **home node**, which is the node that makes the changes to an account's rows (`store_health`).
+//! Other nodes may still send it changes before they learn of the failure. Such changes are stored
+//! only on the other nodes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,25 +31,26 @@ use crate::util::supervision;
 /// as if the disk had failed.
 const QUEUED_INTENTS_MAX: usize = 16_384;
 
-/// Maximum size of the rows in the intents that wait for the disk, in bytes. A single intent may
-/// exceed this size. Unmeasured default: four times as much as the fetched rows that may wait
-/// during a comparison (`anti_entropy`).
+/// Maximum total size of the rows in all queued intents, in bytes. An empty queue accepts an intent
+/// of any size. This is an unmeasured default, chosen to be four times the size of the fetched rows
+/// that `anti_entropy` may queue.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 
-/// Maximum number of intents in one commit. Unmeasured default: a sync of this many takes little
-/// longer than a sync of one.
+/// Maximum number of intents in one commit. This is an unmeasured default. Syncing this many
+/// intents is expected to take only slightly longer than syncing one.
 const BATCH_INTENTS_MAX: usize = 2_048;
 
-/// The approximate maximum size of the rows in one commit, in bytes. Each commit changes pages in
-/// all parts of the index of rows by bucket (`layout`). So with smaller commits, a node that joins
-/// would write the same pages more often.
+/// Approximate maximum size of the rows in one commit, in bytes. The limit is high for the sake of
+/// a joining node, which writes many rows. Each commit touches pages all over the index of rows by
+/// bucket (`layout`), so smaller commits would rewrite the same pages more often.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// Minimum pause between two attempts to use a failing store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after an attempt to use a failing store is at least this many times as long as the
-/// attempt. Opening a large store takes seconds, in which this thread does not answer other nodes.
+/// After an attempt to use a failing store, the thread pauses for at least the duration of the
+/// attempt multiplied by this factor. Opening a large store takes seconds, and the thread cannot
+/// handle changes from other nodes during that time.
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
 /// The size in bytes of a test write that must succeed before a store that failed is used again.
@@ -81,7 +83,7 @@ pub(super) struct CommitThread {
     health: Arc<StoreHealth>,
     write_counters: Arc<WriteCounters>,
     finished: watch::Sender<u64>,
-    /// When a failing store is tried next.
+    /// Time of the next attempt to use the store, if the store is failing.
     retry_at: Instant,
     /// Whether the store has been reopened for reading since it failed.
     is_readable: bool,
@@ -127,7 +129,8 @@ impl CommitHandle {
     pub(super) fn submit(&self, number: u64, intent: Intent) -> Result<(), StoreError> {
         let full =
             || StoreError { place: "queue".into(), reason: "too much waits to be written".into() };
-        // under the lock, so that `flush` never counts an earlier intent instead of a later one
+        // hold the lock while queueing, so that intents are counted in queue order, as `flush`
+        // assumes
         let mut submitted = self.submitted.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = intent_bytes(&intent);
         let queued_bytes = self.queued_bytes.load(Ordering::Relaxed);
@@ -161,22 +164,25 @@ impl CommitHandle {
         &self.write_counters
     }
 
-    /// The error of the store, if it fails; `None`: the store works.
+    /// Returns the store's error while the store is failing, or `None` while it works.
     pub(super) fn store_error(&self) -> Option<StoreError> {
         self.health.error()
     }
 
-    /// Checks whether this node can be the home node of accounts, and tells the cluster if that has
-    /// changed. Must be called regularly. `has_caught_up`: this node has fetched the rows that it
-    /// missed from all other nodes. `is_clock_in_sync`: its clock is close enough to cluster time.
+    /// Checks whether this node is fit to be a home node, and tells the cluster if that has
+    /// changed. Must be called regularly.
+    ///
+    /// `has_caught_up` says whether this node has fetched its missing rows from all other nodes.
+    /// `is_clock_in_sync` says whether its clock is close enough to the time that the nodes agree
+    /// on.
     pub(super) fn update_health(&self, has_caught_up: bool, is_clock_in_sync: bool) {
         self.health.update(Instant::now(), has_caught_up, is_clock_in_sync);
     }
 }
 
 impl CommitThread {
-    /// Starts the thread. The thread calls `send_event` with the rows of a commit before it writes
-    /// them, and with the results afterwards. It ends when the [`CommitHandle`] is dropped or
+    /// Starts the thread. The thread calls `send_event` before a commit with the changed rows, and
+    /// after the commit with the results. The thread ends when the [`CommitHandle`] is dropped or
     /// `send_event` returns `false`.
     ///
     /// # Errors
@@ -248,10 +254,10 @@ impl CommitThread {
         }
     }
 
-    /// Executes changes while this node's store fails: sends the changed rows to the other nodes,
-    /// which store them, and writes nothing here. Needed because other nodes may send changes to
-    /// this node before they learn of the failure. Changes with preconditions are refused, because
-    /// the preconditions cannot be checked here.
+    /// Executes changes while the local store is failing. The changed rows are sent to the other
+    /// nodes to be stored there, and nothing is written locally. This is needed because other nodes
+    /// may send changes to this node before they learn of the failure. Changes with preconditions
+    /// are refused, because this node cannot check the preconditions.
     fn replicate_only(
         &mut self,
         numbers: &[u64],
@@ -310,9 +316,9 @@ impl CommitThread {
         (self.retry_at, self.is_readable) = (Instant::now(), false);
     }
 
-    /// Tries to use a failing store again, if it is time for that. The first attempts reopen the
-    /// store for reading. When this has succeeded, the next attempts test whether the store accepts
-    /// writes.
+    /// Makes the next attempt to recover a failing store, if one is due. If the store is not
+    /// readable, the attempt reopens it for reading. If it is readable, the attempt tests whether
+    /// it accepts writes again.
     fn retry_store(&mut self) {
         let started = Instant::now();
         if self.health.error().is_none() || started < self.retry_at {

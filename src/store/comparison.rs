@@ -1,6 +1,8 @@
-//! A running comparison of this node's rows with those of another node. `anti_entropy` carries it
-//! out, `comparison_schedule` decides when. The rows are compared in buckets, into which they are
-//! divided by a hash of their keys.
+//! State of a running comparison, in which this node finds and fetches the rows that it lacks from
+//! another node. `anti_entropy` runs comparisons, and `comparison_schedule` decides when.
+//!
+//! Rows are divided into **buckets** by a hash of their keys. The nodes compare the checksums of
+//! their buckets, and this node fetches the rows of the differing buckets in pages.
 
 use crate::cluster::node::NodeId;
 use crate::store::events::DurableAction;
@@ -18,23 +20,22 @@ const REQUESTED_BUCKETS_MAX: usize = 1_024;
 pub(super) struct Comparison {
     pub(super) node: NodeId,
     pub(super) serial: u64,
-    /// Whether this node has missed rows since the comparison began. If so, it may lack rows even
-    /// if the comparison succeeds.
+    /// Whether this node has failed to store any rows since the comparison began. If so, it may
+    /// still lack rows even after the comparison has succeeded.
     pub(super) has_missed_rows: bool,
     pub(super) step: ComparisonStep,
     pub(super) peer_freshness: Option<NodeFreshness>,
     pub(super) stale_node: StaleNode,
     pub(super) horizon: u64,
-    /// The size of the other node's store; `None`: the other node runs an older version, which does
-    /// not send this.
+    /// The size of the other node's store. `None` if that node runs an older version, which does
+    /// not report the size.
     pub(super) peer_summary: Option<StoreSummary>,
     pub(super) has_found_difference: bool,
     /// The differing buckets whose rows are to be fetched.
     pub(super) differing_buckets: Vec<u16>,
-    /// Number of the buckets in `differing_buckets` whose rows have been fetched, counted from the
-    /// first.
+    /// How many buckets at the start of `differing_buckets` have been fetched completely.
     pub(super) buckets_done: usize,
-    /// Where the next page of rows begins; `None`: no page is left to request.
+    /// Where the next page of rows begins, or `None` if no page is left to request.
     pub(super) next_page: Option<PagePosition>,
     pub(super) page_size: PageSize,
     /// Number of pages of rows that were fetched and are not written yet.
@@ -55,24 +56,24 @@ pub(super) struct Comparison {
 pub(super) enum ComparisonStep {
     GroupChecksums,
     BucketChecksums,
-    /// Rows are being fetched and written. Contains the position of the page that was requested
-    /// from the other node; `None`: no page is requested at the moment.
+    /// Rows are being fetched and written. Contains the position of the page that this node is
+    /// waiting for, or `None` if no request is outstanding.
     Rows(Option<PagePosition>),
 }
 
 /// Where a page of rows begins.
 #[derive(Debug, Clone)]
 pub(super) enum PagePosition {
-    /// In a fetch of differing buckets, the page begins at this position.
+    /// The rows of differing buckets are being fetched, and the page begins at this position.
     Buckets(BucketCursor),
-    /// In a copy of whole tables, the page begins with the first of these ranges of keys, which are
-    /// still to be fetched.
+    /// Whole tables are being copied. Contains the key ranges that remain to be fetched. The page
+    /// begins at the start of the first range.
     Ranges(Vec<KeyRange>),
 }
 
 impl Comparison {
-    /// The buckets whose rows are requested next, in one request: the first differing buckets that
-    /// are not fetched yet, at most [`REQUESTED_BUCKETS_MAX`].
+    /// Returns the buckets to ask for in the next request: the first [`REQUESTED_BUCKETS_MAX`]
+    /// differing buckets that have not been fetched yet, or all of them if fewer are left.
     pub(super) fn chunk(&self) -> &[u16] {
         let rest = self.differing_buckets.get(self.buckets_done..).unwrap_or_default();
         rest.get(..REQUESTED_BUCKETS_MAX).unwrap_or(rest)
@@ -83,14 +84,14 @@ impl Comparison {
     }
 }
 
-/// Reports the offline messages and archived messages that a comparison has fetched to the rest of
-/// the server, so that clients get them.
+/// Notifies the rest of the server of the offline messages and archived messages that the
+/// comparison has fetched, so that clients receive them.
 pub(super) fn announce_new_rows(comparison: &mut Comparison, out: &mut Vec<DurableAction>) {
     announce_keys(comparison.announcement.take(), out);
 }
 
-/// Reports the offline messages and archived messages among the rows with these keys to the rest of
-/// the server, so that clients get them.
+/// Notifies the rest of the server of newly fetched rows, so that clients receive any offline
+/// messages and archived messages among them. `keys` are the keys of the rows.
 pub(super) fn announce_keys(keys: Vec<Vec<u8>>, out: &mut Vec<DurableAction>) {
     if !keys.is_empty() {
         out.push(DurableAction::AnnounceNewRows(keys));

@@ -1,6 +1,7 @@
-//! Schedule of the comparisons of this node's rows with those of other nodes (`anti_entropy`). A
-//! comparison with a node is due when that node becomes a member of the cluster or reports new
-//! rows, when a caller requests it, and at a regular interval.
+//! Schedules comparisons. In a comparison (`anti_entropy`), this node compares its rows with those
+//! of another node and fetches the rows that it lacks. A comparison with a node is due when that
+//! node becomes a member of the cluster, when it reports new rows, when a caller requests one, and
+//! at a regular interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,32 +12,34 @@ use crate::store::comparison::{Comparison, announce_new_rows};
 use crate::store::events::DurableAction;
 use crate::store::table_copy::TableCopy;
 
-/// The pause before a comparison that failed is repeated, in milliseconds. Unmeasured default.
+/// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// If this node has refused rows with timestamps in the future, the next comparison follows after
-/// at most this many milliseconds, because the rows may be accepted by then. Unmeasured default.
+/// Maximum pause between comparisons, in milliseconds, after this node has refused rows with
+/// timestamps in the future. The pause is short because the rows may soon become acceptable. This
+/// is an unmeasured default.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
 /// The times of the next comparisons with all other nodes, and the running comparison.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonSchedule {
-    /// For each other node, the time of the next comparison with that node, by the steady clock.
+    /// For each other node, when the next comparison with it is due, in milliseconds of the
+    /// monotonic clock (`ClockReading::steady`).
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) running: Option<Comparison>,
-    /// Whether the other node has reported further rows during the running comparison, so that
-    /// another comparison with that node must follow.
+    /// Whether the running comparison must be repeated, because the other node has reported more
+    /// rows since it began.
     pub(super) must_repeat: bool,
     pub(super) serial: u64,
-    /// Nodes from which this node has fetched all missing rows. A node is taken out when it leaves
-    /// the cluster, and all nodes are taken out when this node misses rows.
+    /// Nodes from which this node has fetched all missing rows. A node is removed from the set when
+    /// it leaves the cluster. The set is cleared when this node misses rows again.
     pub(super) caught_up_with: BTreeSet<NodeId>,
     /// The other members of the cluster. The value is [`ClusterMember::arrival`], a number that
     /// changes when the member leaves the cluster and returns.
     arrivals: BTreeMap<NodeId, u64>,
-    /// Whether this node has refused rows with timestamps in the future since the members of the
-    /// cluster last changed. If so, it compares more often, because it can accept the rows when
-    /// their time has come.
+    /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
+    /// more often, because the rows become acceptable as time passes. The flag is reset when the
+    /// cluster membership changes.
     pub(super) has_refused: bool,
     /// Whether this node has had the same rows as the other nodes at least once since it started.
     pub(super) has_been_in_sync: bool,
@@ -60,7 +63,8 @@ impl ComparisonSchedule {
         self.must_repeat |= self.running.as_ref().is_some_and(|comparison| comparison.node == node);
     }
 
-    /// Schedules a new comparison with `node` for now, and cancels a running one with that node.
+    /// Makes a new comparison with `node` due immediately. If a comparison with that node is
+    /// already running, it is cancelled.
     pub(super) fn start_catch_up(
         &mut self,
         node: NodeId,
@@ -79,8 +83,9 @@ impl ComparisonSchedule {
             && self.arrivals.get(&member.node.id) == Some(&member.arrival)
     }
 
-    /// Takes the running comparison if it has the number `serial`; otherwise returns `None`. The
-    /// number keeps answers for a cancelled comparison apart from those for a later one.
+    /// Removes and returns the running comparison if its serial number is `serial`, and returns
+    /// `None` otherwise. This check prevents a late answer for a cancelled comparison from being
+    /// applied to a newer one.
     pub(super) fn take_running(&mut self, serial: u64) -> Option<Comparison> {
         self.running.take_if(|comparison| comparison.serial == serial)
     }

@@ -1,8 +1,14 @@
-//! State machine of the durable tables without I/O: consumes events and emits actions. Sockets,
-//! clock, tasks, random numbers and the disk belong to `driver` or the simulation, which run the
-//! state machine. This file handles changes of rows. A change is made at its home node, which is
-//! the home node of the account or chat room that the rows belong to. Comparisons between two nodes
-//! are in `anti_entropy`, decisions about stored rows in `commit_planner`.
+//! The state machine that replicates the durable tables. It consumes events, emits actions and does
+//! no I/O. Sockets, the clock, tasks, random numbers and the disk belong to the code that runs it:
+//! `driver` or the simulation.
+//!
+//! This file handles changes to rows. Each row has an **owner**, such as an account or a chat room.
+//! A change is normally made by the owner's **home node**, and other nodes forward changes to that
+//! node.
+//!
+//! Nodes find missed rows by running **comparisons** with each other (`anti_entropy`). **Cluster
+//! time** is the time of day that the nodes agree on (`clock`). `commit_planner` decides what is
+//! written to the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,32 +34,33 @@ use crate::store::requests::{
 use crate::store::row::hlc_from_millis;
 use crate::store::sync_history::SyncHistory;
 
-/// How long a change waits for the answer of its home node before it is made at this node. Must be
-/// longer than the home node waits for a second disk (`SECOND_DISK_TIME_MAX`).
+/// How long this node waits for the home node to answer a forwarded change. After that, this node
+/// makes the change itself. Must be longer than the time that the home node waits for a second node
+/// to store the change (`SECOND_DISK_TIME_MAX`).
 const HOME_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Time limit for an answer with checksums, which the other node has in memory. Only one comparison
-/// runs at a time, so if a request is lost, the next comparison has to wait for this time.
-/// Unmeasured default: much longer than a round trip.
+/// Timeout of a request for checksums, which the other node answers from memory. It is short
+/// because only one comparison runs at a time, so a lost request delays all others. This is an
+/// unmeasured default, chosen to be much longer than a round trip.
 pub(super) const QUICK_ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Time limit for an answer with a page of rows, which the other node reads from its disk. Only one
-/// comparison runs at a time, so if a request is lost, the next comparison has to wait for this
-/// time.
+/// Timeout of a request for a page of rows, which the other node reads from its disk. Only one
+/// comparison runs at a time, so a lost request delays all other comparisons by this long.
 pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A node's clock may differ from cluster time by the time that tombstones are kept, divided by
-/// this number (42 hours by default). A node whose clock differs by more exchanges no rows with
-/// others, because removed rows could be taken for new ones.
+/// Determines how far a node's clock may be from cluster time. The limit is `tombstones_kept` (how
+/// long removed rows are remembered) divided by this number, which is 42 hours by default. A node
+/// beyond the limit exchanges no rows with other nodes, because removed rows could be mistaken for
+/// new ones.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 
-/// Time limit for answers about damaged or refused rows. It may be long, because no comparison with
-/// another node waits for these answers.
+/// Timeout of a request for an intact copy of a damaged row, and of a report about refused rows. It
+/// can be long, because these requests do not hold up any comparison.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How often a change of one row is tried again if the home node does not answer, or if another
-/// node has a later version of the row. The last attempt is made at this node. It fails if another
-/// node has a later version even then.
+/// Maximum number of retries for a change to one row. A change is retried if the home node does not
+/// answer, or if another node has a newer version of the row. This node makes the last attempt
+/// itself. If another node still has a newer version then, the change fails.
 const TRIES_MAX: u32 = 5;
 
 /// What one node knows about the replication of its durable tables: other nodes, their clocks, and
@@ -72,20 +79,21 @@ pub struct DurableCore {
     pub(super) intents: BTreeMap<u64, PendingIntent>,
     pub(super) replications: BTreeMap<u64, ChangeReplication>,
     pub(super) damaged_keys: BTreeSet<Vec<u8>>,
-    /// Nodes that may have missed rows of this node, and are asked to compare their rows with those
-    /// of this node. The value is the time of the next request, by the steady clock.
+    /// Nodes that may have missed rows from this node, and so must be asked to start a comparison.
+    /// Each node maps to the time at which it will next be asked (`ClockReading::steady`).
     pub(super) nodes_behind: BTreeMap<NodeId, u64>,
     pub(super) late_acks: BTreeMap<NodeId, u64>,
-    /// Nodes that acknowledged a change too late. The value is a time of the steady clock: until
-    /// then, changes that are on enough disks do not wait for the node.
+    /// Nodes that recently acknowledged a change too late. Each node maps to the time until which
+    /// it counts as slow (`ClockReading::steady`). A change that is on enough disks does not wait
+    /// for slow nodes.
     pub(super) slow_nodes: BTreeMap<NodeId, u64>,
     pub(super) history_saved_at: Option<u64>,
     pub(super) expired_horizon: Option<u64>,
 }
 
 impl DurableCore {
-    /// Creates the core of a starting node. `history`: the stored [`SyncHistory`]; `None`: the
-    /// store has none yet.
+    /// Creates the state machine for a node that is starting. `history` is the encoded
+    /// [`SyncHistory`] from the store, or `None` if the store has none yet.
     pub fn new(
         name: NodeName,
         members: Arc<ClusterMembers>,
@@ -116,8 +124,8 @@ impl DurableCore {
         }
     }
 
-    /// For each other node, how many changes it acknowledged late or not at all, or refused to
-    /// store, since this node started.
+    /// For each other node, the number of changes that it has failed to acknowledge in time since
+    /// this node started. Missing acknowledgements and refusals to store the rows count too.
     pub fn late_acks(&self) -> &BTreeMap<NodeId, u64> {
         &self.late_acks
     }
@@ -262,10 +270,10 @@ impl DurableCore {
         }
     }
 
-    /// The node that executes changes of `owner`'s rows: normally the home node of `owner`. If the
-    /// clock of the home node is too far from cluster time, other nodes would refuse rows from it.
-    /// Then the backup node takes its place, or this node if the clock of the backup node is wrong
-    /// too.
+    /// Returns the node that makes changes to `owner`'s rows. This is normally the owner's home
+    /// node. If that node's clock is too far from cluster time, other nodes would refuse its rows,
+    /// so the owner's backup node is chosen instead. If the backup node's clock is wrong too, this
+    /// node is chosen.
     fn home_node(&self, owner: &[u8]) -> NodeId {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
@@ -281,8 +289,9 @@ impl DurableCore {
         self.members.announced_state() != state
     }
 
-    /// Called when this node can no longer be a home node, because its disk may not answer for a
-    /// long time. Sends the changes that wait for the disk to their new home nodes.
+    /// Forwards the changes that are waiting for the local disk to their new home nodes. Called
+    /// when this node stops being a home node, since its disk may then be unresponsive for a long
+    /// time.
     fn reroute_waiting_changes(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let is_elsewhere = |change: &CallerChange| {
             let owner = change.changes.first().map(|first| owner_of(&first.key));
@@ -307,9 +316,9 @@ impl DurableCore {
         self.end_slow_replications(at, out);
     }
 
-    /// Sends a change to its home node, or makes the change at this node: if this node is the home
-    /// node, if the home node did not answer the previous attempt, or if this is the last attempt
-    /// ([`tries_max`]).
+    /// Starts one attempt at a change. The change is normally sent to its home node. This node
+    /// makes the change itself if it is the home node, if the home node did not answer the previous
+    /// attempt, or if this is the last attempt ([`tries_max`]).
     fn start_change(&mut self, change: CallerChange, out: &mut Vec<DurableAction>) {
         let Some(first) = change.changes.first() else {
             let answer = Ok(ChangeConfirmation { nodes: 1, late: 0 });
@@ -360,8 +369,9 @@ impl DurableCore {
         }
     }
 
-    /// Tries a change again, because another node had a later version of one of its rows. If a row
-    /// of the change has `fails_on_conflict`, the change fails instead.
+    /// Retries a change that was superseded, which means that another node had a newer version of
+    /// one of its rows. If `fails_on_conflict` is set for any row of the change, the change fails
+    /// with `ChangeError::Conflict` instead.
     pub(super) fn retry_superseded_change(
         &mut self,
         at: ClockReading,
@@ -486,16 +496,16 @@ impl DurableCore {
     }
 }
 
-/// How often a change is tried again: [`TRIES_MAX`] times, and once more for each row after the
-/// first. If other nodes have later versions of several rows, each attempt may find only one of
-/// them, because the size of answers is limited.
+/// Returns the maximum number of retries for a change: [`TRIES_MAX`], plus one for each row after
+/// the first. The extra retries are needed if other nodes have newer versions of several rows.
+/// Their answers are limited in size, so each attempt may receive only one of those versions.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
     TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
 }
 
-/// The error of a change if another node has a row with a timestamp so far in the future that no
-/// change can supersede it.
+/// The error for a change that cannot take effect, because another node has a version of the row
+/// whose timestamp is too far in the future to be superseded.
 fn future_row_error() -> ChangeError {
     ChangeError::Store(
         "another node has a row with a timestamp in the future: check the clocks of all nodes"

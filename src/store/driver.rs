@@ -1,5 +1,6 @@
-//! Connects the core of the durable tables to the clock, the cluster and the store, and executes
-//! the actions of the core.
+//! Drives the **core** (`core`), the state machine that replicates the durable tables. The core
+//! does no I/O. This module passes events from the clock, the cluster and the store to it, and
+//! executes the actions that it returns.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -29,14 +30,14 @@ use crate::util::unix_time::now_millis;
 /// Shortest pause before a regular [`DurableEvent::Tick`].
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// After reading a page of rows for another node, this node pauses for as long as that took, but at
-/// most for this time. Unmeasured default: if the disk is slow for a moment, the next page must
-/// still be sent before its request times out.
+/// Maximum pause after reading a page of rows for another node. The pause normally lasts as long as
+/// the read took. The limit ensures that, after one slow read, the next page is still sent before
+/// its request times out. This is an unmeasured default.
 const PAGE_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 impl DurableTables {
-    /// Keeps the tables equal to those of the other nodes; does not return. Tells the state machine
-    /// in `core` regularly that time has passed, and when the members of the cluster have changed.
+    /// Keeps the tables in sync with those of the other nodes. Runs forever. It sends regular ticks
+    /// to the core, and notifies the core when the cluster membership changes.
     pub async fn keep_in_sync(self: Arc<Self>) {
         let mut members = self.cluster.watch_members();
         loop {
@@ -87,9 +88,9 @@ impl DurableTables {
         None
     }
 
-    /// Answers another node's request for data on this node's disk. Pages of rows are read one
-    /// after the other, with a pause after each, so that nodes that fetch many rows take about half
-    /// of a processor core at most.
+    /// Answers another node's request for data on this node's disk. Pages of rows are read one at a
+    /// time, with a pause after each. This limits the work for nodes that fetch many rows to about
+    /// half of one CPU core.
     async fn answer_read_request(self: Arc<Self>, request: NodeRequest) {
         let received = Instant::now();
         let permit = match request.topic {
@@ -97,8 +98,8 @@ impl DurableTables {
             _ => self.page_permit.acquire().await.ok(),
         };
         if permit.is_some() && received.elapsed() >= PAGE_TIME_MAX {
-            // The other node has given up and will ask again. If such pages were read, those that
-            // are still waited for would be late too.
+            // The other node has timed out and will ask again. Reading this page anyway would delay
+            // the requests that have not timed out yet.
             return;
         }
         let durable = Arc::clone(&self);
@@ -209,9 +210,9 @@ impl DurableTables {
         self.handle_event(DurableEvent::Answer { request, answer });
     }
 
-    /// Tells the rest of the server about new rows from other nodes, so that clients get them: the
-    /// accounts that have new offline messages, and the keys of new archived messages. `keys`: the
-    /// keys of all new rows in the store.
+    /// Notifies the rest of the server of messages that have arrived from other nodes, so that
+    /// clients receive them. `keys` are the store keys of all new rows. One event lists the
+    /// accounts that have new offline messages. Another lists the keys of new archived messages.
     fn announce_new_rows(&self, keys: &[Vec<u8>]) {
         let keys_of = |table: Table| {
             let keys = keys.iter().filter_map(|key| key.split_first());

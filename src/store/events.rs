@@ -1,7 +1,9 @@
-//! Events and actions of the state machine that replicates the durable tables (`core`). These
-//! key-value tables are on the disk of every node. A removed row leaves a tombstone, the record of
-//! its removal. An intent is an operation of the commit thread, the only writer to the store
-//! (`intent`).
+//! Events and actions of the **core** (`core`), the state machine that replicates the durable
+//! tables. These key-value tables are on the disk of every node.
+//!
+//! A **tombstone** is the record that a row was removed. In a **comparison**, this node compares
+//! its rows with those of another node and fetches the rows that it lacks. An **intent** (`intent`)
+//! is an operation for the commit thread, which is the only writer to the local store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +26,9 @@ pub struct DurableSettings {
     pub tombstones_kept: Duration,
     /// The interval at which this node compares its rows with those of each other node.
     pub comparison_interval: Duration,
-    /// How values are split into fields, for the tables whose rows are merged field by field.
-    /// Operators cannot change this: the list is in `server/durable_settings.rs`.
+    /// The codecs that split row values into fields. There is one for each table whose rows are
+    /// merged field by field. Operators cannot configure this list: it is defined in
+    /// `server/durable_settings.rs`.
     pub field_codecs: &'static [FieldCodec],
 }
 
@@ -47,21 +50,21 @@ pub enum DurableEvent {
     Change {
         /// Identifies the change in [`DurableAction::FinishChange`].
         number: u64,
-        /// Identifies the change in the rows that it writes. It stays the same when the change is
-        /// tried again.
+        /// An id that is stored in each row that the change writes. It stays the same when the
+        /// change is retried.
         change_id: u64,
-        /// The rows to write or remove. All rows belong to one owner, and so have the same home
-        /// node.
+        /// The rows to write or remove. They must all belong to the same owner, such as an account,
+        /// so that one node can make the whole change.
         changes: Vec<DurableChange>,
     },
-    /// Fetch all rows that another node has at this moment. For this, a new comparison with that
-    /// node starts as soon as possible.
+    /// A local caller wants this node to fetch all rows that another node has right now. The core
+    /// starts a new comparison with that node as soon as possible.
     CatchUp {
         /// The node to compare with.
         node: NodeId,
     },
-    /// A request of another node, except for those that [`read_requests`](super::read_requests)
-    /// answers.
+    /// A request has arrived from another node. Requests that only read rows do not cause this
+    /// event, because [`read_requests`](super::read_requests) answers them.
     Request {
         /// Identifies the request in [`DurableAction::Reply`].
         number: u64,
@@ -79,24 +82,25 @@ pub enum DurableEvent {
         /// The encoded answer, or why there is none.
         answer: Result<Bytes, NodeRequestError>,
     },
-    /// The next commit will write these rows, for changes made at this node. The core sends them to
-    /// the other nodes. [`Self::Written`] says later whether they were written here. Each number is
-    /// the `intent_number` of a [`DurableAction::Write`].
+    /// The commit thread is about to write these rows, which result from changes made at this node.
+    /// The core sends them to the other nodes without waiting for the local write, whose result
+    /// follows in [`Self::Written`]. Each entry has the `intent_number` of a
+    /// [`DurableAction::Write`] and the rows of that intent.
     Planned(Vec<(u64, StoredRows)>),
-    /// The results of the operations in one commit. Each number is the `intent_number` of a
-    /// [`DurableAction::Write`].
+    /// The commit thread has finished a commit. Each entry has the `intent_number` of a
+    /// [`DurableAction::Write`] and the result of that intent.
     Written(Vec<(u64, Result<IntentOutcome, StoreError>)>),
-    /// A row was read that is damaged on this node's disk.
+    /// A read has found a damaged row on this node's disk.
     RowDamaged {
         /// The key of the row in the store.
         key: Vec<u8>,
     },
 }
 
-/// Whether this row is an offline message or an archived message. When such a row comes from
-/// another node, the rest of the server is told ([`DurableAction::AnnounceNewRows`]): offline
-/// messages are then delivered to clients, and late archived messages are moved to the end of the
-/// archive.
+/// Whether the row is an offline message or an archived message. When such a row arrives from
+/// another node, the rest of the server is notified ([`DurableAction::AnnounceNewRows`]). The
+/// server then delivers an offline message to clients, or moves an archived message that has
+/// arrived late to the end of its archive.
 pub(super) fn is_announced(stored_key: &[u8]) -> bool {
     let table = stored_key.first().and_then(|prefix| Table::of_prefix(*prefix));
     matches!(table, Some(Table::Offline | Table::Archive))
@@ -144,8 +148,9 @@ pub enum DurableAction {
         /// The result of the change.
         answer: Result<ChangeConfirmation, ChangeError>,
     },
-    /// New rows from other nodes are on the disk: tell the rest of the server which of them are
-    /// offline messages or archived messages. Contains the keys of the rows in the store.
+    /// Notify the rest of the server of the offline messages and archived messages among these
+    /// rows, which have arrived from other nodes and are now on the disk. Contains the rows' keys
+    /// in the store.
     AnnounceNewRows(Vec<Vec<u8>>),
     /// Write this message to the log.
     Log(DurableLogMessage),
@@ -163,11 +168,10 @@ pub enum DurableLogMessage {
         /// How many rows were fetched.
         rows: usize,
     },
-    /// This node was away for longer than tombstones are kept. It has discarded rows that other
-    /// nodes no longer have.
+    /// This node has discarded rows that other nodes no longer have. This happens when this node
+    /// was away for so long that the tombstones of those rows have expired.
     Discarded {
-        /// The node with which this node has compared its rows, and which does not have the
-        /// discarded rows.
+        /// The other node of the comparison, which no longer has the discarded rows.
         from: NodeId,
         /// How many rows were discarded.
         rows: usize,
@@ -179,17 +183,18 @@ pub enum DurableLogMessage {
         /// How many rows were refused.
         rows: usize,
     },
-    /// Rows of this node had timestamps far in the future and get new ones.
+    /// Another node has refused rows of this node because their timestamps are far in the future.
+    /// This node gives the rows new timestamps.
     Restamped {
         /// The node that refused the rows.
         by: NodeId,
-        /// How many rows are to get new timestamps. Rows that have changed since the refusal keep
-        /// theirs.
+        /// How many rows are due to get a new timestamp. A row is skipped if it has changed since
+        /// it was refused.
         rows: usize,
     },
     /// A damaged row was found and requested from the other nodes.
     RowDamaged {
-        /// From how many other nodes the row was requested.
+        /// The number of nodes that were asked for the row.
         others: usize,
     },
     /// Rows of another node could not be written.

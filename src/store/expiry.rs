@@ -1,5 +1,7 @@
-//! Removes rows without leaving a tombstone: expired tombstones, and outdated rows after this node
-//! was away for too long.
+//! Deletes rows for good. Normally a removed row leaves a **tombstone**, which tells nodes that
+//! were away about the removal. This module deletes tombstones that have expired. If this node was
+//! away for longer than tombstones are kept, it also deletes the rows that other nodes have removed
+//! in the meantime.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +12,19 @@ use crate::store::layout::{
     TOMBSTONES_PREFIX, bucket_prefix, parse_index_key, parse_tombstone_key,
 };
 
-/// Maximum number of tombstones that are removed at once. Further ones are removed in the next
-/// commits. Unmeasured default: a commit of this many takes some milliseconds.
+/// Maximum number of tombstones that are removed at once. The rest are removed in later commits.
+/// This is an unmeasured default, chosen so that a commit takes a few milliseconds.
 const EXPIRE_ROWS: usize = 1_024;
 
 /// Number of index entries that are read from the store at a time.
 const READ_ROWS: usize = 256;
 
-/// Discards the rows in `range` that were removed on other nodes while this node was away, and
-/// returns their number. These are rows that another node lacks, and that are so old that their
-/// tombstones have expired on that node. `received_keys`: the rows that the other node has, by
-/// bucket and key.
+/// Discards the rows in `range` that other nodes removed while this node was away. Returns the
+/// number of discarded rows.
+///
+/// `received_keys` lists the bucket and key of each row that another node has in `range`. A local
+/// row is discarded if it is not in that list and is so old that its tombstone could already have
+/// expired on that node.
 pub(super) fn discard_stale_rows(
     overlay: &mut CommitOverlay<'_>,
     received_keys: &BTreeSet<(u16, Vec<u8>)>,
@@ -57,8 +61,8 @@ pub(super) fn discard_stale_rows(
     Ok(count)
 }
 
-/// Removes the tombstones with an earlier row timestamp than `horizon`, at most `EXPIRE_ROWS` at
-/// once. Returns [`IntentOutcome::Expired`] with the number of removed tombstones.
+/// Removes tombstones whose timestamps are earlier than `horizon`, up to `EXPIRE_ROWS` in one call.
+/// Returns [`IntentOutcome::Expired`] with the number of removed tombstones.
 pub(super) fn expire_tombstones(
     overlay: &mut CommitOverlay<'_>,
     horizon: u64,

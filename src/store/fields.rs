@@ -1,7 +1,7 @@
-//! Merges two versions of a row field by field: if one side of a network split changes the password
-//! and the other bans the account, both changes stay. Each row stores its **field times** after its
-//! value: they say when each field was last written. Only for tables in which the fields of a row
-//! are changed independently.
+//! Merges two versions of a row field by field. For example, if one side of a network split changes
+//! an account's password and the other side bans the account, both changes are kept. This is used
+//! only for tables in which the fields of a row are changed independently. In such a table, each
+//! row's value is followed by its **field times**, which say when each field was last written.
 //!
 //! **How to use this for a table.** Describe its values by a [`FieldCodec`] constant and add it to
 //! the list in `server/durable_settings.rs`. Then
@@ -41,25 +41,27 @@ use crate::store::clock::hlc_after;
 use crate::store::incarnation::{change_id_tag, incarnation_tag};
 use crate::store::row::DurableRow;
 
-/// Shortest period for which a row remembers the time of each changed field. If tombstones are kept
-/// for longer, so are these times. Fields that were changed earlier share one time, so a change by
-/// a node that was away for longer may lose against an older value of the field.
+/// Minimum time for which a row remembers when each individual field was changed. If removed rows
+/// are remembered for longer (`tombstones_kept`), that period applies instead.
+///
+/// All fields that were changed before this period share one time. So if a node was away for longer
+/// than the period, its change to a field may lose to an older value.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
 /// Maximum number of fields of one row whose times are kept individually. If more fields were
 /// written, the least recently written ones share one time. If such a field is changed on both
 /// sides of a network split, the earlier change may win.
 ///
-/// The limit is more than one stanza can change: 512 KiB have room for the affiliations of 14,500
-/// accounts in a chat room. The times take 17 bytes each, 272 KiB in all, and fit into a request
-/// between nodes together with the largest row.
+/// The limit is higher than the number of fields that one stanza can change: a stanza of 512 KiB
+/// can set the affiliations of 14,500 accounts in a chat room. Each time takes 17 bytes, or 272 KiB
+/// in total. This fits into one request between nodes, even together with the largest row.
 pub(super) const TIMES_MAX: usize = 16_384;
 
-/// Combined with the checksum of the field times, so that no value ends with valid field times by
-/// accident.
+/// Mixed into the checksum of the field times, so that the end of an ordinary value is not mistaken
+/// for field times.
 pub(super) const CHECKSUM_SALT: u64 = 0x6a61_6269_7275_2e66;
 
-/// Size in bytes of what follows the field times in a value: their length and their checksum.
+/// Size in bytes of the footer after the field times, which holds their length and their checksum.
 const FOOTER_BYTES: usize = 4 + 8;
 
 /// The fields of a value by name. Fields that are not set are absent.
@@ -70,40 +72,44 @@ pub type FieldValues = BTreeMap<Vec<u8>, Vec<u8>>;
 pub struct FieldCodec {
     /// The table whose values are split.
     pub table: Table,
-    /// Splits a value into its fields. Bytes that a newer version has appended to the value must be
-    /// in one of the fields. `None`: the value cannot be read. Then the two versions of the row are
-    /// not merged, and the later version wins.
+    /// Splits a value into its fields. If a newer server version has appended unknown bytes to the
+    /// value, they must be kept in one of the fields.
+    ///
+    /// Returns `None` if the value cannot be parsed. The two versions of the row are then not
+    /// merged, and the later version wins.
     pub split: fn(&[u8]) -> Option<FieldValues>,
-    /// Joins fields to a value. Must be deterministic, so that all nodes get the same value. The
-    /// fields may come from different versions of the row. `None`: the fields cannot be joined.
-    /// Then the two versions of the row are not merged, and the later version wins.
+    /// Builds a value from fields, which may come from different versions of the row. Must be
+    /// deterministic, so that all nodes get the same value.
+    ///
+    /// Returns `None` if the fields cannot be joined. The two versions of the row are then not
+    /// merged, and the later version wins.
     pub join: fn(&FieldValues) -> Option<Vec<u8>>,
 }
 
-/// The times when the fields of a row were written, as row timestamps
-/// ([`RowTimestamp::time`](super::row::RowTimestamp::time)). Stored behind the row's value. This
-/// struct may be extended only at its end, because older versions ignore what follows the part that
-/// they know.
+/// When each field of a row was written, in the format of
+/// [`RowTimestamp::time`](super::row::RowTimestamp::time). This struct is stored after the row's
+/// value. New members may be added only at its end, where older server versions ignore them.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FieldTimes {
     /// When the row was created; 0 if a version of the program without field times created it.
     pub(super) incarnation: u64,
-    /// Tags that identify removed rows with the same key, such as former accounts of the same name
-    /// ([`incarnation_tag`]).
+    /// Hashes ([`incarnation_tag`]) of the incarnations of removed rows that had the same key, such
+    /// as former accounts of the same name.
     pub(super) former_tags: BTreeSet<u32>,
-    /// The common time of all fields that are not in `fields`: the latest time at which one of them
-    /// was written.
+    /// The time that applies to every field without an entry in `fields`. It is the latest time at
+    /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// In a stored row: 0. In a change that is sent to the home node: the time of the change. Only
-    /// the fields that have this time in `fields` are changed.
+    /// Identifies the changed fields in a change that is on its way to the node that will apply it.
+    /// This is the time of the change, and only the fields with this time in `fields` are changed.
+    /// Always 0 in a stored row.
     pub(super) edit_time: u64,
-    /// A time at which this row is known to have existed. If a merge finds a removal from before
-    /// this time, the removal applies to a former row with the same key.
+    /// A time at which this row is known to have existed. In a merge, a removal from before this
+    /// time does not remove this row, because it must refer to an earlier row with the same key.
     pub(super) existed_at: u64,
 }
 
-/// A row that is not a tombstone, split into its fields.
+/// A row that has not been removed, split into its fields.
 #[derive(Debug, Clone)]
 pub(super) struct LiveRow {
     pub(super) times: FieldTimes,
@@ -113,21 +119,21 @@ pub(super) struct LiveRow {
     pub(super) has_no_times: bool,
 }
 
-/// Returns a value without the field times behind it.
+/// Strips the field times from the end of a value.
 pub fn without_field_times(value: &[u8]) -> &[u8] {
     split_field_times(value).0
 }
 
-/// Appends the field times of the value `stored` to `content`. For callers that have kept only the
-/// content of a value that they read: [`based_on`](super::change::DurableChange::based_on) needs
-/// both.
+/// Returns `content` followed by the field times of the stored value `stored`. Use this to build
+/// the argument of [`based_on`](super::change::DurableChange::based_on), which needs the field
+/// times, if you have kept a value without them.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()
 }
 
-/// Splits a value into its content and the field times behind it; `None`: the value has no field
-/// times.
+/// Splits a value into its content and the field times that follow it. The second result is `None`
+/// if the value has no field times.
 pub(super) fn split_field_times(value: &[u8]) -> (&[u8], Option<FieldTimes>) {
     let parsed = || {
         let (rest, footer) = value.split_last_chunk::<FOOTER_BYTES>()?;
@@ -141,10 +147,11 @@ pub(super) fn split_field_times(value: &[u8]) -> (&[u8], Option<FieldTimes>) {
 }
 
 impl FieldTimes {
-    /// Whether `row` belongs to the present account, whose field times are `self`, and not to a
-    /// removed account of the same name. A row written by an older version of the program does not
-    /// say which account it belongs to. Such a row belongs to the present account if it was written
-    /// after that account was created.
+    /// Whether `row` belongs to the current account rather than to a removed account of the same
+    /// name. `self` must be the field times of the current account's own row.
+    ///
+    /// Rows written by older server versions do not say which account they belong to. Such a row is
+    /// attributed to the current account if it was written after that account was created.
     pub(super) fn owns(&self, row: &DurableRow) -> bool {
         let tag = change_id_tag(row.change_id);
         let is_former = || tag == 0 || self.former_tags.contains(&tag);
@@ -173,8 +180,9 @@ impl FieldTimes {
         value.into()
     }
 
-    /// Limits all field times to `time`, the timestamp of the row. Later field times occur if the
-    /// row had a timestamp in the future and was given an earlier one. Also sets `edit_time` to 0.
+    /// Caps all field times at `time`, the timestamp of the row, and resets `edit_time` to 0. A
+    /// field time can exceed the row's timestamp if that timestamp was in the future and has since
+    /// been corrected.
     pub(super) fn no_later_than(mut self, time: u64) -> Self {
         self.edit_time = 0;
         self.default_time = self.default_time.min(time);
@@ -189,9 +197,9 @@ impl FieldTimes {
         self
     }
 
-    /// Gives one common time to all fields that were written longer than `kept` before `now`: the
-    /// latest of their times. If more than [`TIMES_MAX`] other fields are left, the least recently
-    /// written of them get the common time too.
+    /// Forgets the individual times of the fields that were written more than `kept` before `now`.
+    /// These fields then share `default_time`, which is raised to the latest of their times. If
+    /// more than [`TIMES_MAX`] individual times remain, the oldest are forgotten in the same way.
     pub(super) fn without_old_times(self, now: u64, kept: Duration) -> Self {
         self.without_times_before(now.saturating_sub(hlc_after(0, kept)))
     }
@@ -228,10 +236,10 @@ impl LiveRow {
         self.field_values.keys().chain(self.times.fields.keys())
     }
 
-    /// Merges two versions of a row: takes the later value of each field. If the row was removed
-    /// and created again between the versions, takes all fields of the later incarnation. The
-    /// result has at most [`TIMES_MAX`] field times, although the two versions together may have
-    /// twice as many.
+    /// Merges two versions of a row by taking the newer value of each field. If the row was removed
+    /// and created again between the two versions, all fields come from the later incarnation. The
+    /// result keeps at most [`TIMES_MAX`] individual field times, even if the two versions have
+    /// more between them.
     pub(super) fn merged(&self, other: &Self) -> Self {
         let (one, other) = (self.with_incarnation_of(other), other.with_incarnation_of(self));
         match one.times.incarnation.cmp(&other.times.incarnation) {
@@ -258,9 +266,10 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row. If a version of the program without field times wrote this row
-    /// after `other` was created, this row is not a new one but a change of `other`. Then the copy
-    /// has the incarnation of `other`.
+    /// Returns a copy of this row, with the incarnation of `other` filled in where that is
+    /// justified. Older server versions write rows without field times, and so without an
+    /// incarnation. If such a row was written after `other` was created, it is treated as an update
+    /// of `other` and takes its incarnation. Any other row is copied unchanged.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

@@ -1,6 +1,9 @@
-//! Handles rows with timestamps in the future. A node that refuses such rows reports them to the
-//! node that sent them. That node gives new timestamps to the rows that would otherwise be refused
-//! for long.
+//! Handles replicated rows whose timestamps are in the future. The receiving node refuses such rows
+//! and reports them to the sender. If a row is so far ahead that it would be refused for a long
+//! time, the sender gives it a new timestamp.
+//!
+//! Refused rows are offered again in the next **comparison**, in which a node compares its rows
+//! with another node's and fetches those that it lacks (`anti_entropy`).
 
 use crate::cluster::node::NodeId;
 use crate::store::clock::{AHEAD_MAX, ClockReading, RESTAMP_AHEAD_MIN, hlc_after};
@@ -12,14 +15,14 @@ use crate::store::pending::{PendingIntent, PendingRowRequest};
 use crate::store::requests::{FutureRowsReport, MergeAnswer, encode, topic};
 use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis};
 
-/// The maximum size in bytes of the list of refused rows in one report to the node that sent the
-/// rows. Further refused rows are reported after the next comparison.
+/// Maximum size of the list of refused rows in one report, in bytes. Rows that do not fit are
+/// reported after the next comparison.
 const REFUSED_REPORT_BYTES: usize = 256 << 10;
 
 impl DurableCore {
-    /// Refuses all rows in the request `number` of the node `from`, because that node's clock
-    /// deviates too much from cluster time. The rows stay on that node. This node fetches them in a
-    /// comparison after the clocks agree again.
+    /// Refuses all rows that the node `from` has sent in the request `number`. Called when the
+    /// sender's clock is too far from the time that the nodes agree on. The sender keeps the rows,
+    /// and this node fetches them in a comparison once the clocks agree again.
     pub(super) fn refuse_rows(
         &self,
         at: ClockReading,
@@ -39,8 +42,8 @@ impl DurableCore {
         out.push(DurableAction::Reply { number, body: encode(&answer) });
     }
 
-    /// Reports to `node` which of its rows this node has refused in a comparison. `rows`: the keys
-    /// of the refused rows in the store, and their timestamps.
+    /// Tells `node` which of its rows this node has refused in a comparison. `rows` holds the store
+    /// key and the timestamp of each refused row.
     pub(super) fn report_future_rows(
         &mut self,
         at: ClockReading,
@@ -72,10 +75,11 @@ impl DurableCore {
         );
     }
 
-    /// Handles the report of the node `by` that it has refused some rows of this node, because
-    /// their timestamps are in the future. `wall`: the time of that node's clock. Rows that are
-    /// further ahead than [`RESTAMP_AHEAD_MIN`] get new timestamps. The other rows stay as they
-    /// are, and are accepted when their time has come.
+    /// Handles a report that the node `by` has refused rows from this node, because their
+    /// timestamps are in the future. `wall` is the time on that node's clock.
+    ///
+    /// Rows that are more than [`RESTAMP_AHEAD_MIN`] in the future get new timestamps. The
+    /// remaining rows are left unchanged, and will be accepted once enough time has passed.
     pub(super) fn handle_refused_rows(
         &mut self,
         at: ClockReading,

@@ -1,54 +1,59 @@
-//! The **incarnation** of an account is the time when it was created. Each change has a number,
-//! which is stored in the rows that it writes and contains a hash of the incarnation. So an account
-//! that was removed and created again sees no rows of the former one.
+//! Keeps the rows of an account apart from those of a removed account with the same name.
 //!
-//! Accounts created by an older version have the incarnation 0. Every version keeps the number of a
-//! change; versions that do not know incarnations choose it at random.
+//! The **incarnation** of an account is the time when it was created. Each change to rows has a
+//! 64-bit **change id**, which is stored in the rows that the change writes. The high bits of the
+//! id are the **tag**, a hash of the account's incarnation. So an account that is removed and
+//! created again does not see the old account's rows.
+//!
+//! Older server versions do not know about incarnations. Accounts that they created have the
+//! incarnation 0. These versions preserve the change ids of existing rows, but choose the ids of
+//! their own changes at random.
 
 use crate::cluster::hash::stable_hash;
 use crate::store::row::{hlc_from_millis, millis_from_hlc};
 
-/// Number of the lowest bits of a change's number that are random, to distinguish two changes of
-/// one row. The bits above them are the tag of the incarnation. The highest random bit is always 0:
-/// the rows of one change have consecutive numbers, and counting up must not alter the tag.
+/// Width of the random part of a change id, in bits. This part forms the low bits of the id, below
+/// the tag, and distinguishes two changes to the same row. Its top bit is always 0: the rows of one
+/// change get consecutive ids, and incrementing an id must not overflow into the tag.
 const RANDOM_BITS: u32 = 40;
 
-/// The number of a change that removes an account ends with a checksum of this many bits. The
-/// checksum shows that the change is a removal.
+/// Width in bits of the checksum at the low end of the id of a change that removes an account. A
+/// valid checksum identifies the change as a removal.
 const CHECK_BITS: u32 = 16;
 
-/// The latest time at which an account can be created, in milliseconds since 1970 (the year 2109).
-/// Older versions choose the numbers of changes at random. Because of this limit, only one in 4
-/// million random numbers looks like the number of a removal.
+/// The latest supported creation time of an account, in milliseconds since 1970 (in the year 2109).
+/// The id of a change that removes an account contains this creation time. Limiting it ensures that
+/// only one in 4 million of the random ids chosen by older versions looks like the id of a removal.
 const CREATED_MILLIS_MAX: u64 = (1 << 42) - 1;
 
-/// The tag of an incarnation: a hash of the time when the account was created. The numbers of all
-/// changes to the account's rows contain this tag. The incarnation 0 has the tag 0.
+/// Returns the tag of an incarnation: a hash of the time when the account was created. The id of
+/// each change to the account's rows contains this tag. The incarnation 0 has the tag 0.
 pub(super) fn incarnation_tag(incarnation: u64) -> u32 {
     let hash = stable_hash(&millis_from_hlc(incarnation).to_le_bytes()) >> RANDOM_BITS;
     if incarnation == 0 { 0 } else { u32::try_from(hash).unwrap_or(1).max(1) }
 }
 
-/// Extracts the incarnation's tag ([`incarnation_tag`]) from the number of a change.
+/// Extracts the incarnation's tag ([`incarnation_tag`]) from a change id.
 pub(super) fn change_id_tag(change: u64) -> u32 {
     u32::try_from(change >> RANDOM_BITS).unwrap_or(0)
 }
 
-/// Composes the number of a change to rows of this incarnation. `random` distinguishes the change
-/// from others.
+/// Builds the id of a change to the rows of the account with this incarnation. `random`
+/// distinguishes the change from other changes.
 pub(super) fn change_id(incarnation: u64, random: u64) -> u64 {
     u64::from(incarnation_tag(incarnation)) << RANDOM_BITS | random & ((1 << (RANDOM_BITS - 1)) - 1)
 }
 
-/// The number of the change that removes the account with this incarnation. It has no random bits:
-/// the incarnation can be read from it ([`removed_incarnation`]).
+/// Returns the id of the change that removes the account with this incarnation. Unlike other ids,
+/// it has no random bits. It contains the incarnation itself, which [`removed_incarnation`]
+/// extracts.
 pub(super) fn removal_change_id(incarnation: u64) -> u64 {
     let millis = millis_from_hlc(incarnation);
     millis << CHECK_BITS | stable_hash(&millis.to_be_bytes()) >> (u64::BITS - CHECK_BITS)
 }
 
-/// Extracts the removed incarnation from the number of a change. `None`: the change is no removal,
-/// or a version without incarnations has chosen the number at random.
+/// If `change` is the id of a change that removed an account, returns that account's incarnation.
+/// Returns `None` for any other change, and for the random ids of older versions.
 pub(super) fn removed_incarnation(change: u64) -> Option<u64> {
     let millis = change >> CHECK_BITS;
     let incarnation = hlc_from_millis(millis);

@@ -1,5 +1,9 @@
-//! Intents: operations on this node's rows for the commit thread, and their outcomes. Rows are
-//! divided into buckets by a hash of their keys (`layout`).
+//! Intents and their outcomes. An **intent** is an operation on this node's rows, to be executed by
+//! the commit thread.
+//!
+//! Rows are divided into **buckets** by a hash of their keys (`layout`). A removed row leaves a
+//! **tombstone**, which expires after some days. A node that was away for longer than that may
+//! still have rows that the other nodes have removed.
 
 use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoredRows;
@@ -11,17 +15,18 @@ use crate::store::sync_history::SyncHistory;
 pub enum Intent {
     /// A change made at this node.
     Change {
-        /// The number of the change. If a row has this number already, an earlier attempt at the
-        /// change has written that row.
+        /// The id of the change, which is stored in each row that it writes. If a row already has
+        /// this id, it was written by an earlier attempt at the same change.
         change_id: u64,
-        /// When the change was requested or last tried again, as [`RowTimestamp::time`]. The rows
-        /// get no earlier timestamps.
+        /// Lower bound for the timestamps of the written rows, in the format of
+        /// [`RowTimestamp::time`]. It is the time at which the change was requested or last
+        /// retried.
         time_min: u64,
         /// The rows to write or remove.
         changes: Vec<DurableChange>,
     },
-    /// Stores those rows of another node that are later than this node's versions. In some tables,
-    /// the two versions are merged instead (`fields`).
+    /// Stores rows from another node if they are newer than this node's versions. In some tables,
+    /// the two versions are merged field by field instead (`fields`).
     Merge(IncomingRows),
     /// Gives a new timestamp to rows that another node refused because their timestamps were in the
     /// future. Skips rows that no longer have the refused timestamp.
@@ -49,36 +54,38 @@ pub struct IncomingRows {
     /// Maximum for the timestamps of the rows ([`RowTimestamp::time`]). Rows with later timestamps
     /// are refused.
     pub time_max: u64,
-    /// Tombstones with an earlier timestamp ([`RowTimestamp::time`]) have expired. They are not
-    /// stored if this node has no row with the same key.
+    /// The expiry cutoff for tombstones ([`RowTimestamp::time`]). An incoming tombstone that is
+    /// older than this is ignored, unless this node has a row with the same key.
     pub horizon: u64,
-    /// Whether the other node was away for longer than tombstones are kept. If so, rows older than
-    /// `horizon` that this node lacks were removed in the meantime, and are not stored.
+    /// Whether the sending node was away for longer than tombstones are kept. If so, an incoming
+    /// row is ignored if it is older than `horizon` and this node does not have it. Such a row must
+    /// have been removed while the sender was away.
     pub is_sender_stale: bool,
-    /// Which local rows to discard, because this node was away for longer than tombstones are kept;
-    /// `None`: it was not.
+    /// The range in which to discard outdated local rows. Set only if this node was away for longer
+    /// than tombstones are kept.
     pub discard: Option<DiscardRange>,
 }
 
-/// The part of this node's rows that a page of rows from another node covers. Used if this node was
-/// away for longer than tombstones are kept. Then this node discards those of its rows in this part
-/// that are older than `horizon` and not in the page, because other nodes have removed them.
+/// The range of rows that is covered by one page fetched from another node. It is used when this
+/// node was away for longer than tombstones are kept. A local row in this range is then discarded
+/// if it is older than `horizon` and missing from the page, because the other nodes must have
+/// removed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardRange {
     /// The buckets whose rows this node has requested from the other node, in ascending order.
     pub buckets: Vec<u16>,
     /// The position at which the page of rows from the other node begins.
     pub from: BucketCursor,
-    /// The position before which the page of rows from the other node ends; `None`: the page
-    /// reaches to the end of the last bucket.
+    /// The position at which the page ends (exclusive). `None` if the page extends to the end of
+    /// the last bucket.
     pub next: Option<BucketCursor>,
     /// The other node has no tombstones with a timestamp before this time ([`RowTimestamp::time`]).
     pub horizon: u64,
 }
 
-/// A position in the list of all rows, which is sorted by bucket and then by key: the bucket, and
-/// the key in the store at which its next rows begin. An empty key means the first row of the
-/// bucket.
+/// A position in the list of all rows, which is sorted by bucket and then by key. It consists of a
+/// bucket and the store key at which to continue in that bucket. An empty key means the start of
+/// the bucket.
 pub type BucketCursor = (u16, Vec<u8>);
 
 /// The outcome of an operation on this node's rows.
@@ -102,15 +109,14 @@ pub enum IntentOutcome {
 pub struct MergeOutcome {
     /// How many rows of the other node were stored.
     pub stored_rows: usize,
-    /// The keys of the stored rows that have a value which this node did not have before.
-    /// Tombstones are not included.
+    /// The keys of the stored rows whose values are new to this node. Tombstones are not included.
     pub new_value_keys: Vec<Vec<u8>>,
     /// The rows that were refused because their timestamps are too far in the future: their keys in
     /// the store, and the timestamps.
     pub future_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// This node's rows that are later than those of the other node, or were merged from both
-    /// versions. The other node lacks them. Beyond a size limit, only the keys are listed, with
-    /// empty rows.
+    /// Row versions that the other node lacks: this node's version was newer, or the two versions
+    /// were merged. Once the list reaches a size limit, further entries have only a key and an
+    /// empty row.
     pub later_rows: StoredRows,
     /// How many rows of this node were discarded, because other nodes had removed them while this
     /// node was away.

@@ -1,9 +1,10 @@
-//! The layout of keys in the store. Rows are stored under their table and key, so the rows of one
-//! owner are adjacent. The store also contains
+//! The layout of keys in the store. A row is stored under its table and key, so the rows of one
+//! owner (such as an account) are adjacent. Rows are divided into **buckets** by a hash of their
+//! keys. A **tombstone** is a row that records a removal. Besides the rows, the store contains
 //!
 //! - an index of the rows by bucket, to find differing rows without reading the others,
 //! - an index of the tombstones by time, to find those that have expired,
-//! - the checksums of the buckets, and a journal of their changes by the latest commits
+//! - the checksums of the buckets, and a journal of how the latest commits have changed them
 //!   (`checksums`),
 //! - the persistent state of this node ([`SyncHistory`](super::sync_history::SyncHistory)).
 
@@ -33,14 +34,14 @@ pub const JOURNAL_PREFIX: &[u8] = &[JOURNAL];
 /// The prefix of all keys in the index of tombstones.
 pub const TOMBSTONES_PREFIX: &[u8] = &[TOMBSTONES];
 
-/// The key under which the store contains the version of its layout.
+/// The key under which the version of the store's layout is saved.
 pub const FORMAT_KEY: &[u8] = &[METADATA, b'f'];
 
 /// The key of this node's [`SyncHistory`](super::sync_history::SyncHistory).
 pub const HISTORY_KEY: &[u8] = &[METADATA, b'm'];
 
-/// The key under which the store contains the number of rows. The value also contains the number of
-/// the first commit whose changes are not counted yet.
+/// The key under which the number of rows is saved. The value also holds the number of the first
+/// commit that this count does not include.
 pub const COUNT_KEY: &[u8] = &[METADATA, b'c'];
 
 /// The key of a test row. After a failure, the store is used again only if this row can be written
@@ -50,8 +51,9 @@ pub const PROBE_KEY: &[u8] = &[METADATA, b'p'];
 /// The version of the store's layout that this program writes.
 pub const FORMAT: u8 = 2;
 
-/// The versions of the layout that this program can read. In version 1, the checksums of all groups
-/// were stored by the same commit, and the journal contains the changes by later commits.
+/// The layout versions that this program can read. Version 1 saved the checksums of all buckets in
+/// a single commit, whereas version 2 saves them one group of buckets at a time. In both, the
+/// journal contains the changes made by later commits.
 pub const READABLE_FORMATS: std::ops::RangeInclusive<u8> = 1..=FORMAT;
 
 /// A row's key in the store: the table's prefix, and the row's key in the table.
@@ -75,7 +77,7 @@ pub fn group_of(bucket: u16) -> u8 {
     (bucket >> 8) as u8
 }
 
-/// The prefix of a bucket's rows in the index of rows by bucket.
+/// The key prefix that all entries of `bucket` share in the index of rows by bucket.
 pub fn bucket_prefix(bucket: u16) -> Vec<u8> {
     [&[INDEX][..], &bucket.to_be_bytes()].concat()
 }
@@ -85,31 +87,31 @@ pub fn index_key(stored_key: &[u8]) -> Vec<u8> {
     [&bucket_prefix(bucket_of(stored_key))[..], stored_key].concat()
 }
 
-/// Extracts a row's key in the store from its key in the index of rows by bucket. `None`: the index
-/// key is malformed.
+/// The inverse of `index_key`: returns the store key of the row that an index entry refers to.
+/// Returns `None` if `index_key` is malformed.
 pub fn parse_index_key(index_key: &[u8]) -> Option<&[u8]> {
     index_key.get(3..)
 }
 
-/// The key of a tombstone in the index of tombstones. `time`: when the row was removed, as a row
-/// timestamp ([`RowTimestamp::time`](super::row::RowTimestamp::time)).
+/// The key of a tombstone's entry in the index of tombstones. `time` is when the row was removed,
+/// in the format of [`RowTimestamp::time`](super::row::RowTimestamp::time).
 pub fn tombstone_key(time: u64, stored_key: &[u8]) -> Vec<u8> {
     [&[TOMBSTONES][..], &time.to_be_bytes(), stored_key].concat()
 }
 
-/// Extracts the time of the removal and the row's key in the store from a key of the index of
-/// tombstones. `None`: the key is malformed.
+/// The inverse of `tombstone_key`: returns the time of the removal and the store key of the removed
+/// row. Returns `None` if `key` is malformed.
 pub fn parse_tombstone_key(key: &[u8]) -> Option<(u64, &[u8])> {
     let (time, stored_key) = key.get(1..)?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*time), stored_key))
 }
 
-/// The key under which the store contains the checksums of a group's buckets.
+/// The key under which the checksums of the buckets in `group` are saved.
 pub fn checksums_key(group: u8) -> Vec<u8> {
     vec![CHECKSUMS, group]
 }
 
-/// The key of the journal entry that contains the changes of the checksums by the commit `number`.
+/// The key of the journal entry that records how the commit `number` changed the checksums.
 pub fn journal_key(number: u64) -> Vec<u8> {
     [JOURNAL_PREFIX, &number.to_be_bytes()].concat()
 }

@@ -1,5 +1,6 @@
-//! Regular maintenance: removes expired tombstones, replaces damaged rows and records that this
-//! node is running.
+//! Regular maintenance of the durable tables: removes expired tombstones (the records of removed
+//! rows), replaces damaged rows and records that this node is running. Periodic work is done on
+//! each **tick**, a timer event that `driver` sends.
 
 use std::time::Duration;
 
@@ -18,16 +19,16 @@ use crate::store::requests::topic;
 /// requested when they are read again.
 const DAMAGED_ROWS_MAX: usize = 1_024;
 
-/// Longest time between two [`DurableEvent::Tick`]s while a change waits for other nodes, or an
-/// operation waits for the disk. Changes that wait for slow nodes are answered at a tick, and a
-/// disk that does not answer is noticed at a tick.
+/// Maximum interval between [`DurableEvent::Tick`]s while this node is waiting for other nodes to
+/// acknowledge a change, or for a write to the disk. The interval is short, because slow nodes and
+/// an unresponsive disk are detected only on a tick.
 ///
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Longest time between two [`DurableEvent::Tick`]s while no change and no write is in progress. No
-/// earlier tick is needed if a change begins between two ticks, because the change waits this long
-/// for slow nodes (`ACKNOWLEDGE_TIME_MAX`).
+/// Maximum interval between [`DurableEvent::Tick`]s while no change and no write is in progress. It
+/// equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`). So a change that
+/// begins during the interval cannot time out before the next tick.
 ///
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -47,8 +48,9 @@ impl DurableCore {
         pause.unwrap_or(longest).min(longest)
     }
 
-    /// Carries out due maintenance, starts due comparisons with other nodes, and answers callers
-    /// that have waited long enough for slow nodes. Must be called regularly.
+    /// Handles a tick: runs the maintenance and starts the row comparisons with other nodes that
+    /// are due. Also confirms the changes that have waited long enough for slow nodes. Must be
+    /// called regularly.
     pub(super) fn tick(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let tombstones_kept = self.settings.tombstones_kept;
         self.history
@@ -87,8 +89,9 @@ impl DurableCore {
         }
     }
 
-    /// Tombstones from before this time have expired and are removed. The time is a row timestamp
-    /// ([`RowTimestamp::time`](super::row::RowTimestamp::time)).
+    /// Returns the expiry cutoff for tombstones: any tombstone with an earlier timestamp has
+    /// expired. The result has the format of
+    /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
     pub(super) fn horizon(&self, at: ClockReading) -> u64 {
         self.history.horizon(self.clock.now(at), self.settings.tombstones_kept)
     }
@@ -99,9 +102,9 @@ impl DurableCore {
         self.submit_intent(PendingIntent::Housekeeping, Intent::Expire { horizon }, out);
     }
 
-    /// Combines rows of another node with the usual conditions for storing them, as input for the
-    /// commit thread. If one of the two nodes was away for longer than tombstones are kept, the
-    /// caller changes the conditions.
+    /// Prepares rows from another node for the commit thread, with the default rules for which rows
+    /// to accept. If either node was away for longer than tombstones are kept, the caller must set
+    /// `is_sender_stale` or `discard` in the result.
     pub(super) fn incoming_rows(&self, at: ClockReading, rows: StoredRows) -> IncomingRows {
         IncomingRows {
             rows,

@@ -1,5 +1,10 @@
-//! Merges two versions of a row, and applies a change of single fields to the row at its home node.
-//! See `fields` for what a field is, and for the field times that are stored behind a value.
+//! Merges two versions of a row, and applies changes to individual fields of a row. Such a change
+//! is sent to the row's **home node**, which applies it.
+//!
+//! In a table with a **codec** (`FieldCodec`), each value consists of fields, and is followed by
+//! **field times** that say when each field was last written (`fields`). A removed row is stored as
+//! a **tombstone**: a row without a value. A row can be removed and later created again with the
+//! same key.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,8 +69,11 @@ pub(super) fn merge(
     merged.unwrap_or_else(|| late.clone())
 }
 
-/// Returns the row `live` if the removal `removed` applies only to a former row with the same key.
-/// `Some(None)`: the removal applies to `live`. `None`: the value of `live` cannot be read.
+/// Decides whether the row `live` survives a merge with the tombstone `removed`. It survives if the
+/// tombstone refers to an earlier row with the same key.
+///
+/// Returns `Some(Some(row))` if the row survives, and `Some(None)` if it does not. Returns `None`
+/// if the value of `live` cannot be parsed.
 fn survivor(
     codec: &FieldCodec,
     live: &DurableRow,
@@ -83,14 +91,15 @@ fn survivor(
     Some(survives.then_some(live))
 }
 
-/// The latest time of creation of a row to which the removal `removed` applies. If two removals are
-/// merged, the one with the later time counts.
+/// Returns the cutoff time of the tombstone `removed`: it applies to rows that were created at or
+/// before this time. When two tombstones are merged, the later cutoff wins.
 fn removal_covers_until(removed: &DurableRow) -> u64 {
     removed_incarnation(removed.change_id).unwrap_or_else(|| removed_at(removed))
 }
 
-/// When a row was removed: the time of its timestamp, or the original time if a merge has given the
-/// row a new timestamp.
+/// Returns when the row was removed. This is normally the time in the tombstone's timestamp. If a
+/// merge has given the tombstone a new timestamp, the original time is recovered from the node id
+/// in that timestamp (`removal_node`).
 fn removed_at(row: &DurableRow) -> u64 {
     let time = row.stamp.node.generation;
     match row.stamp.node == removal_node(time, row.change_id) {
@@ -99,8 +108,9 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// The node id in the timestamp of a tombstone that a merge has written. It stands for no node. It
-/// contains `time`, the original time of the removal, because the timestamp itself is later.
+/// Builds the pseudo node id for the timestamp of a tombstone that results from a merge. A row's
+/// timestamp consists of a time and a node id. The merge has to advance the time, so `time`, the
+/// original time of the removal, is preserved in the node id.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
@@ -139,15 +149,15 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
     DurableRow { stamp, change_id, value: Some(value) }
 }
 
-/// Maximum number of field times that a change contains when it is sent to the home node. If the
-/// row has more, only the times of the changed fields are sent, so that the change is not too long.
-/// The other times are needed only if the home node runs the first release, which stores the change
-/// as it is.
+/// Maximum number of existing field times that are copied into a change for the home node. If the
+/// row has more, only the times of the changed fields are sent, to keep the change small. The times
+/// of unchanged fields matter only if the home node runs the first release of this server, which
+/// stores the received value unmodified.
 const SENT_TIMES_MAX: usize = 1_024;
 
-/// Encodes the value of a change that is sent to the home node: `new`, followed by a list of the
-/// fields that differ from `base_value`, the value that the caller has read. `None`: one of the two
-/// values cannot be read.
+/// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
+/// that the caller has read. The result is `new`, followed by field times that mark the fields in
+/// which `new` differs from `base_value`. Returns `None` if either value cannot be parsed.
 pub(super) fn encode_edit(
     codec: &FieldCodec,
     base_value: &[u8],
@@ -168,9 +178,9 @@ pub(super) fn encode_edit(
     Some(times.append_to((codec.join)(&new)?))
 }
 
-/// Returns the value to write when a row is restored from a backup: `value`, the row's value in the
-/// backup, with its field times. If it has none, `time`, when the row was last written, becomes the
-/// time of all fields.
+/// Returns the value to write when a row is restored from a backup. `value` is the row's value in
+/// the backup, and `time` is when the row was last written. If `value` has field times, they are
+/// kept. Otherwise every field gets `time`.
 pub(super) fn restored_value(value: Bytes, time: u64) -> Bytes {
     let (content, times) = split_field_times(&value);
     let times = times.unwrap_or(FieldTimes {
@@ -182,8 +192,9 @@ pub(super) fn restored_value(value: Bytes, time: u64) -> Bytes {
     times.no_later_than(time).append_to(content.to_vec())
 }
 
-/// The value that replaces `old` at `time` if a caller writes `new`. `None`: the row that the
-/// caller wanted to change was removed.
+/// Computes the value to store when a caller writes `new` over the row `old`. `time` is the
+/// timestamp of the write. Returns `None` if `new` changes individual fields of a row that has been
+/// removed in the meantime.
 pub(super) fn updated_value(
     codec: Option<&FieldCodec>,
     old: Option<&DurableRow>,

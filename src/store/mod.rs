@@ -1,15 +1,18 @@
-//! Durable tables: replicated key-value tables, with every row on the disk of every node. A row
-//! belongs to an owner, mostly an account or a chat room. The home node of the owner makes all
-//! changes of the row. The home node writes the row to its own disk and sends it to all other nodes
-//! at the same time, and confirms the change when enough disks have the row (`replication`). Rows
-//! that a node missed are found by anti-entropy: nodes compare checksums of buckets of rows
-//! (`anti_entropy`).
+//! Durable tables: replicated key-value tables, with every row on the disk of every node.
 //!
-//! Of two versions of a row, the one with the later timestamp wins (`row`); in some tables, the
-//! versions are merged field by field instead (`fields`). A removed row leaves a tombstone for some
-//! days. `core` and `commit_planner` hold the logic and do no I/O; `driver` and `commit_thread`
-//! connect them to clock, cluster and store. `engine` is the key-value store on the
-//! disk. Upper modules define the values of the rows.
+//! Each row has an **owner**, usually an account or a chat room. Each owner has a **home node**,
+//! which makes all changes to the owner's rows. The home node writes a changed row to its own disk
+//! and, at the same time, sends it to all other nodes. It confirms the change when enough disks
+//! have the row (`replication`). To find rows that a node has missed, nodes compare checksums of
+//! their rows (`anti_entropy`).
+//!
+//! If a row has two versions, the one with the later timestamp wins (`row`). In some tables, the
+//! versions are merged field by field instead (`fields`). A removed row leaves a **tombstone**, a
+//! record of the removal that is kept for some days.
+//!
+//! `core` and `commit_planner` hold the logic and do no I/O. `driver` and `commit_thread` connect
+//! them to the clock, the cluster and the **store**, which is the key-value database on the local
+//! disk (`engine`). The modules that use a table define the format of its values.
 
 pub mod engine;
 pub mod node_registry;
@@ -91,13 +94,13 @@ use crate::store::store_health::StoreHealth;
 use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::unix_time::now_millis;
 
-/// Declares the tables with the first byte of their keys in the store. These bytes are on disks and
-/// in messages between nodes: they must never change.
+/// Declares the enum `Table`, and gives each table a prefix: the first byte of its keys in the
+/// store. The prefixes are stored on disk and sent between nodes, so they must never change.
 macro_rules! tables {
     ($($(#[$doc:meta])* $name:ident = $prefix:literal,)*) => {
-        /// A durable table. A key begins with the row's owner: the bare JID of an account or a chat
-        /// room, or another name in the tables `Nodes` and `Settings`. The rest of the key, if
-        /// there is any, follows after a NUL.
+        /// A durable table. Each key in a table begins with the row's owner. The owner is the bare
+        /// JID of an account or a chat room, except in `Nodes` and `Settings`, which use other
+        /// names. If the key has a second part, a NUL separates that part from the owner.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
         pub enum Table { $($(#[$doc])* $name,)* }
 
@@ -128,9 +131,9 @@ tables! {
     Vcard = 6,
     /// Blocked addresses (XEP-0191). Key: account, address.
     Blocked = 7,
-    /// The last activity of an account. Rows whose key has a further part after the account contain
-    /// its login tokens (XEP-0484), the addresses that it has written to, the stored answer of an
-    /// authentication service, and its credentials for SCRAM-SHA-512.
+    /// The last activity of each account. Key: account. The table also holds other data of the
+    /// account, under longer keys: its login tokens (XEP-0484), the addresses that it has written
+    /// to, the stored answer of an authentication service, and its credentials for SCRAM-SHA-512.
     Last = 8,
     /// The nodes of this cluster by name: members, and nodes that were removed.
     Nodes = 9,
@@ -141,9 +144,10 @@ tables! {
     /// PEP nodes, their items and their subscribers. Key: account, a letter for the kind of row,
     /// PEP node, and for some rows the id of the item or the address of the subscriber.
     Pubsub = 11,
-    /// Archived messages that are not in the log (`features::archive::store`), such as those from
-    /// older versions and from backups. Key: account or chat room, position in the archive and a
-    /// random number. The row whose key is only an account contains its archiving preferences.
+    /// Archiving preferences, and some archived messages. Most archived messages are kept in a
+    /// separate log (`features::archive::store`). This table holds the rest, such as messages from
+    /// older server versions and from backups. Key of a message: account or chat room, position in
+    /// the archive and a random number. Key of the preferences: account.
     Archive = 12,
     /// Persistent chat rooms. Key: the room's address.
     Rooms = 13,
@@ -157,9 +161,9 @@ impl Table {
         Self::ALL.iter().copied().find(|table| table.prefix() == prefix)
     }
 
-    /// Whether the table's rows belong to accounts and are removed with them. Some of these tables
-    /// also have rows of chat rooms. The match is exhaustive, so that a new table cannot be added
-    /// without this decision.
+    /// Whether the table's rows belong to accounts, and so are removed when their account is
+    /// removed. Such a table may also have rows of chat rooms. The match has no wildcard arm, so
+    /// that this question must be answered for each new table.
     pub fn belongs_to_accounts(self) -> bool {
         match self {
             Self::Roster
@@ -177,8 +181,7 @@ impl Table {
     }
 }
 
-/// The owner of a row, such as an account, whose home node changes the row. `key`: the row's key in
-/// its table.
+/// Extracts a row's owner, such as an account, from `key`, the row's key in its table.
 pub fn owner_of(key: &[u8]) -> &[u8] {
     key.split(|byte| *byte == 0).next().unwrap_or(key)
 }
@@ -193,12 +196,11 @@ pub fn key_of(owner: &str, rest: &[u8]) -> Vec<u8> {
 /// callers wait.
 const CHANGES_MAX: usize = 4_096;
 
-/// A page of rows, each with its key and value, and the key at which the next page begins; `None`:
-/// there are no more rows.
+/// A page of rows as key-value pairs, and the key at which the next page begins (`None` on the last
+/// page).
 pub type KeyValuePage = (Vec<(Vec<u8>, Bytes)>, Option<Vec<u8>>);
 
-/// The keys of a page of rows, and the key at which the next page begins; `None`: there are no more
-/// rows.
+/// A page of row keys, and the key at which the next page begins (`None` on the last page).
 pub type KeyPage = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 type ChangeWaiters = HashMap<u64, oneshot::Sender<Result<ChangeConfirmation, ChangeError>>>;
@@ -216,8 +218,8 @@ pub struct DurableTables {
     runtime: Handle,
     started: Instant,
     next_number: AtomicU64,
-    /// Wakes [`Self::keep_in_sync`] early if another node may have missed rows, so that the other
-    /// node is asked at once to compare its rows.
+    /// Wakes [`Self::keep_in_sync`] early when another node may have missed rows. That task then
+    /// immediately asks the node to check for missing rows.
     tick_due: Notify,
     change_permits: Semaphore,
     /// Has a single permit, so that only one page of rows is read for other nodes at a time.
@@ -298,7 +300,7 @@ impl DurableTables {
         Ok(durable)
     }
 
-    /// Reads the value of a key from this node's disk; `None`: the key has no value.
+    /// Reads the value of a key from this node's disk. Returns `None` if the key has no value.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -306,8 +308,8 @@ impl DurableTables {
         Ok(self.row(table, key)?.and_then(|row| row.value))
     }
 
-    /// Reads the value of a key and the timestamp of its row from this node's disk; `None`: there
-    /// is no value. A later write has a greater timestamp.
+    /// Reads the value of a key and the timestamp of its row from this node's disk. Returns `None`
+    /// if the key has no value. Each write to a row gives it a greater timestamp.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -328,8 +330,8 @@ impl DurableTables {
         Ok(self.row(table, key)?.is_some())
     }
 
-    /// Reads the value of a key directly from a store, before the tables in it are opened; `None`:
-    /// there is no value.
+    /// Reads the value of a key directly from `store`. For use before the durable tables have been
+    /// opened. Returns `None` if the key has no value.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -342,8 +344,9 @@ impl DurableTables {
         Ok(stored.and_then(|stored| DurableRow::decode(&stored)).and_then(|row| row.value))
     }
 
-    /// Changes rows of one owner, all or none, at the owner's home node. When this function returns
-    /// `Ok`, the rows are on at least one disk. [`ChangeConfirmation`] says on how many.
+    /// Applies `changes` atomically. All changed rows must have the same owner, and the owner's
+    /// home node makes the change. When this function returns `Ok`, the rows are on at least one
+    /// disk, and the [`ChangeConfirmation`] says how many nodes have them.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -356,7 +359,8 @@ impl DurableTables {
         changes.iter_mut().for_each(|change| change.record_changed_fields(self.field_codecs, now));
         let is_key_long = changes.iter().any(|change| change.key.len() >= KEY_BYTES_MAX);
         let bytes = |size: fn(&DurableChange) -> usize| changes.iter().map(size).sum::<usize>();
-        // most changes are so small that their field times need not be told apart
+        // field times do not count against the limit, but excluding them is only worth the effort
+        // if the total size exceeds it
         let are_long = bytes(DurableChange::size_bytes) > CHANGE_BYTES_MAX
             && bytes(DurableChange::content_bytes) > CHANGE_BYTES_MAX;
         if is_key_long || are_long {
@@ -393,16 +397,18 @@ impl DurableTables {
         self.commit_handle.write_counters().of_table(table)
     }
 
-    /// A channel that wakes its receiver after each commit to the local disk, when
-    /// [`Self::write_count`] includes the commit. Ignore the value in the channel.
+    /// Returns a channel that is notified after each commit to the local disk. By then,
+    /// [`Self::write_count`] already includes the commit. Ignore the value in the channel.
     pub fn watch_commits(&self) -> watch::Receiver<u64> {
         self.commit_handle.watch_finished()
     }
 
-    /// A counter that grows with each write to the rows of `owner`, so data read from these rows is
-    /// current as long as the number stays the same. Read the number before the rows, so that a
-    /// concurrent change is noticed. Archived messages are not counted. Several owners share a
-    /// counter, so it may also grow without a change of these rows.
+    /// Returns a counter that increases with each write to the rows of `owner` in `table`. Data
+    /// read from those rows is up to date as long as the counter stays the same. Read the counter
+    /// before the rows, so that a concurrent change is noticed.
+    ///
+    /// Writes of archived messages are not counted. Several owners share one counter, so it may
+    /// also increase when the rows of `owner` have not changed.
     pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
         let counters = self.commit_handle.write_counters();
         let count_of = |table| counters.of_owner(table, owner.as_bytes());
@@ -410,8 +416,9 @@ impl DurableTables {
         count_of(table) + if table.belongs_to_accounts() { count_of(Table::Accounts) } else { 0 }
     }
 
-    /// For each other node, how often it acknowledged a change of this node late or not at all, or
-    /// refused its rows, since this process started.
+    /// For each other node, the number of this node's changes that it has failed to acknowledge in
+    /// time since this process started. Missing acknowledgements and refusals to store the rows
+    /// count too.
     pub fn late_acks_by_node(&self) -> BTreeMap<NodeId, u64> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).late_acks().clone()
     }
@@ -427,7 +434,7 @@ impl DurableTables {
         self.store.close();
     }
 
-    /// The error of the store, if it fails; `None`: the store works.
+    /// Returns the store's error while the store is failing, or `None` while it works.
     pub fn store_error(&self) -> Option<StoreError> {
         self.commit_handle.store_error()
     }

@@ -20,12 +20,13 @@ use crate::store::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRow
 /// The only table in the file. Modules that use the store separate their rows by key prefixes.
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 
-/// Size of redb's page cache in bytes. Unmeasured default: a million accounts need 400 MB on disk,
-/// and the rows of the active accounts fit into the cache.
+/// Size of redb's page cache in bytes. This is an unmeasured default. A million accounts need 400
+/// MB on disk, and the cache is meant to hold the rows of the active accounts.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Minimum number of successive new rows that are inserted through a cursor. Fewer rows are
-/// inserted one by one. Unmeasured default: opening a cursor costs as much as some inserts.
+/// Minimum number of consecutive new rows for which a redb cursor is used. Shorter runs are
+/// inserted one by one, because opening a cursor costs as much as several inserts. This is an
+/// unmeasured default.
 const RUN_ROWS_MIN: usize = 32;
 
 /// A store whose rows are in a single file.
@@ -41,8 +42,8 @@ pub struct EmbeddedStore {
 /// An open store file.
 struct OpenDatabase {
     database: Database,
-    /// Whether the file is opened for reading only. If so, what redb writes to repair the file
-    /// stays in memory.
+    /// Whether the file is open for reading only. If so, any repairs that redb makes to the file
+    /// are kept in memory.
     is_read_only: bool,
 }
 
@@ -153,16 +154,16 @@ fn open(
     }
 }
 
-/// Whether the operating system has caused the error, so that the file itself may be intact. Only
-/// such an error contains an error number. If redb finds that the file is invalid or truncated, its
-/// error has none.
+/// Whether the error comes from the operating system, in which case the file itself may be intact.
+/// Such errors are recognised by their OS error code. The errors that redb reports for an invalid
+/// or truncated file have no such code.
 fn is_system_error(error: &std::io::Error) -> bool {
     // the system refuses an offset that no file can have, which only a damaged file contains
     error.raw_os_error().is_some() && error.kind() != std::io::ErrorKind::InvalidInput
 }
 
-/// Opens the file. If an earlier write or sync failed, the whole content is first written to the
-/// disk again and verified. If this write fails, the file is opened for reading only.
+/// Opens the store's file for writing. If an earlier write or sync failed, the whole file is first
+/// rewritten to the disk and verified. If the rewrite fails, the file is opened for reading only.
 fn open_writable(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Error> {
     let backend = SyncTrackingBackend::open(medium).map_err(redb::Error::Io)?;
     let is_rewritten = medium.is_unsynced() && {
@@ -189,7 +190,8 @@ fn open_writable(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Er
     Ok(OpenDatabase { database, is_read_only: false })
 }
 
-/// Opens the store's file for reading only. What redb writes to repair the file stays in memory.
+/// Opens the store's file for reading only. Any repairs that redb makes to the file are kept in
+/// memory.
 fn open_read_only(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Error> {
     let backend = SyncTrackingBackend::open_read_only(medium).map_err(redb::Error::Io)?;
     Ok(OpenDatabase { database: open_database(backend, false)?, is_read_only: true })
@@ -204,7 +206,7 @@ fn open_database(backend: SyncTrackingBackend, is_checked: bool) -> Result<Datab
     })
 }
 
-/// Makes the changes of a batch in their order.
+/// Applies the writes in `batch` in order.
 fn apply(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
     mut batch: &[StoreWrite],
@@ -229,9 +231,10 @@ fn apply(
     Ok(())
 }
 
-/// Inserts the first rows of `batch` through a cursor, which fills whole pages: as many as are new
-/// and in ascending order, with no existing row between them. Returns the number of inserted rows.
-/// Inserts none if there are fewer than [`RUN_ROWS_MIN`] such rows.
+/// Bulk-inserts the run of new rows at the start of `batch`, and returns the number of inserted
+/// rows. A run is a sequence of puts with new keys in ascending order, with no existing row between
+/// them. It is inserted through a cursor, which fills whole pages. If the run is shorter than
+/// [`RUN_ROWS_MIN`], nothing is inserted.
 fn insert_run(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
     batch: &[StoreWrite],

@@ -30,13 +30,13 @@ use redb::{BackendError, StorageBackend};
 /// Size in bytes of the blocks in which the file is read and written again after a failed sync.
 const BLOCK_BYTES: u64 = 1 << 20;
 
-/// After a failed sync, the whole file is written again, and is synced after each part of this many
-/// bytes. So a disk that still fails is noticed early.
+/// While the file is being rewritten after a failed sync, it is synced each time this many bytes
+/// have been written. This detects early if the disk is still failing.
 const SYNC_BYTES: u64 = 64 << 20;
 
-/// Size in bytes of the header at the start of the file, which tells redb where the other data is.
-/// When the whole file is written again after a failed sync, the header is written last: until
-/// then, the disk has the old header with the old data.
+/// Size of redb's header at the start of the file, in bytes. The header says where all other data
+/// is. When the file is rewritten after a failed sync, the header is written last, so that the
+/// header on the disk never refers to data that has not reached the disk.
 const HEADER_BYTES: u64 = 4_096;
 
 /// Where a store keeps its data: a file, or a simulated disk in tests.
@@ -51,8 +51,8 @@ pub(super) trait StoreMedium: Send + Sync + 'static {
     /// Writes, syncs and removes a separate file, to test whether the disk accepts writes.
     fn probe_disk(&self) -> io::Result<()>;
 
-    /// Whether the disk may lack written data, because a write or a sync has failed, and the
-    /// content has not been written again completely since then.
+    /// Whether some written data may be missing from the disk. This becomes true when a write or a
+    /// sync fails, and stays true until the whole file has been rewritten.
     fn is_unsynced(&self) -> bool;
 
     /// Records whether the content is unsynced: see [`Self::is_unsynced`].
@@ -63,10 +63,10 @@ pub(super) trait StoreMedium: Send + Sync + 'static {
 /// itself is opened again only if the disk accepts this file.
 const PROBE_BYTES: usize = 256 << 10;
 
-/// A store's file, and a marker file beside it. The marker is created after a failed write or sync,
-/// and tells the next process that the disk may lack data. If the system restarts, the marker may
-/// be lost. Then it is not needed: the page cache is lost too, and only data on the disk can be
-/// read.
+/// A store's file, with a marker file next to it. The marker is created after a failed write or
+/// sync. It tells the next process that some data may be in the page cache but not on the disk.
+///
+/// A reboot may lose the marker. That is harmless, because the reboot also clears the page cache.
 pub(super) struct FileMedium {
     path: PathBuf,
     unsynced_marker: PathBuf,
@@ -137,17 +137,16 @@ pub(super) struct SyncTrackingBackend {
     overlay: Option<Mutex<WriteOverlay>>,
 }
 
-/// Writes to a file that is opened for reading only. They stay in memory, and are returned instead
-/// of the file's data when the same place is read.
+/// An in-memory buffer for the writes to a file that is open for reading only. Later reads of the
+/// same range return the buffered data instead of the file's data.
 #[derive(Default)]
 struct WriteOverlay {
     /// Modified blocks of [`OVERLAY_BLOCK_BYTES`] each. The key is the block's offset in the file,
     /// divided by that size.
     blocks: BTreeMap<u64, Vec<u8>>,
     len: u64,
-    /// Length in bytes of the part at the start of the file that may still be read from the file.
-    /// The rest was cut off by [`WriteOverlay::set_len`], and reads as zeros if the file grows
-    /// again.
+    /// How many bytes at the start of the underlying file are still valid. Anything after that was
+    /// truncated by [`WriteOverlay::set_len`], and reads as zeros if the file grows again.
     valid_len: u64,
 }
 
@@ -176,9 +175,9 @@ impl WriteOverlay {
         Ok(block)
     }
 
-    /// Splits a read or write of `length` bytes at `offset` into parts that each lie in one block.
-    /// Returns for each part the number of the block, where the part begins in the block, and its
-    /// range in the caller's buffer.
+    /// Splits a read or write of `length` bytes at `offset` at the block boundaries. Each piece
+    /// consists of the block number, the offset within that block, and the piece's range in the
+    /// caller's buffer.
     fn split_into_blocks(
         offset: u64,
         length: usize,

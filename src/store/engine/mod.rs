@@ -43,8 +43,8 @@ pub trait StoreReader {
     /// [`StoreError`].
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// The first `limit` rows, in key order, whose keys begin with `prefix` and are not before
-    /// `from`.
+    /// Returns up to `limit` rows whose keys begin with `prefix`, in ascending key order. Keys that
+    /// are less than `from` are skipped.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -114,7 +114,8 @@ pub trait Store: StoreReader + Send + Sync + 'static {
     /// [`StoreError`] if the store still fails.
     fn reopen(&self) -> Result<(), StoreError>;
 
-    /// Closes the store cleanly. After that, [`Self::reopen`] fails. A store that was not closed is
-    /// checked when the next process opens it, which takes longer.
+    /// Closes the store cleanly. After that, [`Self::reopen`] fails. If a process exits without
+    /// closing the store, the next process takes longer to open it, because it has to check the
+    /// store first.
     fn close(&self);
 }
