@@ -105,8 +105,8 @@ impl WireFormatTest {
         }
         assert!(
             self.mistakes.is_empty(),
-            "{}: {}\nother versions use the encodings in this file: see \"What other versions read\" in \
-             CONTRIBUTING.md. The current encodings:\n{current}",
+            "{}: {}\nother versions use the encodings in this file: see docs/formats.md. \
+             The current encodings:\n{current}",
             self.section,
             self.mistakes.join("; "),
         );

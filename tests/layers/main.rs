@@ -118,7 +118,7 @@ fn modules_import_only_lower_layers() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// The module of a file, as its parts: `features/muc/service/mod.rs` is `router`, `muc`.
+/// The module of a file, as its parts: `features/muc/mod.rs` is `features`, `muc`.
 fn module_parts(path: &Path) -> Vec<String> {
     let parts = path.with_extension("");
     let mut parts: Vec<String> =
