@@ -88,6 +88,7 @@ use crate::store::node_registry::NodeRegistry;
 use crate::store::readiness::serve_when_ready;
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::drain::{self, ShutdownTrigger};
+use crate::util::metrics::Metric;
 use crate::util::supervision::{self, spawn_critical};
 use crate::xmpp::jid::Domain;
 
@@ -129,6 +130,9 @@ pub async fn serve(
     // without a handler this signal would end the process
     let hang_up = signal(SignalKind::hangup()).map_err(ServerStartError::Signal)?;
     let configured = config.clone();
+    let features = features::all(&config.xep, &config.archive);
+    // the metrics are exported while the node waits to be admitted to the cluster
+    features.iter().flat_map(|feature| feature.about().metrics).for_each(Metric::describe);
     let keyring = read_keyring(&config)?;
     let secrets = read_component_secrets(&config)?;
     let certificates = Arc::new(acme_certificates::read_certificates(&config)?);
@@ -226,7 +230,7 @@ pub async fn serve(
     });
     let extensions: Vec<Box<dyn Extension>> = im::all(&config.im)
         .into_iter()
-        .chain(features::all(&config.xep, &config.archive))
+        .chain(features)
         .chain(operator_extensions(&config, &uploads.disk_space))
         .collect();
     let features = features::stream_features(&extensions);

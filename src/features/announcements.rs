@@ -1,6 +1,7 @@
 //! Extensions that other modules implement. They are listed here so that service discovery, the
 //! stream features and `docs/protocols.md` name them.
 
+use crate::features::muc;
 use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xmpp::namespaces::{DELAY, FORWARD, HINTS};
 
@@ -57,8 +58,11 @@ const STREAM_LIMITS: ExtensionInfo =
 
 /// Chat rooms. `features/muc` implements the behaviour of a room, and `features/muc/service`
 /// decides which nodes host it.
-const MULTI_USER_CHAT: ExtensionInfo =
-    ExtensionInfo { specification: "XEP-0045: Multi-User Chat", ..EMPTY };
+const MULTI_USER_CHAT: ExtensionInfo = ExtensionInfo {
+    specification: "XEP-0045: Multi-User Chat",
+    metrics: muc::metrics::ALL,
+    ..EMPTY
+};
 
 /// `features/muc/entry` gives each occupant of a chat room an id that does not change with the
 /// nickname and does not reveal the account.

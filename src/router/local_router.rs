@@ -16,7 +16,6 @@ use crate::router::extension::{
     Modules, OfflineClientHooks, PresenceHooks, RouterHandle, SessionFlagChange, StanzaHooks,
     decode_request_id,
 };
-use crate::util::metrics::Metric;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{DISCO_INFO, DISCO_ITEMS};
@@ -54,7 +53,6 @@ impl LocalRouter {
         let mut by_namespace = HashMap::new();
         for (index, extension) in extensions.iter().enumerate() {
             by_namespace.extend(extension.about().requests.iter().map(|ns| (*ns, index)));
-            extension.about().metrics.iter().for_each(Metric::describe);
         }
         let by_subdomain = extensions.iter().enumerate().filter_map(|(index, extension)| {
             extension.about().subdomain.map(|(label, _)| (label, index))

@@ -8,4 +8,4 @@ pub(super) const MUC_ROOMS: Metric = Metric {
     reasons: &[],
 };
 
-pub(super) const ALL: &[Metric] = &[MUC_ROOMS];
+pub(in crate::features) const ALL: &[Metric] = &[MUC_ROOMS];

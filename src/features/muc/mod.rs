@@ -8,7 +8,7 @@
 
 pub mod actions;
 pub mod config;
-mod metrics;
+pub(super) mod metrics;
 pub mod service;
 
 pub mod affiliation;

@@ -57,7 +57,6 @@ use crate::session_manager::delivery_token::DeliveryToken;
 use crate::session_manager::session::{BoundSession, SessionRef};
 use crate::util::flow_order::{FlowGuard, FlowOrder};
 use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::metrics::Metric;
 use crate::util::supervision::spawn;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Domain, Jid};
@@ -153,7 +152,6 @@ impl MucService {
         admins: BTreeSet<BareJid>,
         secret: Arc<ClusterSecret>,
     ) -> Arc<Self> {
-        metrics::ALL.iter().for_each(Metric::describe);
         let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
         let (replicas, routes) = (DashMap::new(), Arc::default());
         let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());
