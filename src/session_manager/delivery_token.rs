@@ -477,6 +477,17 @@ mod tests {
     }
 
     #[test]
+    fn token_for_a_component_holds_its_flow_until_it_ends() {
+        let (client, flows) = (Client::new(), Arc::new(FlowOrder::default()));
+        let instance = SessionRef { owner: NodeId::new(1, 0), number: 1 };
+        let guard = flows.begin(&7, Some(instance)).expect("it is the first");
+        let token = DeliveryToken::new(Duty::Component(guard, client.send_message()));
+        assert!(flows.begin(&7, None).is_err() && !client.is_acknowledged());
+        token.delivered();
+        assert!(flows.begin(&7, None).is_ok() && client.is_acknowledged());
+    }
+
+    #[test]
     fn each_end_of_a_token_acknowledges_the_message() {
         for end in [
             DeliveryToken::delivered,

@@ -12,6 +12,10 @@ use dashmap::mapref::one::RefMut;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+/// How often a waiting stanza checks whether its route has changed back to that of the earlier
+/// stanzas. This is an unmeasured default, short enough that users hardly notice it.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Tracks the current route of each flow. `K` identifies a flow, and `R` is a route. A flow uses
 /// memory only while one of its stanzas is in transit or waiting.
 #[derive(Debug)]
@@ -107,7 +111,7 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowWaiter<K, R> {
                 // created under the lock, so that no notification is missed
                 Arc::clone(flow.drained.get_or_insert_default()).notified_owned()
             };
-            let _ = timeout_at(deadline, drained).await;
+            let _ = timeout_at(deadline.min(Instant::now() + ROUTE_CHECK_INTERVAL), drained).await;
         }
     }
 }
@@ -200,5 +204,15 @@ mod tests {
         }
         assert_eq!(started_at.elapsed(), TIME_MAX, "only the first one waits");
         assert!(order.begin(&1, "new").is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stanza_stops_waiting_when_its_route_changes_back() {
+        let (order, started_at) = (order(), Instant::now());
+        let _first = order.begin(&1, "old").expect("it is the first");
+        let waiter = order.begin(&1, "new").expect_err("one is on the old route");
+        let route = || if Instant::now() == started_at { "new" } else { "old" };
+        assert_eq!(waiter.wait(TIME_MAX, route).await.0, "old");
+        assert_eq!(started_at.elapsed(), ROUTE_CHECK_INTERVAL);
     }
 }
