@@ -22,12 +22,12 @@ use crate::features::abuse::blocks::BlockTarget;
 use crate::s2s::manager::incoming_streams::IncomingStreamEntry;
 use crate::s2s::manager::link::{S2sLink, StreamInitiator};
 use crate::s2s::manager::links::FailedS2sLink;
-use crate::s2s::negotiation::DomainPair;
 use crate::store::change::ChangeError;
 use crate::units::Span;
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::error_chain::error_chain;
 use crate::util::unix_time::now_seconds;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::Domain;
 
 /// Maximum number of streams that a node reports, because answers between nodes have a size limit.

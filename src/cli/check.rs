@@ -25,7 +25,6 @@ use crate::s2s::manager::dane::{DaneResult, Tlsa};
 use crate::s2s::manager::endpoint::S2sEndpoint;
 use crate::s2s::manager::resolver::S2sResolver;
 use crate::s2s::manager::trust::Trust;
-use crate::s2s::negotiation::DomainPair;
 use crate::s2s::negotiation::outgoing::S2sPurpose;
 use crate::server::startup_checks;
 use crate::session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
@@ -33,6 +32,7 @@ use crate::session_manager::groups::definition::MEMBERS_MAX;
 use crate::session_manager::groups::directory_reader::read_groups;
 use crate::util::error_chain::error_chain;
 use crate::util::supervision::spawn;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// Time limit for ending the stream and closing the connection. This is an unmeasured default.

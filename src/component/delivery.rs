@@ -280,7 +280,7 @@ impl ComponentService {
 
     /// Writes a stanza that concerns only this instance, such as presence from a session that was
     /// lost. If the instance has disconnected, the stanza is dropped.
-    pub(super) fn write_only_to_instance(&self, instance: &ComponentInstance, stanza: Bytes) {
+    fn write_only_to_instance(&self, instance: &ComponentInstance, stanza: Bytes) {
         match instance.write(stanza, DeliveryToken::default(), 0) {
             // the stanza concerns only this instance, so it is dropped if the instance has
             // disconnected
@@ -304,7 +304,7 @@ impl ComponentService {
 
     /// Reroutes the stanzas that an instance left unhandled. The caller must first remove the
     /// instance from the table of components.
-    pub fn reroute_unhandled(&self, unhandled: Vec<UnhandledStanza>) {
+    pub(super) fn reroute_unhandled(&self, unhandled: Vec<UnhandledStanza>) {
         for UnhandledStanza { bytes, token, dedup_id } in unhandled {
             match bytes.is_empty() {
                 true => token.delivered(),
@@ -318,7 +318,7 @@ impl ComponentService {
 
     /// Routes a stanza that an instance on this node has sent. The caller must have verified the
     /// stanza's `from`.
-    pub fn route_from_component(
+    pub(super) fn route_from_component(
         &self,
         instance: &ComponentInstance,
         mut stanza: Stanza,
@@ -351,7 +351,7 @@ impl ComponentService {
     /// Cleans up after an instance's stream has ended: reroutes all stanzas that the instance left
     /// unhandled. `unwritten` contains the stanzas that were queued but never written to the
     /// stream. The caller must first remove the instance from the table of components.
-    pub fn handle_instance_end(
+    pub(super) fn handle_instance_end(
         &self,
         instance: &ComponentInstance,
         unwritten: Vec<OutboxItem<InstanceToken>>,
@@ -362,7 +362,7 @@ impl ComponentService {
 
     /// Reroutes the stanzas that arrived for an instance after it disconnected. To preserve the
     /// order, call this only after rerouting the earlier stanzas that the instance left unhandled.
-    pub fn route_late_stanzas(&self, instance: &ComponentInstance) {
+    pub(super) fn route_late_stanzas(&self, instance: &ComponentInstance) {
         loop {
             let late = self.components.late_stanzas.take(instance);
             if late.is_empty() {

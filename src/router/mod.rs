@@ -37,6 +37,7 @@ pub mod recent_subscriptions;
 pub mod resumption;
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
@@ -72,7 +73,6 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
 /// Routes stanzas. Other modules decide what is to be done with a stanza, and the router does it.
-#[derive(Debug)]
 pub struct Router {
     this: Weak<Self>,
     pub(crate) modules: Arc<Modules>,
@@ -119,6 +119,13 @@ pub struct UnfinishedWork {
     pub links: usize,
     /// Chat rooms that another node has to take over.
     pub chat_rooms: usize,
+}
+
+// not derived: the services print the router in turn
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").field("node", &self.me()).finish_non_exhaustive()
+    }
 }
 
 impl Router {

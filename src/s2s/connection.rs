@@ -29,12 +29,13 @@ use crate::s2s::manager::trust::S2sPeerTrust;
 use crate::s2s::negotiation::incoming::{
     DialbackRequest, IncomingS2sAction, IncomingS2sEvent, IncomingS2sMachine,
 };
-use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sChannel, S2sProof};
+use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sProof};
 use crate::s2s::reverse_direction::{ReverseDirection, ReverseEvent, SuspendedS2sStream};
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::util::drain::ShutdownWatch;
 use crate::util::metrics;
 use crate::xml::framer::{Frame, Framer};
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::stanza::Stanza;
 

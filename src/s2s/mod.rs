@@ -38,12 +38,12 @@ use crate::s2s::config::Config;
 use crate::s2s::connection::S2sConnection;
 use crate::s2s::manager::incoming_streams::IncomingStreamTable;
 use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::negotiation::DomainPair;
 use crate::s2s::reverse_direction::SuspendedS2sStream;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::util::drain::ShutdownWatch;
 use crate::util::metrics;
 use crate::xml::limits::Limits;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::Domain;
 
 /// The limit for account registrations, which [`AddressLimiter`] requires. It has no effect here:

@@ -7,8 +7,9 @@ use tokio::time::{sleep, timeout};
 use crate::s2s::connection::{S2sConnection, S2sConnectionEnd};
 use crate::s2s::manager::link::S2sLinkProperties;
 use crate::s2s::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
-use crate::s2s::negotiation::{DomainPair, S2sEnvironment, S2sProof};
+use crate::s2s::negotiation::{S2sEnvironment, S2sProof};
 use crate::s2s::reverse_direction::{ReverseDirection, SuspendedS2sStream};
+use crate::xmpp::domain_pair::DomainPair;
 
 impl S2sConnection<'_> {
     /// Makes this stream resumable when the peer enables stream management. `id` is the resumption

@@ -23,8 +23,8 @@ use crate::s2s::manager::link_rate_limiter::S2sLinkRateLimiter;
 use crate::s2s::manager::links::S2sLinks;
 use crate::s2s::manager::stream_sender::{PeerNotReading, S2sStreamSender};
 use crate::s2s::manager::transit::TransitToken;
-use crate::s2s::negotiation::DomainPair;
 use crate::session_manager::delivery_token::DeliveryToken;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// Maximum total size in bytes of the non-stanza elements, such as acknowledgements, that are
 /// queued for the peer. If this size is exceeded, the stream is closed. This is an unmeasured

@@ -13,7 +13,7 @@ use crate::net::outbox::OutboxItem;
 use crate::s2s::manager::link::{S2sLink, S2sLinkProperties, StreamInitiator};
 use crate::s2s::manager::links::{LINK_NUMBER_BIT, S2sLinks};
 use crate::s2s::manager::transit::TransitToken;
-use crate::s2s::negotiation::DomainPair;
+use crate::xmpp::domain_pair::DomainPair;
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     /// Allocates the number that identifies a new link, both on this node and in the cluster's

@@ -32,9 +32,10 @@ use crate::s2s::manager::trust::{S2sPeerTrust, Trust};
 use crate::s2s::negotiation::outgoing::{
     OutgoingS2sAction, OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose, S2sStreamError,
 };
-use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sChannel, S2sPolicy, S2sProof};
+use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sPolicy, S2sProof};
 use crate::xml::framer::{Frame, Framer};
 use crate::xml::limits::Limits;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::StreamCondition;
 
 /// Maximum number of bytes that may be queued for sending during stream negotiation. If the limit

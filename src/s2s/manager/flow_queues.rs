@@ -23,7 +23,7 @@ use crate::cluster::node::NodeId;
 use crate::net::outbox::{OutboxError, OutboxItem};
 use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
-use crate::s2s::negotiation::DomainPair;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// Idle flows are removed each time this many new flows have been added. A flow is idle if it has
 /// no stanzas waiting or in transit. This many flows take about 5 MB (not measured).

@@ -13,8 +13,9 @@ use tokio::sync::Notify;
 use crate::net::ack::S2sResumeParams;
 use crate::net::outbox::{Outbox, OutboxAction, OutboxItem, OutboxLevel};
 use crate::net::stanza_limit;
-use crate::s2s::negotiation::{DomainPair, S2sProof};
+use crate::s2s::negotiation::S2sProof;
 use crate::util::metrics;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// A link to another server, open or being opened.
 #[derive(Debug)]

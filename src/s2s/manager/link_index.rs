@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::s2s::manager::link::{S2sLink, StreamInitiator};
-use crate::s2s::negotiation::DomainPair;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// The links, by remote domain.
 #[derive(Debug)]

@@ -23,9 +23,10 @@ use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, STANZAS_MAX};
 use crate::s2s::manager::transit::TransitToken;
 use crate::s2s::negotiation::incoming::DialbackRequest;
 use crate::s2s::negotiation::outgoing::S2sPurpose;
-use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sEnvironment, S2sPolicy, S2sProof};
+use crate::s2s::negotiation::{DialbackResult, S2sEnvironment, S2sPolicy, S2sProof};
 use crate::util::metrics;
 use crate::util::supervision::spawn;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// Minimum lifetime of a healthy link. If a link is lost sooner and still has unsent stanzas, it
 /// counts as failed, and this node pauses before reopening it. This is an unmeasured default.

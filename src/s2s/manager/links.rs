@@ -32,8 +32,9 @@ use crate::s2s::manager::received_stanza;
 use crate::s2s::manager::resolver::S2sResolver;
 use crate::s2s::manager::transit::{FlowTransit, TransitToken};
 use crate::s2s::manager::trust::Trust;
-use crate::s2s::negotiation::{DomainPair, S2sPolicy};
+use crate::s2s::negotiation::S2sPolicy;
 use crate::util::supervision::spawn;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// This bit is set in the number of every link, and in no session number. Links and sessions have
 /// rows in the same replicated table, so their numbers must differ.

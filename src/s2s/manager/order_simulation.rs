@@ -23,7 +23,7 @@ use crate::s2s::manager::flow_queues::{FlowQueues, OutboundS2sStanza, S2sRoute, 
 use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::link_selection::FlowId;
 use crate::s2s::manager::transit::{FlowTransit, SourceFlow, TransitToken};
-use crate::s2s::negotiation::DomainPair;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::Domain;
 
 const RUNS: u64 = 500;

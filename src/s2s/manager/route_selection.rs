@@ -14,7 +14,7 @@ use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::link_selection::{self, LinkSelectionContext};
 use crate::s2s::manager::links::S2sLinks;
 use crate::s2s::manager::transit::SourceFlow;
-use crate::s2s::negotiation::DomainPair;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// Maximum number of times that a stanza for another server is forwarded between nodes. A stanza is
 /// forwarded to a node that has a connection to that server, and forwarded again if the connection

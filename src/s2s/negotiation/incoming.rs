@@ -8,10 +8,9 @@ use bytes::Bytes;
 
 use crate::s2s::negotiation::incoming::accepted_stream::AcceptedS2sStream;
 use crate::s2s::negotiation::messages::{self, HeaderVersion};
-use crate::s2s::negotiation::{
-    DialbackResult, DomainPair, S2sChannel, S2sEnvironment, S2sProof, check_header,
-};
+use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sEnvironment, S2sProof, check_header};
 use crate::xml::head::{Header, Raw};
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 use crate::xmpp::stanza::Stanza;

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 
 use crate::net::stanza_limit;
-use crate::s2s::negotiation::{DialbackResult, DomainPair, domain_attribute};
+use crate::s2s::negotiation::{DialbackResult, domain_attribute};
 use crate::sasl;
 use crate::xml::escape::{escape_text, write_attribute};
 use crate::xml::head::Raw;
 use crate::xml::header::write_header;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::Domain;
 use crate::xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM, TLS};

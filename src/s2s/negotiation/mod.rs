@@ -12,7 +12,6 @@ mod stanza_check;
 use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::xml::element::Element;
 use crate::xml::head::{Header, Raw};
-pub use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};

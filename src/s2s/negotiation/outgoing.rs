@@ -11,10 +11,11 @@ use crate::s2s::negotiation::incoming::DialbackRequest;
 use crate::s2s::negotiation::messages::{self, HeaderVersion};
 use crate::s2s::negotiation::outgoing::peer_direction::PeerDirection;
 use crate::s2s::negotiation::{
-    DialbackResult, DomainPair, S2sChannel, S2sEnvironment, S2sPolicy, S2sProof, check_header,
+    DialbackResult, S2sChannel, S2sEnvironment, S2sPolicy, S2sProof, check_header,
     stream_error_text,
 };
 use crate::xml::head::{Header, Raw};
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::namespaces::{SASL, SERVER, STREAM, TLS};
 use crate::xmpp::stanza::Stanza;

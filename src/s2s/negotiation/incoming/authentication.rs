@@ -6,11 +6,12 @@ use crate::s2s::negotiation::incoming::{
     DialbackRequest, ExpectS2sHeader, IncomingS2sAction, IncomingS2sStep, State,
 };
 use crate::s2s::negotiation::{
-    DialbackResult, DomainPair, S2sChannel, S2sEnvironment, S2sProof, domain_attribute, messages,
+    DialbackResult, S2sChannel, S2sEnvironment, S2sProof, domain_attribute, messages,
 };
 use crate::sasl;
 use crate::sasl::failure::SaslFailure;
 use crate::xml::head::Raw;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::{StanzaCondition, StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 

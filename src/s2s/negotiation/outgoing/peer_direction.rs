@@ -4,10 +4,11 @@
 use bytes::Bytes;
 
 use crate::net::ack::{self, AckSupport, S2sResumeParams};
+use crate::s2s::negotiation::S2sEnvironment;
 use crate::s2s::negotiation::outgoing::{OutgoingS2sAction, S2sStreamError, unexpected_element};
 use crate::s2s::negotiation::stanza_check::{self, CheckedS2sStanza};
-use crate::s2s::negotiation::{DomainPair, S2sEnvironment};
 use crate::xml::head::Raw;
+use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::error::StreamCondition;
 use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::namespaces::{SERVER, STREAM_MANAGEMENT};

@@ -9,7 +9,8 @@ use super::{CARELESS, LENIENT, S2sTestEnvironment, STRICT, header};
 use crate::net::stanza_limit;
 use crate::s2s::negotiation::incoming::DialbackRequest;
 use crate::s2s::negotiation::outgoing::S2sPurpose;
-use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sChannel, S2sPolicy};
+use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sPolicy};
+use crate::xmpp::domain_pair::DomainPair;
 
 const OFFER: &str = "<bidi xmlns='urn:xmpp:features:bidi'/>";
 const REQUEST: &str = "<bidi xmlns='urn:xmpp:bidi'/>";

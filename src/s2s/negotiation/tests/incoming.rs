@@ -8,8 +8,9 @@ use crate::net::stanza_limit;
 use crate::s2s::negotiation::incoming::{
     DialbackRequest, IncomingS2sAction, IncomingS2sEvent, IncomingS2sMachine,
 };
-use crate::s2s::negotiation::{DialbackResult, DomainPair, S2sChannel, S2sEnvironment, S2sPolicy};
+use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sEnvironment, S2sPolicy};
 use crate::xml::framer::Frame;
+use crate::xmpp::domain_pair::DomainPair;
 
 /// Attributes of the header of a stream from `b.example` to `a.example`.
 pub(super) const OPEN: &str = "from='b.example' to='a.example' version='1.0'";

@@ -8,8 +8,9 @@ use crate::s2s::negotiation::incoming::DialbackRequest;
 use crate::s2s::negotiation::outgoing::{
     OutgoingS2sAction, OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose, S2sStreamError,
 };
-use crate::s2s::negotiation::{DomainPair, S2sChannel, S2sPolicy};
+use crate::s2s::negotiation::{S2sChannel, S2sPolicy};
 use crate::xml::framer::Frame;
+use crate::xmpp::domain_pair::DomainPair;
 
 pub(super) const OPEN: &str = "from='b.example' to='a.example' id='7' version='1.0'";
 const PROCEED: &str = "<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
