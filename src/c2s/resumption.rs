@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn resumption_requests_keep_their_wire_format() {
-        let mut wire_format = WireFormatTest::load("door", "resuming");
+        let mut wire_format = WireFormatTest::load("c2s", "resuming");
         let full_jid = |text| FullJid::parse(text).expect("an address");
         let account = BareJid::parse("romeo@example.org").expect("an address");
         let claim = StreamClaim { account, id: "id".into(), h: 300 };

@@ -449,7 +449,8 @@ impl ClusterCore {
         self.emit_members(out);
         for (QueuedEnvelope { body, token }, reason) in self.reliable_delivery.take_back(id) {
             self.counts.returned += 1;
-            self.counts.returned_outcome_unknown += u64::from(reason == ReturnReason::InDoubt);
+            self.counts.returned_outcome_unknown +=
+                u64::from(reason == ReturnReason::OutcomeUnknown);
             out.push(CoreAction::Returned { to: id, body, token, reason });
         }
     }

@@ -169,7 +169,7 @@ pub enum ReturnReason {
     Gone,
     /// The receiving node is no longer a member, but may have processed the delivery before. Upper
     /// modules route the delivery again, marked as a possible duplicate.
-    InDoubt,
+    OutcomeUnknown,
     /// The queue of envelopes to the receiving node is full. The delivery was not sent.
     Full,
     /// No frame can hold the delivery: it cannot be sent to any node.

@@ -41,7 +41,7 @@ const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 /// The value was not measured. Clients wait for seconds, and most envelopes are processed within
 /// this time. It is longer than [`ACK_INTERVAL`], so that one acknowledgement can report both
 /// received and processed envelopes.
-const RECEIPT_DELAY: Duration = Duration::from_millis(25);
+const ACK_DELAY: Duration = Duration::from_millis(25);
 
 /// Records which envelopes have arrived from a peer, and which must be acknowledged. The state
 /// covers one run of the peer's process.
@@ -103,7 +103,7 @@ impl InboundEnvelopes {
         }
         self.received = next;
         self.unprocessed.insert(next);
-        self.ack_by(now.after(RECEIPT_DELAY));
+        self.ack_by(now.after(ACK_DELAY));
         Some(envelope.body)
     }
 

@@ -31,7 +31,7 @@
 //!
 //! Exactly-once delivery cannot be guaranteed: if the receiver has processed an envelope, but is
 //! declared dead before its acknowledgement arrives, the envelope is returned as well, with the
-//! reason `InDoubt`.
+//! reason `OutcomeUnknown`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -278,7 +278,7 @@ impl ReliableDelivery {
     pub(super) fn take_back(&mut self, peer: NodeId) -> Vec<(QueuedEnvelope, ReturnReason)> {
         let envelopes =
             self.outbound.get_mut(&peer).map(OutboundEnvelopes::take_back).unwrap_or_default();
-        let reason = |sent| if sent { ReturnReason::InDoubt } else { ReturnReason::Gone };
+        let reason = |sent| if sent { ReturnReason::OutcomeUnknown } else { ReturnReason::Gone };
         envelopes.into_iter().map(|(envelope, sent)| (envelope, reason(sent))).collect()
     }
 

@@ -60,7 +60,7 @@ type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 /// This prevents a deadlock. An acknowledgement lists the messages that are still being handled,
 /// and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose components
 /// answer each other's requests could wait for each other forever.
-const OWED_ACKS_MAX: usize = 512;
+const PENDING_ACKS_MAX: usize = 512;
 
 /// Routes stanzas from and to the components of all nodes.
 #[derive(Debug)]
@@ -329,7 +329,7 @@ impl ComponentService {
             // node sends the request again, because it cannot tell whether the request was
             // answered, the second answer gets the same deduplication id as the first.
             let AnswerContext { mut token, dedup_id } = instance.match_answer(&stanza);
-            if self.modules.cluster.unacknowledged() > OWED_ACKS_MAX {
+            if self.modules.cluster.unacknowledged() > PENDING_ACKS_MAX {
                 std::mem::take(&mut token).forwarded();
             }
             return self.router.route_with(

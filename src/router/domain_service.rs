@@ -152,7 +152,7 @@ pub fn retry_context(
     let context = RouteContext {
         hops: header.hops.saturating_sub(1),
         token,
-        is_repeated: reason == ReturnReason::InDoubt,
+        is_repeated: reason == ReturnReason::OutcomeUnknown,
         dedup_id: header.dedup_id,
         ..RouteContext::default()
     };

@@ -38,7 +38,7 @@ use crate::xmpp::stanza::Stanza;
 /// An acknowledgement between nodes can list only a limited number of envelopes as still in
 /// progress (`cluster/inbound`). Beyond that number, later envelopes cannot be acknowledged. This
 /// threshold is a quarter of that number.
-const OWED_ACKS_MAX: usize = 256;
+const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -55,7 +55,7 @@ impl Router {
     ///
     /// A message from another node is normally not copied: two nodes have it in memory, so its
     /// sender is not kept waiting. It is copied only if this node owes other nodes more than
-    /// `OWED_ACKS_MAX` acknowledgements.
+    /// `PENDING_ACKS_MAX` acknowledgements.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -80,7 +80,7 @@ impl Router {
     }
 
     fn owes_too_many_acks(&self) -> bool {
-        self.modules.cluster.unacknowledged() > OWED_ACKS_MAX
+        self.modules.cluster.unacknowledged() > PENDING_ACKS_MAX
     }
 
     /// Creates the copy of a message. The copy takes over the message's delivery token, and ends

@@ -228,7 +228,7 @@ async fn leaving_node_returns_undelivered_envelopes() {
         }
     };
     let returned = tokio::time::timeout(SOON, gone).await.expect("it comes back");
-    assert_eq!(returned, (Bytes::from_static(b"held"), ReturnReason::InDoubt));
+    assert_eq!(returned, (Bytes::from_static(b"held"), ReturnReason::OutcomeUnknown));
     assert_eq!(a.cluster.members().count(), 1);
     held.acknowledge();
 }

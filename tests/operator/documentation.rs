@@ -15,10 +15,10 @@ fn protocols_page_lists_the_announced_features() {
         &jabiru::features::Config::default(),
         &jabiru::router::archive::config::Config::default(),
     );
-    let room = jabiru::features::upload::disk_space::DiskSpace::new("uploads".into(), 0);
+    let disk_space = jabiru::features::upload::disk_space::DiskSpace::new("uploads".into(), 0);
     let own = jabiru::server::operator_settings::operator_extensions(
         &jabiru::config::Config::default(),
-        &room,
+        &disk_space,
     );
     let printed: BTreeSet<String> = im
         .iter()

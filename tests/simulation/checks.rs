@@ -6,7 +6,7 @@
 //!    receiver or returned to its sender.
 //! 2. **No envelope is delivered twice**, and none after it was returned.
 //! 3. **Returned envelopes have the right reason**: if an envelope was delivered and returned as
-//!    well, the reason was `InDoubt`, and the receiver had died, left, or was out of reach.
+//!    well, the reason was `OutcomeUnknown`, and the receiver had died, left, or was out of reach.
 //! 4. **Order**: one incarnation of a node delivers the envelopes of another one in the order in
 //!    which they were sent.
 //! 5. **Agreement**: when all faults are over, every node sees exactly the live nodes, and the rows
@@ -215,7 +215,7 @@ impl Record {
         self.trace.push(format!("{now} {number} came back: {reason:?}"));
         let envelope = self.envelopes.get_mut(&number).expect("only what was sent comes back");
         assert_eq!(envelope.returned, None, "{now}: envelope {number} came back twice (2)");
-        let honest = envelope.delivered.is_none() || reason == ReturnReason::InDoubt;
+        let honest = envelope.delivered.is_none() || reason == ReturnReason::OutcomeUnknown;
         assert!(honest, "{now}: envelope {number} was handed up, and came back as {reason:?} (3)");
         let is_fair = reason != ReturnReason::TooLarge || !envelope.fits;
         assert!(is_fair, "{now}: envelope {number} fits, and came back as too large (17)");
@@ -306,7 +306,7 @@ impl Record {
     }
 
     /// No envelope was both delivered and returned.
-    pub fn check_no_doubt(&self) {
+    pub fn check_outcomes_are_known(&self) {
         for (number, envelope) in &self.envelopes {
             let both = envelope.delivered.is_some() && envelope.returned.is_some();
             assert!(!both, "envelope {number} was handed up and came back (3)");

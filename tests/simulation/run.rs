@@ -132,7 +132,7 @@ impl Run {
             }
             Kind::FalseAlarms => {
                 self.world.record.check_no_alarm();
-                self.world.record.check_no_doubt();
+                self.world.record.check_outcomes_are_known();
             }
             Kind::OneKill | Kind::OneGoodbye => {
                 let goodbye = self.kind == Kind::OneGoodbye;

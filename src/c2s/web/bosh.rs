@@ -517,7 +517,7 @@ mod tests {
 
     #[test]
     fn node_requests_keep_their_wire_format() {
-        let mut wire_format = WireFormatTest::load("door", "bosh");
+        let mut wire_format = WireFormatTest::load("c2s", "bosh");
         wire_format.check_encoding(
             "topics: answer, begin, lost",
             &[topic::ANSWER, topic::BEGIN, topic::LOST],

@@ -61,6 +61,7 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::router::muc::copying", "jabiru::features::muc::service::replication"),
     ("jabiru::router::muc::moving", "jabiru::features::muc::service::handover"),
     ("jabiru::router::muc::moving", "jabiru::features::muc::service::home_change"),
+    ("jabiru::router::muc::service", "jabiru::features::muc::service::disco"),
     ("jabiru::router::muc::telling", "jabiru::features::muc::service::occupant_delivery"),
     ("jabiru::router::notifying", "jabiru::features::pep::notifier"),
     ("jabiru::router::orders", "jabiru::router::node_requests"),

@@ -199,7 +199,7 @@ struct Machine {
     is_gone: bool,
 }
 
-struct ArchiveStory {
+struct ArchiveRun {
     now: Time,
     random: StdRng,
     machines: Vec<Machine>,
@@ -228,7 +228,7 @@ fn name_of(machine: usize) -> NodeName {
     format!("n{machine}").parse().expect("a name")
 }
 
-impl ArchiveStory {
+impl ArchiveRun {
     fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let machines = random.random_range(1..=6);
@@ -784,9 +784,9 @@ const FORMER_FAILURES: [u64; 1] = [390];
 fn archive_log_copies_stay_and_end_equal() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     if let Some(seed) = number("JABIRU_SEED") {
-        return ArchiveStory::new(seed).play();
+        return ArchiveRun::new(seed).play();
     }
-    let fails = |seed: &u64| std::panic::catch_unwind(|| ArchiveStory::new(*seed).play()).is_err();
+    let fails = |seed: &u64| std::panic::catch_unwind(|| ArchiveRun::new(*seed).play()).is_err();
     let seeds = (0..number("JABIRU_SEEDS").unwrap_or(15)).chain(FORMER_FAILURES);
     let first_failed = seeds.into_iter().find(fails);
     assert_eq!(first_failed, None, "this seed fails; JABIRU_SEED repeats it");

@@ -9,6 +9,7 @@
 
 pub mod admin;
 mod archive;
+mod disco;
 mod handover;
 mod home_change;
 mod hooks;
@@ -17,7 +18,6 @@ mod replica;
 mod replica_message;
 mod replication;
 mod room_rows;
-mod service;
 mod stored_room_counts;
 mod vcard;
 

@@ -13,11 +13,11 @@ use crate::features::muc::fork::Fork;
 use crate::features::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
+use crate::features::muc::service::disco::RoomNames;
 use crate::features::muc::service::handover::{HandedOverReplica, SnapshotPartRequest};
 use crate::features::muc::service::occupant_delivery::OccupantStanza;
 use crate::features::muc::service::replica::RoomSnapshot;
 use crate::features::muc::service::replica_message::{ReplicaMessage, encode_message};
-use crate::features::muc::service::service::RoomNames;
 use crate::features::muc::service::topic;
 use crate::features::muc::settings::{RoomSettings, Whois};
 use crate::features::muc::state::RoomState;
