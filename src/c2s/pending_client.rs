@@ -8,12 +8,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
+use rustls::ServerConfig;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use crate::c2s::listener::C2sListener;
@@ -23,9 +26,12 @@ use crate::c2s::negotiation::{
 };
 use crate::c2s::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
 use crate::c2s::stream::{BoundClient, C2sStream};
+use crate::net::client_hello::offers_extended_secret;
 use crate::net::connection::{ConnectionEvent, StreamConnection};
 use crate::net::connections::address_limiter::AddressPermit;
-use crate::net::connections::{ListenerTlsMode, websocket_stream_error, xml_stream_error};
+use crate::net::connections::{
+    ListenerTlsMode, STREAM_CLOSE_TIME_MAX, websocket_stream_error, xml_stream_error,
+};
 use crate::net::outbox::{Outbox, OutboxItem};
 use crate::net::socket::Socket;
 use crate::sasl::plain::PasswordLogin;
@@ -448,5 +454,104 @@ impl<'a> PendingClient<'a> {
     pub(super) fn refuse(&mut self, error: StreamError) {
         debug!(%error, "stream refused");
         self.outbox.finish(self.machine.fail(error, &mut self.random));
+    }
+}
+
+// Starts TLS on a client's connection, at once or when the client requests it.
+impl PendingClient<'_> {
+    /// Starts TLS and returns the channel bindings.
+    ///
+    /// Unprocessed data that was read before the handshake is discarded, because an attacker may
+    /// have inserted it (RFC 6120 §5.4.3.1). The handshake therefore fails if a client sends its
+    /// ClientHello without waiting for `<proceed/>`.
+    pub(super) async fn start_tls(
+        &mut self,
+        connection: &mut Option<StreamConnection<DeliveryToken>>,
+        domain: Option<&str>,
+    ) -> Result<ChannelBindings, ClientNegotiationFailure> {
+        let mut plain = connection.take().ok_or(ClientNegotiationFailure::PeerClosed)?;
+        plain.flush(&self.outbox).await.map_err(ClientNegotiationFailure::Lost)?;
+        let Socket::Plain(tcp) = plain.into_socket() else {
+            return Err(ClientNegotiationFailure::PeerClosed);
+        };
+        let has_extended_secret =
+            offers_extended_secret(&tcp).await.map_err(ClientNegotiationFailure::Lost)?;
+        let acceptor = TlsAcceptor::from(self.listener.tls_config(self.transport, domain));
+        let tls = acceptor.accept(tcp).await.map_err(ClientNegotiationFailure::Lost)?;
+        let to_failure = |error| ClientNegotiationFailure::Lost(io::Error::other(error));
+        let state = tls.get_ref().1;
+        let tls_info =
+            self.listener.certificates.client_tls_info(state, domain, has_extended_secret);
+        let authorities = self.listener.client_authorities.as_ref();
+        let accounts = authorities.zip(state.peer_certificates());
+        let accounts = accounts.map(|(authorities, chain)| authorities.accounts(chain));
+        let tls_info = tls_info.map_err(to_failure)?;
+        debug!(version = tls_info.version, cipher = %tls_info.cipher, "connection secured");
+        let write_timeout = self.listener.config.write_timeout.get();
+        *connection = Some(StreamConnection::new(Socket::Tls(Box::new(tls.into())), write_timeout));
+        let end_point = Some(tls_info.end_point).filter(|hash| !hash.is_empty());
+        Ok(ChannelBindings {
+            exporter: tls_info.exporter.map(Into::into),
+            end_point,
+            certified_accounts: accounts.unwrap_or_default(),
+        })
+    }
+}
+
+impl C2sListener {
+    /// TLS configuration with the certificate of `domain`. If `domain` is `None` or not a local
+    /// domain, the certificate is chosen by SNI.
+    fn tls_config(&self, transport: C2sTransport, domain: Option<&str>) -> Arc<ServerConfig> {
+        let domain_config = domain.and_then(|domain| self.starttls.get(domain));
+        let default_config =
+            if transport == C2sTransport::Web { &self.websocket_tls } else { &self.direct_tls };
+        Arc::clone(domain_config.unwrap_or(default_config))
+    }
+}
+
+// Closes client connections whose negotiation has failed.
+impl PendingClient<'_> {
+    /// Sends a stream error to a client that has just connected, and closes the connection.
+    pub async fn refuse_connection(mut self, tcp: TcpStream, error: StreamError) {
+        let write_timeout = self.listener.config.write_timeout.get();
+        let connection = StreamConnection::new(Socket::Plain(tcp), write_timeout);
+        self.refuse(error);
+        self.close(Some(connection), ClientNegotiationFailure::Refused).await;
+    }
+
+    /// Closes a connection whose negotiation did not lead to a session. If the connection turned
+    /// out to carry an HTTP file transfer or BOSH requests, these are served to the end first. In
+    /// that case, or if the socket is already closed, `connection` is `None`.
+    pub(super) async fn close(
+        &mut self,
+        connection: Option<StreamConnection<DeliveryToken>>,
+        failure: ClientNegotiationFailure,
+    ) {
+        if let Some(transfer) = self.transfer.take() {
+            return transfer.into_inner().unwrap_or_else(PoisonError::into_inner).await;
+        }
+        if let Some(session) = self.session.take() {
+            self.listener.sessions.release(&session);
+        }
+        match failure {
+            ClientNegotiationFailure::Lost(error) => debug!(%error, "connection lost"),
+            ClientNegotiationFailure::PeerClosed => self.outbox.finish("</stream:stream>".into()),
+            ClientNegotiationFailure::Refused => {}
+        }
+        // no effect if the outbox was finished with other bytes before
+        self.outbox.finish("".into());
+        let Some(mut connection) = connection else { return };
+        if self.transport != C2sTransport::Stream(ListenerTlsMode::StartTls)
+            && !connection.is_secured()
+        {
+            // the client expects TLS, which has not started: nothing can be sent
+            return;
+        }
+        // a peer that does not read misses these last bytes
+        let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(&self.outbox)).await;
+        let mut unwritten = connection.shutdown().await;
+        unwritten.extend(self.outbox.close());
+        let unwritten = unwritten.into_iter().filter(|item| item.token.duty().is_some()).collect();
+        self.listener.router.reroute_unwritten(unwritten);
     }
 }

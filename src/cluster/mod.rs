@@ -39,7 +39,6 @@ pub mod peer;
 
 pub mod core_events;
 mod frame_handler;
-mod frame_sender;
 
 pub mod core;
 

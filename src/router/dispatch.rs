@@ -18,9 +18,11 @@ use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, Stan
 use crate::session_manager::congestion::is_from_own_account;
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{SessionRef, SessionWriteError, SessionWriteOutcome};
+use crate::session_manager::session::{
+    BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
+};
 use crate::util::supervision::fault;
-use crate::xmpp::error::StanzaError;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
@@ -356,6 +358,49 @@ fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 1]> {
     owners.sort_unstable();
     owners.dedup();
     owners
+}
+
+// Decides who may send IQ requests to a session. By default anyone may, as on other servers. With
+// `iq_needs_subscription` only those who are subscribed to the session's presence may (RFC 6121
+// §8.5.3.1), because an answer reveals that the session is online.
+impl Router {
+    /// Checks whether a stanza for a session of this node is an IQ request from a sender without
+    /// permission. If so, sends an error to the sender and returns `true`. Returns `false` if the
+    /// stanza may be delivered.
+    pub(super) fn refuse_unpermitted_iq(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
+        if !self.config.iq_needs_subscription || !bytes.starts_with(b"<iq") {
+            return false;
+        }
+        let Some(session) = self.modules.sessions.local(session_ref.number) else { return false };
+        let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return false };
+        let Some(from) = stanza.from.as_ref().map(|from| from.bare()) else { return false };
+        if !stanza.kind.is_request() || self.may_see_session(&from, &session) {
+            return false;
+        }
+        trace!(%from, to = %session.jid, "refused a request: its sender has no subscription");
+        self.bounce(&stanza, StanzaCondition::ServiceUnavailable.into());
+        true
+    }
+
+    /// Whether `viewer` may know that a session is online. This is allowed for the session's own
+    /// account, for subscribed contacts, and for recipients of the session's directed presence. It
+    /// is also allowed for services, meaning any address without a local part.
+    fn may_see_session(&self, viewer: &BareJid, session: &BoundSession) -> bool {
+        let account = session.jid.bare();
+        if viewer.local().is_none() || *viewer == account {
+            return true;
+        }
+        if session.sent_presence().directed_to.iter().any(|to| to.bare() == *viewer) {
+            return true;
+        }
+        match self.modules.contacts.contact(&account, viewer) {
+            Ok(contact) => contact.is_subscriber(),
+            Err(error) => {
+                warn!(%error, "cannot read a contact; its request is allowed");
+                true
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -21,7 +21,6 @@ mod extension_hooks;
 pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
-pub mod iq_permission;
 pub mod last_activity;
 pub mod local_router;
 pub mod node_changes;

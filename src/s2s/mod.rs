@@ -6,7 +6,6 @@
 
 pub mod config;
 pub mod connection;
-mod flow_control;
 pub mod link_input;
 pub mod manager;
 pub mod negotiation;

@@ -13,7 +13,7 @@ fn sasl_mechanisms_over_starttls_and_direct_tls() {
     let nodes = Nodes::start(2);
     nodes.account("romeo", "r0m30");
     let mut slix = Slix::start();
-    // its -PLUS mechanisms use tls-unique, which TLS 1.3 does not have. `c2s::tls` tests
+    // its -PLUS mechanisms use tls-unique, which TLS 1.3 does not have. `c2s::pending_client` tests
     // tls-exporter
     let mechanisms = ["SCRAM-SHA-256", "SCRAM-SHA-1", "PLAIN"];
     for (at, mechanism) in mechanisms.into_iter().enumerate() {

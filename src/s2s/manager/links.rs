@@ -19,18 +19,20 @@ use tracing::{debug, error};
 use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange, S2sLinkRow, S2sLinkState};
 use crate::cluster::ephemeral_table::TableEntry;
 use crate::cluster::handle::Cluster;
+use crate::cluster::node::{NodeId, NodeState};
 use crate::net::ack_tracker::OutboxToken;
 use crate::net::outbox::{OutboxError, OutboxItem};
 use crate::net::stanza_limit;
 use crate::net::traffic_meters::TrafficMeters;
 use crate::s2s::manager::flow_queues::{FlowQueues, S2sRoute};
-use crate::s2s::manager::link::{S2sLink, StreamInitiator};
+use crate::s2s::manager::link::{S2sLink, S2sLinkResumption, StreamInitiator};
 use crate::s2s::manager::link_error::{S2sLinkError, S2sLinkErrorKind, retry_pause_max};
 use crate::s2s::manager::link_index::S2sLinkIndex;
 use crate::s2s::manager::link_selection;
+use crate::s2s::manager::link_selection::LinkSelectionContext;
 use crate::s2s::manager::received_stanza;
 use crate::s2s::manager::resolver::S2sResolver;
-use crate::s2s::manager::transit::{FlowTransit, TransitToken};
+use crate::s2s::manager::transit::{FlowTransit, SourceFlow, TransitToken};
 use crate::s2s::manager::trust::Trust;
 use crate::s2s::negotiation::S2sPolicy;
 use crate::util::supervision::spawn;
@@ -416,6 +418,177 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, S2sLinkTable<T>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Maximum number of times that a stanza for another server is forwarded between nodes. A stanza is
+/// forwarded to a node that has a connection to that server, and forwarded again if the connection
+/// has been lost. When the limit is reached, the node that holds the stanza opens its own
+/// connection. This is an unmeasured default.
+const HOPS_MAX: u8 = 4;
+
+// Chooses the route of a stanza to another server. A route is either a link (this node's
+// connection to that server) or another node. This module applies the rule in `link_selection` to
+// the state of this node and to the link table, which lists the links of all nodes. `flow_queues`
+// decides when a flow (a sequence of stanzas that must stay in order) may change its route.
+impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
+    /// Chooses a route for a flow (the stanzas from one address to another) that has no stanzas in
+    /// transit.
+    ///
+    /// # Errors
+    /// Why there is no route.
+    pub fn choose_route(
+        self: &Arc<Self>,
+        pair: &DomainPair,
+        flow: SourceFlow,
+    ) -> Result<S2sRoute, S2sLinkErrorKind> {
+        let (rows, leaving, me) = (self.rows(pair), self.leaving_nodes(), self.cluster.me().id);
+        let choice = link_selection::choose_link(&rows, self.selection_context(&leaving), flow.id);
+        let other = match choice {
+            _ if flow.hops >= HOPS_MAX => None,
+            Ok(node) if node != me => Some(node),
+            // a node that is stopping opens no links
+            Ok(_) if self.is_stopping() => self.remaining_nodes(&leaving).first().copied(),
+            // the cause may be the network of this node: another node may reach the server
+            Err(S2sLinkErrorKind::Unreachable)
+                if link_selection::needs_second_attempt(&rows, me) =>
+            {
+                self.remaining_nodes(&leaving).into_iter().min()
+            }
+            Ok(_) | Err(_) => None,
+        };
+        match other {
+            Some(node) => Ok(S2sRoute::Node(node)),
+            None => choice.and_then(|_| self.get_or_open(pair)).map(S2sRoute::Link),
+        }
+    }
+
+    /// Whether further stanzas of a flow may take this route. A route over another node is usable
+    /// while that node is in the cluster and has a working link to the other server. A link of this
+    /// node always counts as usable, because [`S2sLinks::enqueue`] checks it.
+    pub fn is_route_usable(&self, pair: &DomainPair, route: S2sRoute) -> bool {
+        let S2sRoute::Node(node) = route else { return true };
+        let mut rows = self.rows(pair).into_iter().filter(|row| row.owner == node);
+        self.cluster.members().contains(node)
+            && rows.any(|row| link_selection::link_failure(&row).is_none())
+    }
+
+    pub(super) fn selection_context<'a>(&self, leaving: &'a [NodeId]) -> LinkSelectionContext<'a> {
+        let links_max = self.trust.config.links_per_pair_max;
+        LinkSelectionContext { me: self.cluster.me().id, links_max, leaving }
+    }
+
+    /// The nodes that are about to leave the cluster, including this node if it is stopping.
+    pub(super) fn leaving_nodes(&self) -> SmallVec<[NodeId; 2]> {
+        let members = self.cluster.members();
+        let leaving_members = members.iter().filter(|member| member.state == NodeState::Leaving);
+        let mut nodes: SmallVec<[NodeId; 2]> =
+            leaving_members.map(|member| member.node.id).collect();
+        let me = self.cluster.me().id;
+        if self.is_stopping() && !nodes.contains(&me) {
+            nodes.push(me);
+        }
+        nodes
+    }
+
+    /// All nodes except this one and those in `leaving`.
+    fn remaining_nodes(&self, leaving: &[NodeId]) -> Vec<NodeId> {
+        let members = self.cluster.members();
+        let others = members.others().map(|member| member.node.id);
+        others.filter(|node| !leaving.contains(node)).collect()
+    }
+}
+
+// Ends links to other servers. A link carries stanzas from one local domain to one remote domain.
+// When its connection has ended, this node reopens or removes the link. A reopened link first
+// sends the remaining stanzas. If the link is removed, these stanzas return to `flow_queues` and
+// are routed again. To preserve order, later stanzas between the same addresses (the same flow)
+// wait until the link has ended.
+impl<T> S2sLinkTable<T> {
+    /// Stops a link from accepting new stanzas. Stanzas already in its queue can still be sent.
+    pub(super) fn drain(&mut self, link: &Arc<S2sLink<TransitToken<T>>>) {
+        if self.links.contains(link) {
+            self.links.remove(&link.pair);
+            self.draining.insert(link.number, Vec::new());
+        }
+    }
+}
+
+impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
+    /// Reopens or removes a link whose connection has ended. The link is reopened if there are
+    /// unsent stanzas or if `resume` is set. Resuming is useful even without unsent stanzas,
+    /// because the peer may have stanzas to resend. The new connection first sends the stanzas in
+    /// `unwritten`, then those in the link's queue.
+    pub(super) fn reopen_link(
+        self: &Arc<Self>,
+        link: &Arc<S2sLink<TransitToken<T>>>,
+        mut unwritten: Vec<OutboxItem<TransitToken<T>>>,
+        resume: Option<S2sLinkResumption>,
+    ) {
+        // called without the lock, because `policy` may read the disk
+        let policy = self.trust.policy(&link.pair.theirs);
+        let mut table = self.lock();
+        let is_known = table.links.contains(link);
+        unwritten.extend(link.outbox.close());
+        match policy {
+            Some(policy)
+                if is_known
+                    && (resume.is_some() || !unwritten.is_empty())
+                    && !table.is_stopping =>
+            {
+                let new_link = self.new_link(&link.pair, link.number, StreamInitiator::ThisNode);
+                self.start_link(&mut table, new_link.with_backlog(unwritten, resume), policy);
+            }
+            _ => {
+                self.cluster.remove_row(link.number);
+                // under the same lock: until a closed link leaves the table, `enqueue` tries again
+                self.return_stanzas_of(table, link, unwritten);
+            }
+        }
+    }
+
+    /// Removes a link that has ended, and its row in the cluster's table of links. The stanzas in
+    /// `unwritten` and in the link's queue are routed again.
+    pub(super) fn remove_link(
+        &self,
+        link: &Arc<S2sLink<TransitToken<T>>>,
+        unwritten: Vec<OutboxItem<TransitToken<T>>>,
+    ) {
+        self.cluster.remove_row(link.number);
+        self.return_stanzas(link, unwritten);
+    }
+
+    /// Removes an ended link from this node, but leaves its row in the cluster's table of links.
+    /// The stanzas in `unwritten` and in the link's queue return to `flow_queues` to be routed
+    /// again.
+    pub(super) fn return_stanzas(
+        &self,
+        link: &Arc<S2sLink<TransitToken<T>>>,
+        unwritten: Vec<OutboxItem<TransitToken<T>>>,
+    ) {
+        self.return_stanzas_of(self.lock(), link, unwritten);
+    }
+
+    /// Removes a link that has ended, as [`Self::return_stanzas`] does, but for a caller that has
+    /// already locked the table of this node's links.
+    fn return_stanzas_of(
+        &self,
+        mut table: MutexGuard<'_, S2sLinkTable<T>>,
+        link: &Arc<S2sLink<TransitToken<T>>>,
+        mut unwritten: Vec<OutboxItem<TransitToken<T>>>,
+    ) {
+        unwritten.extend(link.outbox.close());
+        if table.links.contains(link) {
+            table.links.remove(&link.pair);
+        }
+        let waiting = table.draining.remove(&link.number);
+        drop(table);
+        for item in unwritten {
+            self.flow_queues.put_back(&link.pair, item);
+        }
+        // the flows that waited for the end of the link continue only now, so that the returned
+        // stanzas are sent first
+        drop(waiting);
     }
 }
 
