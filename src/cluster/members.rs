@@ -27,9 +27,9 @@ pub struct ClusterMembers {
     is_store_writable: bool,
 }
 
-/// Returns the state that a node announces to the other nodes. A serving or draining node that
-/// cannot write to its disk announces `Joining`. That state is used because nodes of all versions
-/// keep a joining node as a member, but avoid choosing it as a home node.
+/// Returns the state that a node announces to the other nodes. This is normally `state`. But a
+/// serving or draining node that cannot write to its disk announces `Joining`, so that it stays a
+/// member and is avoided as a home node. Nodes of all versions treat `Joining` that way.
 pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> NodeState {
     match state {
         NodeState::Serving | NodeState::Draining if !is_store_writable => NodeState::Joining,
@@ -119,8 +119,8 @@ impl ClusterMembers {
         self.list.iter().find(|member| member.node.name == *name)
     }
 
-    /// Returns the home node of `key` (a bare JID), which decides the order of all changes for this
-    /// key.
+    /// Returns the home node of the account or chat room whose bare JID is `key`. That node decides
+    /// the order of all changes to the account or room.
     ///
     /// Three kinds of node are chosen only as a last resort: a joining node (it lacks data), a
     /// leaving node (it misses the latest changes), and a node that cannot write to its disk.

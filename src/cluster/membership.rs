@@ -38,8 +38,8 @@ pub(super) enum MembershipChange {
     /// The node is no longer a member: hide its ephemeral rows, and return the envelopes that it
     /// has not acknowledged to their senders.
     Hide(NodeId, DepartureCause),
-    /// The node has not been a member for the time `purge_after`, so its ephemeral rows must be
-    /// deleted.
+    /// The node ceased to be a member long ago (`CoreSettings::purge_after`), so its ephemeral rows
+    /// must be deleted.
     Forget(NodeId),
     /// The path to the node has changed, or there is none any more.
     PathChanged(NodeId),
@@ -65,8 +65,8 @@ pub(super) struct Membership {
     /// Counts how often another node has joined or become reachable again since this process
     /// started. It supplies the values of [`ClusterMember::arrival`].
     arrivals: u64,
-    /// Time of the latest event that the core has processed. A long time without an event shows
-    /// that this process was stalled.
+    /// When the state machine in `core` last processed an input. A long time without any input
+    /// shows that this process was stalled.
     last_event: Option<Moment>,
     /// After a stall of this process, this node declares no other node dead until this time.
     stall_guard_until: Moment,
@@ -99,8 +99,8 @@ impl Membership {
         self.age_limit.announce(stamp, trips, &self.settings)
     }
 
-    /// Checks whether this process was stalled, which shows as a long gap since the previous event.
-    /// Called before each event is processed.
+    /// Checks whether this process was stalled, which shows as a long gap since the previous call.
+    /// `core` calls this method before it processes each input.
     pub(super) fn detect_stall(&mut self, now: Moment, counts: &mut CoreCounts) {
         let gap = self.last_event.map_or_else(Default::default, |last| now.since(last));
         self.last_event = Some(now);
@@ -109,8 +109,8 @@ impl Membership {
         }
     }
 
-    /// Restarts all silence timers after a stall of this process, because other nodes may have sent
-    /// data that this process has not read yet.
+    /// Handles a stall of this process: the time for which each other node has been silent is
+    /// counted from zero again. Those nodes may have sent data that this process has not read yet.
     pub(super) fn handle_stall(&mut self, now: Moment, counts: &mut CoreCounts) {
         counts.stalls += 1;
         self.stall_guard_until = now.after(self.settings.stall_guard);
@@ -165,9 +165,10 @@ impl Membership {
         }
     }
 
-    /// Adds `node` to the peers if it is not known yet, and returns whether it is accepted. If
-    /// several nodes have the same name, only the one with the greatest id (the latest start) is
-    /// accepted. Nodes with that name and a lower id are marked as replaced.
+    /// Adds `node` to the known peers unless it is refused, and returns whether it is accepted.
+    ///
+    /// A node gets a greater id at each start. So among nodes with the same name, only the one with
+    /// the greatest id is accepted, and the others are marked as replaced.
     pub(super) fn admit(
         &mut self,
         node: &ClusterNode,
@@ -312,8 +313,8 @@ impl Membership {
         });
     }
 
-    /// Nodes with which this node has a fresh link: the link is in use, and data was received on it
-    /// within `fresh_max`.
+    /// Returns the nodes with which this node has a fresh link. Only the link in use with each node
+    /// counts, and data must have arrived on it within `CoreSettings::fresh_max`.
     fn fresh_neighbours(&self, now: Moment) -> BTreeSet<NodeId> {
         let is_fresh = |last_received| now.since(last_received) <= self.settings.fresh_max;
         let open = self.links.iter_open().filter(|(id, link)| {
@@ -335,9 +336,10 @@ impl Membership {
         })
     }
 
-    /// Returns the nodes that gossip must check for liveness. These are the members from which
-    /// nothing has arrived on a direct link for the time `doubt_after`, and the known nodes that
-    /// may become members.
+    /// Returns the nodes that gossip must check for liveness:
+    ///
+    /// - members from which no data has arrived on a link within `CoreSettings::doubt_after`;
+    /// - known nodes that are not members, unless they have left the cluster for good.
     pub(super) fn doubtful(&self, now: Moment) -> BTreeSet<NodeId> {
         self.iter_doubtful(now).collect()
     }
@@ -359,8 +361,8 @@ impl Membership {
         self.peers.iter().filter(move |(_, peer)| is_doubtful(peer)).map(|(id, _)| *id)
     }
 
-    /// Returns the earliest time at which a link will have been silent for `doubt_after`, assuming
-    /// that nothing more arrives. Its peer then needs a liveness check ([`Self::doubtful`]).
+    /// Returns the next time at which gossip must check a neighbour for liveness, if no more data
+    /// arrives. That is when the first link has been silent for `CoreSettings::doubt_after`.
     /// Returns `None` if there are no links.
     pub(super) fn next_doubt(&self) -> Option<Moment> {
         let peers = self.peers.values().filter(|peer| peer.departure.is_none());
@@ -407,8 +409,8 @@ impl Membership {
         reported.into_iter().any(|id| self.is_pending_member(*id))
     }
 
-    /// Tells all neighbours with which nodes this node has a fresh link, unless that set is
-    /// unchanged since the last report. `fresh` is the result of [`Self::fresh_neighbours`].
+    /// Sends all neighbours the set `fresh`: the nodes with which this node has a fresh link. Does
+    /// nothing if the set is unchanged since the last report.
     fn report_links(&mut self, fresh: &BTreeSet<NodeId>, out: &mut Vec<CoreAction>) {
         if self.reported_links == *fresh {
             return;

@@ -50,8 +50,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// size takes 34 seconds at 250 kbit/s.
 const LONG_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How often this node checks whether a long answer is still arriving, once the time limit of its
-/// request has passed.
+/// How often this node checks whether the answer to a [`RequestKind::LongAnswer`] request is still
+/// arriving. The checks begin when the caller's own time limit has passed.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of answers that wait for a path. At this limit, a new answer is dropped, and the
@@ -212,7 +212,7 @@ impl NodeRequests {
 
     /// Handles a request or an answer that could not be sent because there is no path to the node
     /// `to`. An answer is kept for [`ANSWER_TIME_MAX`], in case a path appears. A request fails,
-    /// unless it is already marked to be sent again.
+    /// unless an earlier change of path has marked it to be sent again.
     pub(super) fn handle_unsent(&self, to: NodeId, channel: u8, body: Bytes) {
         if channel != REQUEST_CHANNEL {
             let mut unsent_answers =

@@ -18,8 +18,8 @@ use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
 /// Maximum number of envelopes in flight, that is, sent but not yet confirmed as received. Further
-/// envelopes wait in the queue. This is an unmeasured default. The peer confirms receipt within
-/// 25 ms, so it allows 320,000 envelopes a second.
+/// envelopes wait in the queue. This is an unmeasured default. The peer confirms receipt within 25
+/// ms, so this limit allows about 320,000 envelopes a second.
 const WINDOW: u64 = 8_192;
 
 /// Queue of the envelopes that a peer has not yet acknowledged as processed. It also records which
@@ -46,9 +46,9 @@ pub(super) struct OutboundEnvelopes {
     /// When an envelope was last written, or the peer last confirmed that it has received further
     /// envelopes.
     progress_at: Moment,
-    /// How long envelopes have been waiting without the peer confirming receipt of any of them. The
-    /// time is added up in limited steps by a periodic check, so that a stall of this process adds
-    /// very little.
+    /// How long the queue has made no progress: envelopes are waiting, and the peer has confirmed
+    /// receipt of none of them. Each periodic check adds only a limited amount to this time, so a
+    /// stall of this process hardly counts.
     head_age: Duration,
     /// Whether the queue was blocked at the last periodic check. A queue is blocked if it has made
     /// no progress for the time `CoreSettings::blocked_after`.
@@ -150,9 +150,9 @@ impl OutboundEnvelopes {
         self.envelopes.last_key_value().is_none_or(|(last, _)| *last <= self.received)
     }
 
-    /// Number of envelopes that the peer is not known to have received. Envelopes that the peer has
-    /// received but not yet processed are not counted, because they are lost only if both nodes
-    /// die.
+    /// Number of envelopes that the peer is not known to have received. An envelope that is
+    /// received but not yet processed does not count: both nodes have it, so it is lost only if
+    /// both die.
     pub(super) fn unreceived(&self) -> usize {
         self.envelopes.range(self.received.saturating_add(1)..).count()
     }

@@ -41,8 +41,8 @@ pub(super) struct PeerNode {
     pub(super) gossip_heartbeat: Option<GossipHeartbeat>,
     /// The link in use between this node and the peer; `None`: they have no link.
     pub(super) link: Option<LinkId>,
-    /// The highest sequence number (order) of any link with the peer so far. The next link gets a
-    /// higher one.
+    /// The highest number of any link with the peer so far. Links between two nodes are numbered,
+    /// and each new link gets a higher number.
     pub(super) order_max: u64,
     /// When and how the last link with the peer ended. `None` if no link has ended yet, or if a new
     /// link has been established since.

@@ -7,10 +7,10 @@
 //!
 //! These rules ensure that no envelope is accepted after it was returned to its sender:
 //!
-//! 1. The numbers of envelopes to one peer increase by one, and an incarnation never uses a number
-//!    twice. The first number is the clock in microseconds, so this holds even for a peer that was
-//!    forgotten and has returned. (Numbers could overtake the clock only at more than a million
-//!    envelopes a second.)
+//! 1. Envelopes to one peer are numbered consecutively, and a process never uses a number twice for
+//!    that peer. This holds even if the peer was forgotten and has returned, because the numbering
+//!    starts at the current time in microseconds. (The numbers could overtake the clock only at
+//!    more than a million envelopes a second.)
 //! 2. An envelope is accepted only if its number follows the last one received. Each envelope
 //!    carries a `base`, the lowest number that the sender still keeps. The receiver skips all
 //!    numbers below `base`, because their envelopes were acknowledged or returned. So each number
@@ -25,9 +25,9 @@
 //!    at a stalled process. (The clocks of two nodes are never compared; they only need to run at
 //!    about the same speed.)
 //!
-//! An envelope that no frame can hold is refused when it is pushed. If a queued envelope still
-//! proves too large to write, it is returned to its sender, and an empty envelope takes its number
-//! (rule 2). The receiver acknowledges an empty envelope and ignores it otherwise.
+//! An envelope that is too large for a frame is refused before it is queued. If a queued envelope
+//! still proves too large to write, it is returned to its sender. An empty envelope takes its
+//! number, because rule 2 allows no gap. The receiver only acknowledges an empty envelope.
 //!
 //! Exactly-once delivery cannot be guaranteed: if the receiver has processed an envelope, but is
 //! declared dead before its acknowledgement arrives, the envelope is returned as well, with the
@@ -239,7 +239,8 @@ impl ReliableDelivery {
         self.next_ack
     }
 
-    /// Whether an acknowledgement was sent to any node so recently that the next one has to wait.
+    /// Whether some peer was sent an acknowledgement so recently that the next acknowledgement to
+    /// the same peer has to wait.
     pub(super) fn was_just_acked(&self, now: Moment) -> bool {
         self.inbound.values().any(|inbound| inbound.was_just_acked(now))
     }

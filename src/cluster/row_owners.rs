@@ -12,8 +12,9 @@ use super::node::NodeId;
 /// hidden. The rows of further nodes are not replicated, and `CoreCounts::nodes_refused` is
 /// incremented.
 ///
-/// A restarted node counts as a new owner. The value is four times the default `nodes_max`, so that
-/// every node can restart three times before its oldest rows are deleted.
+/// A restarted node counts as a new owner, while the rows from before its restart are still kept
+/// for some time. The value is four times the default maximum cluster size (`nodes_max`, 256),
+/// which leaves room for three restarts of every node within that time.
 pub const OWNERS_MAX: usize = 1_024;
 
 /// Index of a node in [`RowOwners`]; each ephemeral row stores it instead of its owner's

@@ -3,9 +3,9 @@
 //! per row. A row is identified by its owner (the node that created it, stored as a slot) and by a
 //! number. Locks, keys and visibility are in `ephemeral_table`.
 //!
-//! This layout saves memory. A hash table keeps a third to a half of its space empty, so its
-//! entries should be small. With one allocation per text, the allocator's overhead would be a
-//! quarter of the texts' size.
+//! This layout saves memory in two ways. The hash index has small entries, which matters because a
+//! third to a half of them are empty. And the texts share one allocation: separate allocations
+//! would add a quarter to their size.
 
 use std::ops::Range;
 

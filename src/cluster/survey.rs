@@ -1,7 +1,10 @@
-//! A new node checks its seeds (addresses where other nodes may run) before it begins a cluster. It
-//! may begin one only if its own address is the first of the seeds, and no node runs at the other
-//! seeds. Any other new node waits even if no seed answers, because a cluster may exist already: a
-//! firewall refuses connections just like a host on which nothing listens.
+//! Decides whether a new node may begin a cluster, by checking its seeds (addresses where other
+//! nodes may run). The node may do so only if it is itself the first seed, and no node runs at the
+//! other seeds.
+//!
+//! A new node that is not the first seed waits, even if no seed answers. A cluster may already
+//! exist behind a firewall, and a firewall refuses connections just like a host on which nothing
+//! listens.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

@@ -6,11 +6,11 @@
 //! computes the same result. If an instance disconnects, only the keys that it owned move. If an
 //! instance connects, keys move only to this instance.
 //!
-//! The configuration can group the keys into a number of buckets. Then each instance ranks all
-//! buckets by its own hashes, and a bucket with all its keys goes to the instance that ranks it
-//! highest. The ranks of each instance have the same sum, so all instances get nearly the same
-//! number of buckets. With 1000 buckets and three instances, the standard deviation of this number
-//! is 9, and would be 15 if each bucket were assigned at random.
+//! The configuration can group the keys into buckets. Each instance then ranks all buckets, in an
+//! order that is derived from its name. A bucket, with all its keys, goes to the instance that
+//! ranks it highest. This spreads the buckets more evenly than a random assignment, because every
+//! instance has the same sum of ranks. With 1000 buckets and three instances, the number of buckets
+//! per instance has a standard deviation of 9 instead of 15.
 //!
 //! Several processes of a component can serve the same domain: each is an instance.
 
@@ -204,8 +204,9 @@ impl Balance {
             .and_then(|index| self.candidates.get(index))
     }
 
-    /// Whether `self` and `former` choose different instances for a stanza. `former` is the state
-    /// from before the instances changed. The other arguments are those of [`Self::choose`].
+    /// Whether a change of the instances moves a stanza to a different instance. `former` is the
+    /// state before the change, and `self` the state after it. `addresses` are the stanza's `from`
+    /// and `to`, and `me` is this node. `random` is used only if the policy chooses at random.
     pub(super) fn differs_from(
         &self,
         former: &Self,
@@ -230,8 +231,8 @@ impl Balance {
     }
 
     /// Returns the number of buckets that an instance owns. An instance with 0 buckets is a
-    /// standby. Returns `None` if the instance is not connected, or if the policy does not assign
-    /// buckets to fixed owners.
+    /// standby. Returns `None` if the instance is not connected, if the policy has no buckets, or
+    /// if each node prefers its own instances.
     pub fn buckets_of(&self, instance_ref: SessionRef) -> Option<usize> {
         self.policy.component_number.filter(|_| !self.policy.prefers_local())?;
         let index =
