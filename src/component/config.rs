@@ -50,8 +50,8 @@ pub struct Config {
     pub domains: BTreeMap<Domain, Component>,
 }
 
-/// The section `[component.per_address]`: limits for each address (for IPv6, each /64 network), on
-/// each node.
+/// The section `[component.per_address]`: limits for the connections from one IP address. Each node
+/// counts separately. An IPv6 /64 network counts as one address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ComponentPerAddressLimits {
@@ -82,9 +82,9 @@ pub struct Component {
     pub check_from: bool,
     /// Domains that may send stanzas to the component. If the list is empty, all domains may.
     pub reachable_from: BTreeSet<Domain>,
-    /// Weights of instances, by the name of the instance, from 1 to 10. An instance with weight 2
-    /// gets twice as much traffic as one with weight 1. An instance that is not listed has weight
-    /// 1.
+    /// The weight of each instance, by instance name. A weight is from 1 to 10, and is 1 if the
+    /// instance is not listed. An instance with weight 2 gets twice as much traffic as one with
+    /// weight 1.
     pub weights: BTreeMap<String, u8>,
     /// Namespaces of requests that the component answers instead of this server and its accounts
     /// (XEP-0355).

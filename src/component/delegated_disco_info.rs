@@ -13,9 +13,9 @@ use crate::xmpp::stanza::Stanza;
 /// The two kinds of service discovery node at which a component lists its features for a delegated
 /// namespace. The first is for features of the server, and the second for features of accounts.
 ///
-/// In each entry, the string is the prefix of the discovery node's name, to which the namespace is
-/// appended. The letter tags these features where they are stored in the cluster's table of
-/// components.
+/// In each entry, the string followed by the namespace is the name of the discovery node. The
+/// letter marks the features as the server's (`h`) or the accounts' (`a`) when they are stored in
+/// the cluster's table of components.
 const NODES: [(&str, char); 2] =
     [("urn:xmpp:delegation:2::", 'h'), ("urn:xmpp:delegation:2:bare:", 'a')];
 
@@ -23,9 +23,9 @@ const NODES: [(&str, char); 2] =
 /// requested discovery node.
 const REQUEST_ID_PREFIX: &str = "jabiru-nested ";
 
-/// Maximum number of features and identities that are stored from one answer, one per line. Further
-/// ones are ignored. This is an unmeasured default, chosen to be higher than services normally
-/// need.
+/// Maximum number of features and identities that are stored from one answer. Each is stored as one
+/// line of text. Further ones are ignored. This is an unmeasured default, chosen to be higher than
+/// services normally need.
 const LINES_MAX: usize = 50;
 
 /// Maximum length of a stored feature or identity in bytes. Longer ones are ignored. This is an

@@ -50,8 +50,7 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// Number of outstanding acknowledgements to other nodes above which this node acknowledges
-/// requests early.
+/// If this node owes other nodes more acknowledgements than this, it acknowledges requests early.
 ///
 /// When another node forwards a request to a component on this node, this node normally
 /// acknowledges the request only after the answer has been delivered. Above the limit, it does so
@@ -385,9 +384,10 @@ impl ComponentService {
         }
     }
 
-    /// Handles a change in the set of reachable nodes, which may bring their instances back into
-    /// view. If a newer instance has the same name as an instance on this node, closes the older
-    /// one. Also routes the waiting stanzas of each domain that now has an instance.
+    /// Handles a change in the set of reachable nodes. The instances of a node that has become
+    /// reachable are available again. If one of them is newer than a local instance with the same
+    /// name, closes the local one. Also routes the waiting stanzas of each domain that now has an
+    /// instance.
     pub(super) fn handle_component_membership(&self) {
         self.reroute_unhandled(self.components.close_all_conflicting());
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();

@@ -55,8 +55,9 @@ impl ComponentFlowId {
         Self(sip.finish())
     }
 
-    /// Returns the name of the queue in which the stanzas of this flow wait. The queue is one of
-    /// the router's account queues, which run their jobs one at a time.
+    /// Returns the name of the queue in which the stanzas of this flow wait. The router has named
+    /// queues that run their jobs one at a time, normally one for each account. A flow uses such a
+    /// queue under a name of its own.
     pub(super) fn queue_name(self) -> String {
         format!("component {:x}", self.0)
     }

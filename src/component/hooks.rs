@@ -42,9 +42,9 @@ impl DomainService for ComponentService {
         self.write_to_instance(SessionRef { owner: self.router.me(), number }, content, context);
     }
 
-    /// Reroutes a stanza that was sent to a component on another node and has come back
-    /// undelivered. Either that node was lost, or it has become reachable again. If necessary,
-    /// routing chooses another connection of the component.
+    /// Reroutes a stanza that this node sent to a component on another node, and that has come back
+    /// unacknowledged. The other node has refused the stanza, or was lost. If necessary, the stanza
+    /// goes to another connection of the component.
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         self.router.reroute(returned.content, context);

@@ -64,7 +64,7 @@ pub struct InstanceToken {
 }
 
 impl InstanceToken {
-    /// The token for a stanza that this node itself sends to the component. If the stanza gets
+    /// Creates the token for a stanza that originates from this node itself. If the stanza gets
     /// lost, it is not sent again.
     pub fn for_own_stanza() -> Self {
         Self {
@@ -329,8 +329,9 @@ impl ComponentInstance {
     /// and deduplication id, for the answer to take over. If there is no such request, both are
     /// empty.
     ///
-    /// The token is needed only if another node keeps a copy of the request until the answer
-    /// arrives. Otherwise this method completes the token, and returns an empty one.
+    /// The answer takes over the token only if another node keeps a copy of the request while it
+    /// waits for the answer. Otherwise this method ends the responsibility for the request, and
+    /// returns an empty token.
     pub(super) fn match_answer(&self, answer: &Stanza) -> AnswerContext {
         let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
             return AnswerContext::default();
@@ -344,9 +345,11 @@ impl ComponentInstance {
         answer_context
     }
 
-    /// Forgets unanswered requests that are too old. `instances` is the number of component
-    /// instances on this node. Each of them gets an equal share of the limit
-    /// `instance_requests::LONG_HELD_TOKENS_MAX`.
+    /// Forgets unanswered requests that are too old, and lets other nodes drop their copies of
+    /// requests that have been waiting for some time.
+    ///
+    /// At most `instance_requests::LONG_HELD_TOKENS_MAX` such copies are kept longer. This limit is
+    /// divided equally by `instances`, the number of component instances on this node.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));

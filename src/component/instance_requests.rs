@@ -28,9 +28,9 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long another node must keep its copy of an unanswered request. After this time, the
-/// request's delivery token is completed, so the copy is dropped. Only the oldest requests are
-/// exempt, up to [`LONG_HELD_TOKENS_MAX`] of them.
+/// How long another node must keep its copy of an unanswered request. After this time, this node
+/// completes the request's delivery token, so the copy is dropped. As an exception, the oldest
+/// [`LONG_HELD_TOKENS_MAX`] requests keep their tokens.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
 /// make the acknowledgements between nodes larger, because they list every request whose copy must
@@ -39,8 +39,8 @@ const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of unanswered requests whose copies other nodes keep for longer than
 /// [`TOKEN_TIME_MAX`]. All components on this node share the limit. An acknowledgement between
-/// nodes must list each such request, and the limit is a quarter of the room in that list
-/// (`cluster/inbound`).
+/// nodes must list each such request, and has room for 1,024 entries (`cluster/inbound`). These
+/// requests may take a quarter of that room.
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.

@@ -137,8 +137,8 @@ impl PendingComponent {
     }
 
     /// Registers the authenticated stream with the cluster, as one of the streams that serve the
-    /// component's domain. The answer to the handshake is written only after the registration, so
-    /// that answers to the component's first requests can be routed back to it.
+    /// component's domain. The server confirms the handshake only after the registration. The
+    /// component may then send requests at once, and their answers can be routed back to it.
     fn register(mut self, established: EstablishedComponentStream) -> ComponentStream {
         let EstablishedComponentStream { domain, instance: name } = established;
         let component = self.listener.config.domains.get(&domain);

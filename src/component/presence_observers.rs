@@ -98,9 +98,10 @@ impl ComponentService {
     /// Sends each instance on `node` the presence of the local sessions for which it is
     /// responsible.
     ///
-    /// Called when one of the two nodes sees the other for the first time, or again after losing
-    /// contact. The instances on `node` lack this presence: either other instances were responsible
-    /// until now, or the sessions were reported as unavailable.
+    /// Called when this node and `node` come into contact, for the first time or after an
+    /// interruption. The instances on `node` then lack this presence. Either other instances were
+    /// responsible for the sessions until now, or the sessions were reported as unavailable when
+    /// the contact was lost.
     pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
@@ -111,8 +112,10 @@ impl ComponentService {
     /// Sends the presence of each local session whose responsible instance has changed, including
     /// sessions that had none before.
     ///
-    /// The arguments describe the set of instances before the change. That set consists of
-    /// `former`, plus each current instance for which `is_unchanged` returns true.
+    /// This method compares the current instances of `domain` with those before the change. It
+    /// reconstructs the earlier set from two arguments. `is_unchanged` selects the current
+    /// instances that the change did not affect. `former` is the old state of an instance that has
+    /// changed or disconnected, if any.
     fn send_moved_presence(
         &self,
         domain: &Domain,

@@ -226,7 +226,8 @@ impl Components {
         self.rules.contains_key(domain)
     }
 
-    /// Whether a domain belongs to a component, configured here or connected to any node.
+    /// Whether a domain belongs to a component. That is the case if this node's configuration lists
+    /// the component, or if an instance of it is connected to any node.
     pub fn serves(&self, domain: &str) -> bool {
         self.is_configured(domain) || self.balance(domain).is_some()
     }

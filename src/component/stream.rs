@@ -178,7 +178,8 @@ impl ComponentStream {
     }
 
     /// Returns a timer that fires when reading from the stream may resume, or `None` if the stream
-    /// may be read now. `rate_limited_until` is the result of [`Self::process_stanzas`].
+    /// may be read now. Both flow control and the rate limit can pause reading.
+    /// `rate_limited_until` is the end of the rate limit's pause, if there is one.
     fn read_pause(&self, rate_limited_until: Option<Instant>) -> ReadPause {
         let slowed = self.flow_control.slowed_until(self.listener.router.congestion());
         let until = slowed.max(self.flow_control.backpressure_until()).max(rate_limited_until);

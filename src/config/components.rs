@@ -13,8 +13,8 @@ use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::units::Span;
 use crate::xmpp::jid::Domain;
 
-/// Allowed values of `component_number`, the number of groups into which `[domain_balancing]`
-/// divides the traffic of a domain. The same as in ejabberd.
+/// Allowed values of the setting `component_number` in `[domain_balancing]`. It is the number of
+/// groups into which a domain's traffic is divided. ejabberd allows the same values.
 const COMPONENT_NUMBERS: std::ops::RangeInclusive<u16> = 2..=1_000;
 
 type ConfigFault = (&'static str, String);

@@ -1,5 +1,6 @@
-//! The domains of chat rooms. They are set by `[muc] domains`. By default, they are the domains in
-//! `[server] domains` with the prefix `conference.`, except for any that a component uses.
+//! The domains of chat rooms, which are set by `[muc] domains`. By default, each domain in
+//! `[server] domains` gets one, formed by prepending `conference.`. A default domain is left out if
+//! a component or accounts already use it.
 
 use std::collections::BTreeSet;
 

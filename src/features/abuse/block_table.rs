@@ -131,9 +131,9 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node believes that it is the home node of this table, which is the node
-    /// responsible for removing expired blocks. Other nodes remove them only later, if the home
-    /// node has not done so.
+    /// Whether this node believes that it is responsible for removing expired blocks. One node of
+    /// the cluster, called the home node, has that job. Other nodes remove a block only later, if
+    /// the home node has not done so.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()

@@ -24,9 +24,9 @@ use crate::xmpp::jid::{BareJid, Domain, Jid};
 /// each new connection is checked against every blocked network. This is an unmeasured default.
 const BLOCKS_MAX: usize = 10_000;
 
-/// Number of seconds after a block expires at which any node may remove its row. Normally the home
-/// node has removed the row by then, but a home node that runs an older version does not remove
-/// expired rows.
+/// How long after a block's expiry any node may remove its row, in seconds. Normally the home node
+/// has removed the row by then, but a home node that runs an older version does not remove expired
+/// rows.
 const FALLBACK_REMOVAL_SECONDS: u64 = 60;
 
 /// What an operator can block.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Maximum length in bytes of the name of a spammer list's PubSub node. The name is limited because
-/// it is part of the storage key of each item. This is an unmeasured default.
+/// Maximum length in bytes of a PubSub node name in `spammer_lists`. The name is limited because it
+/// is part of the key under which each item of the list is stored. This is an unmeasured default.
 const NODE_BYTES_MAX: usize = 255;
 
 /// The section `[abuse]`.

@@ -1,9 +1,9 @@
 //! Remembers which addresses outside its roster an account has written to. The spam rules do not
 //! treat these addresses as strangers to the account.
 //!
-//! The rows are in the table `last`, with the account as the first part of the key. Older versions
-//! of the server do not know these rows, but keep them in this table, and delete them together with
-//! the account.
+//! Each address is stored as a row in the database table `last`, under a key that begins with the
+//! account. Older versions of the server do not understand these rows, but keep them in this table,
+//! and delete them together with the account.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// person talks to at a time.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
-/// Age (30 days) after which the timestamp of a stored address is renewed, the next time the
-/// account writes to that address. This keeps an address that is still in use from being evicted as
-/// one of the oldest.
+/// When an account writes to a stored address whose timestamp is older than this (30 days), the
+/// timestamp is renewed. This keeps an address that is still in use from being evicted as one of
+/// the oldest.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
-/// Maximum number of entries in `ContactedAddresses::cache`. Each entry is an account and one
-/// address that it has written to. When the cache is full, it takes an estimated 5 MB and is
-/// cleared.
+/// Maximum number of entries in `ContactedAddresses::cache`. Each entry stands for an account and
+/// one address that it has written to. At the limit, the cache is cleared. A full cache takes an
+/// estimated 5 MB.
 const CACHED_PAIRS_MAX: usize = 200_000;
 
 /// Capacity of the queue of (account, address) pairs that are waiting to be stored. If the queue is

@@ -210,7 +210,7 @@ impl BlockedAddresses for AbuseFilter {
 }
 
 impl AbuseFilter {
-    /// The filter of this server.
+    /// Returns the filter that the server has stored in `modules` at its start.
     ///
     /// # Panics
     /// If it is not in [`Modules::shared`].
