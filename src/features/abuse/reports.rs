@@ -3,7 +3,8 @@
 //! The reports are stored in the replicated settings table, because nodes that run older versions
 //! preserve unknown rows in that table.
 //!
-//! All changes to the reports of one reporter are made on a single node, their home node.
+//! All changes to one reporter's reports are made on a single node of the cluster, which is called
+//! the home node of these reports.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -41,8 +42,8 @@ const REASON_BYTES_MAX: usize = 255;
 /// Maximum number of messages in a report; further ones are left out.
 const STANZAS_MAX: usize = 20;
 
-/// Maximum length in bytes of the `id` and of the `by` address in a reported message's stanza id
-/// (XEP-0359). If either is longer, the message is left out of the report.
+/// Maximum length in bytes of each part of a reported message's stanza id (XEP-0359): the `id` and
+/// the `by` address. If either is longer, the message is left out of the report.
 const ID_BYTES_MAX: usize = 255;
 
 /// Number of rows that [`AbuseReports::all`] reads from the store at a time.

@@ -321,8 +321,9 @@ pub async fn replace_items(
     .await
 }
 
-/// Removes all stored items of a list. Writes a row even if no items are stored, so that a node
-/// that is fetching the items at this time notices the change and fetches them again.
+/// Removes all stored items of a list. Makes a write to the table even if no items are stored. A
+/// cluster node that is fetching the list at this time notices that write, and fetches the list
+/// again.
 ///
 /// # Errors
 /// [`ChangeError`].

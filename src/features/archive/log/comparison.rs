@@ -27,8 +27,8 @@ const RETRY_MILLIS: u64 = 1_000;
 
 /// How long a periodic comparison pauses, in milliseconds, after the other node has listed its
 /// changed archives. The pause lets records that are still in transit arrive, so that they are not
-/// fetched needlessly. There is no pause if this node needs to catch up with the other node, for
-/// example after a membership change.
+/// fetched needlessly. An urgent comparison, such as the first after a membership change, does not
+/// pause.
 const GRACE_MILLIS: u64 = 3_000;
 
 /// How long the cluster waits for a lost node to return, in milliseconds, before it copies that

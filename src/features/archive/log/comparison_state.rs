@@ -19,10 +19,11 @@ use crate::features::archive::log::requests::{ListedOwner, decode};
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
-    /// The nodes across which archives are distributed. These are the cluster members that are not
-    /// leaving, and lost nodes that may still return. For a lost node, the value is the time at
-    /// which it was lost. The value is `None` for a current member, and for a node that was a
-    /// member before this node restarted.
+    /// The nodes across which archives are distributed: the cluster members that are not leaving,
+    /// and lost nodes that may still return.
+    ///
+    /// For a lost node, the value is the time at which it was lost. For a member, it is `None`.
+    /// Nodes that this node remembers from before its own restart also begin with `None`.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
     /// A snapshot of the cluster members, used to detect the next membership change. The number is
     /// the member's `ClusterMember::arrival`, which changes when the node leaves and returns. The
@@ -86,8 +87,8 @@ impl ComparisonState {
     }
 
     /// Returns the nodes across which archives are distributed. With at most three nodes, every
-    /// node stores all archives, and the list is empty. It then stays the same when nodes come and
-    /// go, which keeps the results of earlier comparisons valid.
+    /// node stores all archives, and the result is an empty list. Nodes can then come and go
+    /// without changing the list, so the results of earlier comparisons stay valid.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

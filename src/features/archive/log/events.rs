@@ -122,8 +122,8 @@ pub enum ReplicationAction {
     FinishAppend {
         /// The `number` of the [`ReplicationEvent::Append`] that is answered.
         number: u64,
-        /// The number of disks that each record has reached, at a minimum. It is an error if some
-        /// record could not be stored on any disk.
+        /// The smallest number of disks on which any of the records is stored. It is an error if
+        /// some record could not be stored on any disk.
         result: Result<u32, StoreError>,
     },
     /// Tell the sender of [`ReplicationEvent::Complete`] whether the owner's missing records were

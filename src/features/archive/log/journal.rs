@@ -44,9 +44,9 @@ const PADDING_BYTES: usize = 256 << 10;
 /// This is an unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// The buffer into which a whole journal is read has its size rounded up to a multiple of this many
-/// bytes. Full journals are all about the same size, so the rounding lets the buffer be reused for
-/// the next journal.
+/// When a whole journal is read into memory, the size of the buffer is rounded up to a multiple of
+/// this many bytes. Full journals are all about the same size, so the rounding lets the buffer be
+/// reused for the next journal.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -110,8 +110,9 @@ pub(super) struct JournalWriter {
     /// Whether a write or a sync has failed. If so, the next batch goes to a new journal, because a
     /// later sync of this file could report success even though data was lost.
     pub(super) has_failed: bool,
-    /// The time from which the journal's age is measured, in microseconds since 1970. It is `None`
-    /// until the log's periodic maintenance first checks the journal.
+    /// When the log's periodic maintenance first saw this journal, in microseconds since 1970, or
+    /// `None` if it has not yet. The maintenance measures the journal's age from this time, and
+    /// begins a new journal when this one is too old.
     pub(super) begun: Option<u64>,
     /// The size of the file, with the padding.
     file_bytes: u64,

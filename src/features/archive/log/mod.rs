@@ -64,15 +64,18 @@
 //!
 //! # What the log leaves to other modules
 //!
-//! - **Deleted messages.** "Everything of this owner before this id is deleted" is one small row of the
-//!   durable table, which every node has (`store::deletions`). Messages before it are neither shown nor
-//!   compared. Their space is freed when files are merged, or when more than half of a file is not
-//!   needed, at the latest when they expire. Messages of removed accounts are removed one by one, because
-//!   the tombstone of the account expires earlier than they do.
-//! - **Accounts that are removed and created again.** An id cannot tell the two accounts apart, because
-//!   during a split the old account may get messages after the new one was created. So each record
-//!   contains the incarnation of its account, and readers leave out those of other incarnations
-//!   (`store::record`).
+//! The durable table is the replicated table on disk that every node has in full. It is separate
+//! from the log, and can hold archived messages too.
+//!
+//! - **Deleted messages.** One small row of the durable table says "everything of this owner before
+//!   this id is deleted" (`store::deletions`). Earlier messages are neither shown nor compared.
+//!   Their space is freed when files are merged, when more than half of a file is not needed, or at
+//!   the latest when they expire. The messages of a removed account are removed one by one, because
+//!   the row that marks the account as removed expires before they do.
+//! - **Accounts that are removed and created again.** A record's timestamp cannot tell the two
+//!   accounts apart, because during a network split the old account may get messages after the new
+//!   one was created. So each record says which of them it belongs to (the account's incarnation),
+//!   and readers leave out the records of other incarnations (`store::record`).
 //! - **Commands.** No node has all archives if there are more than three. Backups, exports and purges
 //!   ask each home node for its archives. A backup has them as rows of the durable table, so every
 //!   version can restore it. Restored messages stay in that table; imported ones go to the log.

@@ -40,8 +40,8 @@ const READ_TIME_MAX: Duration = Duration::from_secs(10);
 const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper bound on the time that a record waits in this node's write queue, in milliseconds. The
-/// queue holds 16 large writes, and each takes at most 5 seconds. A slower disk is treated as
-/// failing, and its node stops being a home node.
+/// queue holds 16 large writes of at most 5 seconds each, which makes 80 seconds; the rest is a
+/// margin. A slower disk is treated as failing, and its node stops being a home node.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
 /// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`], that is, per half
@@ -50,10 +50,10 @@ const QUEUED_MILLIS_MAX: u64 = 120_000;
 /// throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
-/// A gap between two events that is longer than this, in milliseconds, means that the process was
-/// stalled, because a [`ReplicationEvent::Tick`] is due every half second. After such a gap, this
-/// node compares its archives with those of all other nodes. After a shorter stall, it starts a
-/// comparison only at another node's request ([`LogRequest::Compare`]).
+/// If more than this many milliseconds pass between two events, the process must have been stalled,
+/// because a [`ReplicationEvent::Tick`] is due every half second. This node then compares its
+/// archives with those of all other nodes. After a shorter stall, it starts an extra comparison
+/// only if another node asks for one ([`LogRequest::Compare`]).
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -297,17 +297,19 @@ impl ReplicationCore {
     }
 
     /// Whether this node is sure to have every archive for which it is the home node. Returns
-    /// `false` until it has caught up with the other members. Also returns `false` if three or more
-    /// nodes are lost or have just started, because those nodes may hold all three copies of an
-    /// archive.
+    /// `false` until it has fetched its missing records from the other members.
+    ///
+    /// Also returns `false` if the cluster has more than three nodes, and at least three of them
+    /// are lost or cannot be home nodes. Those nodes may hold all three copies of an archive.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
         self.has_caught_up() && names.iter().filter(is_missing).count() < COPIES
     }
 
-    /// Whether home nodes were reassigned recently. If so, the last records from a former home node
-    /// may not be on this node's disk yet.
+    /// Whether this node may have become the home node of further archives within the last
+    /// `QUEUED_MILLIS_MAX` milliseconds. If so, the last records that their former home node has
+    /// sent may not be on this node's disk yet.
     pub fn has_new_homes(&self) -> bool {
         self.now < self.comparison.changed_at + QUEUED_MILLIS_MAX
     }

@@ -45,8 +45,8 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// Maximum number of owner names that are read from the log at a time.
 const LISTED_OWNERS: usize = 1_024;
 
-/// Approximate maximum size of the names of all archive owners in one answer, in bytes. A single
-/// name can have some kilobytes.
+/// Approximate maximum for the total size of the owners' names in one answer, in bytes. A single
+/// name can take a few kilobytes.
 const LISTED_NAMES_BYTES: usize = 256 << 10;
 
 /// Maximum number of owners in one answer to [`LogRequest::CountOld`].
@@ -58,14 +58,15 @@ pub(super) const WANTED_OWNERS: usize = 256;
 /// Maximum number of records that are read from the log at a time.
 const READ_RECORDS: usize = 256;
 
-/// Number of records in the first read for an answer. It is small because a few large records may
-/// already fill the answer. Each further read doubles the number.
+/// Number of records that a node reads from its log at first when it builds an answer. The number
+/// is small because a few large records may already fill the answer. It doubles with each further
+/// read.
 const FIRST_RECORDS: usize = 4;
 
-/// Number of digests in a request for missing records that are sent at full resolution. The local
-/// store splits an archive into ranges, and this many of the newest ranges each get their own
-/// digest. Older ranges are combined to keep the request short: the next digest covers two ranges,
-/// then four, then eight, and so on.
+/// Number of ranges that each get their own digest in a request for missing records. The local
+/// store splits an archive into ranges of records, and only the newest ones are described singly.
+/// Older ranges are combined to keep the request short: the next digest covers two ranges, then
+/// four, then eight, and so on.
 const SINGLE_RANGES: usize = 4;
 
 /// The answer to [`LogRequest::Store`] if the records are on the disk.
@@ -234,8 +235,8 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 }
 
 /// A function that returns the smallest id that is still kept in an owner's archive. Older records
-/// have expired or were deleted. They are left out of comparisons, because only some nodes may
-/// still have them.
+/// have expired or were deleted. Comparisons leave them out, because some nodes may still have them
+/// while others do not.
 pub type FirstKept<'a> = &'a dyn Fn(&str) -> RecordId;
 
 /// Answers another node's request from this node's log. Returns `None` for requests that do not
