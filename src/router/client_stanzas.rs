@@ -23,9 +23,9 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
 impl Router {
-    /// Handles a stanza from a session of this node. The caller has verified its `from`. `token` is
-    /// the stanza's delivery token. For a message, the token is passed along with it. For any other
-    /// stanza, the token is ended at once.
+    /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.
+    /// If the stanza is a message, its delivery token `token` travels on with it. For presence and
+    /// IQs, this function releases the token at once.
     pub fn route_from_client(&self, session: &BoundSession, stanza: Stanza, token: DeliveryToken) {
         let Some(to) = &stanza.to else { return self.route_unaddressed(session, stanza, token) };
         match self.local_router.filter_sent(&stanza) {
@@ -144,8 +144,8 @@ impl Router {
         None
     }
 
-    /// Returns an error to a session directly. The error is not routed, because it comes from an
-    /// address that the account may have blocked.
+    /// Writes the error reply to `stanza` directly to the session that sent the stanza. Routing
+    /// could drop the reply, because its `from` is an address that the account may have blocked.
     fn return_to_session(&self, session: &BoundSession, stanza: &Stanza, error: StanzaError) {
         let Some(answer) = stanza.error(error) else { return };
         let session_ref = SessionRef { owner: self.me(), number: session.number };

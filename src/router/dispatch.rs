@@ -36,8 +36,8 @@ pub(crate) const HOPS_MAX: u8 = 2;
 pub(super) enum FailedRecipient {
     /// One session, which had ended.
     Session(SessionRef),
-    /// All sessions of a node that was lost before it acknowledged the stanza. The node may be
-    /// visible again by now, with the same sessions.
+    /// All sessions of a node that was lost before it acknowledged the stanza. The node may have
+    /// rejoined the cluster since then, with the same sessions.
     Node(NodeId),
 }
 
@@ -51,8 +51,8 @@ impl FailedRecipient {
 }
 
 /// Routing state of one stanza: number of hops, sessions that did not accept it, deduplication id
-/// and delivery token. The code that holds a `RouteContext` must end the token by one of its
-/// methods, for example [`DeliveryToken::delivered`].
+/// and delivery token. The code that holds a `RouteContext` must pass the token on, or report the
+/// outcome with a method such as [`DeliveryToken::delivered`].
 #[derive(Debug, Default)]
 pub struct RouteContext {
     /// How often the stanza was sent from node to node.
@@ -72,11 +72,11 @@ pub struct RouteContext {
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
-    /// The stanza is a request from a client that has just changed its account. The request must be
-    /// answered after that change.
+    /// Whether the stanza is a request from a client that has just changed its account's data. The
+    /// account's home node answers such a request, so that the answer reflects the change.
     pub follows_account_change: bool,
-    /// Whether the stanza, which is addressed to a component, has already waited once for an
-    /// instance of that component.
+    /// Whether the stanza has already been held back because no connection of its recipient, an
+    /// external component, could take it. A stanza is held back only once.
     pub has_waited: bool,
 }
 
@@ -262,10 +262,9 @@ impl Router {
         context.token.returned();
     }
 
-    /// Handles a stanza that did not reach the sessions described by `failed`. `session_refs` lists
-    /// all sessions that the stanza was sent to. If one of those sessions did not fail and still
-    /// exists, the stanza is left to that session, to avoid a duplicate. Otherwise the stanza is
-    /// routed again, so that it is not lost.
+    /// Handles a stanza that did not reach the sessions in `failed`. `session_refs` lists all
+    /// sessions that the stanza was sent to, including the failed ones. If any of the others still
+    /// exists, the stanza is not sent again, to avoid a duplicate. Otherwise it is routed again.
     pub(super) fn handle_failed_delivery(
         &self,
         failed: FailedRecipient,

@@ -44,8 +44,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     fn has_command(&self, command: &EnvelopeCommand) -> bool;
 
     /// Handles an envelope that the same service on the node `from` has sent. The envelope is
-    /// acknowledged when the service ends `context.token`, which stands for its responsibility for
-    /// the content.
+    /// acknowledged when the service reports the outcome on `context.token`, for example that the
+    /// content was delivered.
     fn receive_envelope(
         &self,
         from: NodeId,
@@ -110,9 +110,8 @@ pub trait PrivilegedHooks {
     /// Called when presence arrives for an account of this server.
     fn presence_received(&self, account: &Jid, presence: &Stanza);
 
-    /// Called when `node` may have missed presence from this node's sessions. That is the case
-    /// whenever one of the two nodes starts to see the other, either for the first time or after a
-    /// disconnection.
+    /// Called when `node` may have missed presence from this node's sessions. This happens whenever
+    /// `node` and this node connect to each other, for the first time or after a disconnection.
     fn node_needs_presence(&self, node: NodeId);
 
     /// Called once for each change of membership in which nodes were lost.

@@ -24,9 +24,9 @@ pub type SessionRefs = SmallVec<[SessionRef; 1]>;
 /// What the receiving node must do with the stanza in the envelope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnvelopeCommand {
-    /// Write the stanza to the listed sessions that are on the receiving node. The list also names
-    /// the recipient sessions on other nodes. If delivery fails on the receiving node, the stanza
-    /// is routed again only if the sessions on the other nodes have ended too.
+    /// Write the stanza to those of the listed sessions that are on the receiving node. The list
+    /// has all sessions that get the stanza, on any node. If a write fails, the stanza is routed
+    /// again only if none of the other listed sessions still exists.
     Sessions(SessionRefs),
     /// The receiving node is the home node of the recipient's account. Look for a session once
     /// more; if there is none, store the stanza or answer it.
@@ -53,8 +53,8 @@ pub enum EnvelopeCommand {
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// The stanza is a presence probe. Request the presence of the given account on behalf of each
-    /// session that the probe's sender has on the receiving node.
+    /// Fetch the presence of the given account for a user's sessions on the receiving node. The
+    /// stanza is a presence probe whose `from` names that user.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -64,10 +64,9 @@ pub enum EnvelopeCommand {
     /// The receiving node is the recipient's home node: deliver the stanza in the account queue, so
     /// that earlier changes of the account are made first.
     AccountQueue,
-    /// Write the stanza to the given session of the receiving node, which has resumed a session of
-    /// the sending node. The stanza is left over from that earlier session. An envelope with an
-    /// empty stanza marks the end of the leftover stanzas. The client gets all of them before any
-    /// message that has arrived for the new session.
+    /// Write the stanza to the given session, which has replaced a session of the sending node by
+    /// stream resumption. The stanza was meant for the old session. An empty stanza means that the
+    /// old session has no more stanzas. Until then, new messages for the client are held back.
     FromPredecessor(SessionNumber),
     /// The stanza is a PEP event: send it to the receiving node's sessions that want it.
     PepEvent {
@@ -80,8 +79,8 @@ pub enum EnvelopeCommand {
     /// a contact on another server.
     RemotePepClient,
     /// Add this message to an account's archive. The receiving node is the account's home node.
-    /// `party` says whether to deliver the message afterwards, to send carbon copies of it, or to
-    /// do neither.
+    /// Afterwards it delivers the message if this is the recipient's archive, or sends carbon
+    /// copies if it is the sender's archive.
     Archive {
         /// The account in whose archive the message belongs.
         party: ArchiveParty,
@@ -103,8 +102,8 @@ pub enum EnvelopeCommand {
 }
 
 impl EnvelopeCommand {
-    /// Whether the envelope contains a stanza for one recipient, whose sender gets an error if
-    /// delivery fails.
+    /// Whether the envelope contains a stanza with a single recipient. If such a stanza cannot be
+    /// delivered, its sender gets an error.
     pub(super) fn has_single_recipient(&self) -> bool {
         matches!(
             self,
@@ -177,9 +176,9 @@ const SMALL_HEADER_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub(super) struct StanzaEnvelopeToken {
     pub(super) token: DeliveryToken,
-    /// When a message was sent, in microseconds since 1970; 0 for other stanzas. If the receiving
-    /// node does not accept the message and it goes to the offline store, this time sorts it before
-    /// the sender's later messages.
+    /// When the message in the envelope was sent, in microseconds since 1970; 0 for other stanzas.
+    /// If the message comes back and goes to the offline store, this time is used to place it
+    /// before the sender's later messages.
     pub(super) time: u64,
 }
 
@@ -198,8 +197,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 }
 
 impl StanzaEnvelopeToken {
-    /// Wraps the delivery token of a stanza that is sent to another node. The token ends when that
-    /// node acknowledges the envelope.
+    /// Wraps a stanza's delivery token, to be kept with the envelope that carries the stanza. This
+    /// node's responsibility ends when the receiving node acknowledges the envelope.
     pub(super) fn envelope_token(token: DeliveryToken) -> EnvelopeToken {
         Self::with_time(token, 0)
     }

@@ -48,12 +48,12 @@ pub struct ExtensionInfo {
     pub host_features: &'static [&'static str],
     /// An additional identity of the server in disco#info, if there is one: category and type.
     pub host_identity: Option<(&'static str, &'static str)>,
-    /// An additional subdomain at which the extension answers, under each served domain. It exists
-    /// for clients that do not look for the service at the domain itself.
+    /// A subdomain at which the extension also answers, as the pair of its first label and its
+    /// display name in disco#items. For example, the label `upload` adds `upload.example.org` to
+    /// the domain `example.org`. Some clients look for the service only at a subdomain.
     ///
-    /// The pair consists of the subdomain's label, such as `upload`, and its name in disco#items.
-    /// If this is `None`, the extension answers only at the domain itself. A subdomain that is
-    /// listed in [`Modules::reserved_domains`] is not used.
+    /// If this is `None`, the extension answers only at the server's own domains. A subdomain that
+    /// is listed in [`Modules::reserved_domains`] is not used.
     pub subdomain: Option<(&'static str, &'static str)>,
     /// Features that disco#info lists for an account.
     pub account_features: &'static [&'static str],
@@ -241,9 +241,9 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// these accounts. Calls [`PresenceHooks::accounts_visible`] of all extensions.
     fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>);
 
-    /// Sends the last presence of `session`, given as `presence`, to the accounts in `viewers`,
-    /// which have just been allowed to see it. Accounts that have already received the presence are
-    /// skipped. The caller must hold the lock of [`BoundSession::sent_presence`].
+    /// Sends `presence`, the current presence of `session`, to the accounts in `viewers`, which
+    /// have just been allowed to see it. Accounts that have already received it are skipped. The
+    /// caller must hold the lock of [`BoundSession::sent_presence`].
     fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>);
 
     /// Adds a job to the account queue of an account, where it runs after all earlier ones. Returns
@@ -499,8 +499,8 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Whether [`Self::copies_for_sessions`] copies such a message for other sessions of its
-    /// recipient.
+    /// Whether [`Self::copies_for_sessions`] would copy this message to the recipient's other
+    /// sessions.
     fn is_copied(&self, message: &Stanza) -> bool {
         let _ = message;
         false
@@ -556,8 +556,8 @@ pub trait PresenceHooks {
     }
 
     /// Called when a session of this node has broadcast presence. `was_available` says whether the
-    /// session was available before. If it was not, [`Self::accounts_visible`] is called next,
-    /// except after the resumption of a session.
+    /// session was available before. If the session has just become available,
+    /// [`Self::accounts_visible`] is called next, unless the session has resumed an earlier one.
     fn presence_sent(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -619,8 +619,8 @@ pub trait PresenceHooks {
 }
 
 /// Creates the id of a request that the server itself sends. The answer may arrive at any cluster
-/// node, so the id names the sending node: `node` is the random part of that node's id. `number`
-/// must be random and secret, so that an answer cannot be forged.
+/// node, so the id includes `node`, the random part of the sending node's `NodeId`. `number`
+/// identifies the request. It must be random and secret, so that an answer cannot be forged.
 pub fn encode_request_id(prefix: &str, node: u64, number: u64) -> String {
     format!("{prefix}{node:016x}-{number:016x}")
 }

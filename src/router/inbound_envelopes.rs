@@ -86,7 +86,8 @@ impl Router {
         self.services().find(|service| service.has_command(command))
     }
 
-    /// Handles commands that need no delivery token: requests between nodes, and stanzas for many
+    /// Handles a command whose delivery is not tracked with a token. Such a command either asks
+    /// this node to do something, such as closing sessions, or carries a stanza for many
     /// recipients.
     fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {

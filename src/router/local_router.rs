@@ -190,8 +190,8 @@ impl LocalRouter {
         self.first_objection(|hooks| hooks.filter_arriving(&self.modules, stanza))
     }
 
-    /// Whether the extensions let a stanza pass from its sender to its recipient, if both are
-    /// accounts of this server.
+    /// Whether the extensions let a stanza pass, both as sent by its sender and as arriving for its
+    /// recipient. Meant for stanzas between two accounts of this server.
     pub fn allows(&self, stanza: &Stanza) -> bool {
         self.filter_sent(stanza) == HookVerdict::Pass
             && self.filter_arriving(stanza) == HookVerdict::Pass

@@ -65,7 +65,7 @@ impl Router {
         None
     }
 
-    /// Routes a stanza that an operator sends in the name of the address in its `from`.
+    /// Routes a stanza that an operator has submitted, as if the address in its `from` had sent it.
     pub fn inject(&self, stanza: Stanza) {
         let is_sender_local =
             stanza.from.as_ref().is_some_and(|from| self.modules.serves(from.domain()));
@@ -176,7 +176,7 @@ impl Router {
         Ok(AccountCommandDone { confirmation, count: u64::from(is_banned) })
     }
 
-    /// The result of a command that has deleted `count` messages.
+    /// Builds the result of a command that has deleted `count` messages.
     fn deletion_result(&self, count: usize) -> AccountCommandDone {
         let nodes = u32::try_from(self.modules.cluster.members().count()).unwrap_or(1);
         AccountCommandDone {
@@ -191,7 +191,8 @@ impl Router {
         Ok(confirmation.into())
     }
 
-    /// Sends an announcement to all available sessions of its domain on this node.
+    /// Sends an operator's announcement to this node's available sessions in the domain that the
+    /// announcement names. Answers `request` with the number of recipients.
     fn handle_announcement(&self, request: NodeRequest) {
         let Ok(announcement) = postcard::from_bytes::<Announcement>(&request.body) else {
             return warn!("cannot decode an announcement");

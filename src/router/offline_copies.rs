@@ -30,14 +30,13 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Threshold for the number of envelopes (messages between nodes) that this node has received but
-/// not yet acknowledged. Above it, messages from other nodes that still wait for a client's
-/// acknowledgement are copied to the offline store, so that this node can acknowledge their
-/// envelopes.
+/// If this node owes other nodes more acknowledgements than this, it also copies messages that came
+/// from other nodes. Once a copy is stored, this node can acknowledge the message without waiting
+/// for the client.
 ///
-/// An acknowledgement between nodes can list only a limited number of envelopes as still in
-/// progress (`cluster/inbound`). Beyond that number, later envelopes cannot be acknowledged. This
-/// threshold is a quarter of that number.
+/// The limit exists because an acknowledgement between nodes can skip only a limited number of
+/// unfinished messages (`cluster/inbound`). With more, later messages cannot be acknowledged. The
+/// value is a quarter of that number.
 const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
@@ -53,9 +52,9 @@ pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 impl Router {
     /// Copies messages to the offline store if a client has not acknowledged them in time.
     ///
-    /// A message from another node is normally not copied: two nodes have it in memory, so its
-    /// sender is not kept waiting. It is copied only if this node owes other nodes more than
-    /// `PENDING_ACKS_MAX` acknowledgements.
+    /// A message that came through another node is normally not copied. Two nodes already have it
+    /// in memory, so it can be acknowledged to its sender without a copy. It is copied only if this
+    /// node owes other nodes more than `PENDING_ACKS_MAX` acknowledgements.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -83,8 +82,8 @@ impl Router {
         self.modules.cluster.unacknowledged() > PENDING_ACKS_MAX
     }
 
-    /// Creates the copy of a message. The copy takes over the message's delivery token, and ends
-    /// the token as soon as the copy is stored.
+    /// Creates the offline copy of a message, without storing it yet. The copy holds the message's
+    /// delivery token until the copy is stored.
     pub(super) fn create_offline_copy(
         &self,
         session: &BoundSession,

@@ -99,8 +99,8 @@ impl Router {
         self.modules.cluster.deliver(session_ref.owner, header.pack(&Bytes::new()));
     }
 
-    /// Fetches stored messages for a session of this node from `home`, the account's home node,
-    /// which has told the session to do so. `home` may not be visible to this node yet.
+    /// Fetches stored messages for a session of this node, at the request of the account's home
+    /// node `home`. Asks `home` even if this node does not yet count it as a member of the cluster.
     pub(super) fn fetch_offline_messages_from(&self, session_ref: SessionRef, home: NodeId) {
         if let Some(session) = self.modules.sessions.local(session_ref.number) {
             self.fetch_offline_messages(&session, Some(home));

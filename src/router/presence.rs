@@ -155,10 +155,9 @@ impl Router {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether a broadcast of unavailable presence to the account of `to` also reached the address
-    /// `to` itself. If so, `to`, a recipient of directed presence, needs no separate unavailable
-    /// stanza. Addresses on other servers count as reached, because those servers distribute a
-    /// broadcast to all sessions of an account.
+    /// Whether the address `to` has received presence that was broadcast to its account. If so, it
+    /// needs no separate unavailable stanza. A bare JID or an available session has received it. An
+    /// address on another server is assumed to have, because that server distributes the broadcast.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
         let is_available = || to.to_full().is_some_and(|full| self.has_other_session(&full, 0));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()

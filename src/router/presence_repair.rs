@@ -29,8 +29,8 @@ use crate::xmpp::stanza::Stanza;
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
 
 /// How long this node waits for missing presence to arrive before repairing it. This is an
-/// unmeasured default. Once a node has learned of a new session, that session's first probe reaches
-/// the node in much less time, even on a busy machine.
+/// unmeasured default. It is much longer than the usual delay between learning of a new session and
+/// receiving that session's first probe, even on a busy machine.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The sessions with which a new session has exchanged presence.

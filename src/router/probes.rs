@@ -88,9 +88,9 @@ impl Router {
 
     /// Sends the presence of all sessions of `account` to `viewer`.
     ///
-    /// If `viewer` is a bare JID of this server, the probes are sent by each node on which the
-    /// viewer has sessions. This detour ensures that the presence arrives after any stanzas that
-    /// this node has just sent to the viewer.
+    /// If `viewer` is a bare JID of this server, this node asks each node with sessions of the
+    /// viewer to probe `account`. This detour ensures that the presence arrives after any stanzas
+    /// that this node has just sent to the viewer.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -191,10 +191,10 @@ impl Router {
         });
     }
 
-    /// Resends presence after the node `to` has reconnected to this node. Each session of this node
-    /// has its presence sent to the members of its shared roster groups who are online on `to`.
-    /// Sessions that came online after the reconnection are skipped, because they have already
-    /// exchanged presence.
+    /// Resends presence within shared roster groups after the node `to` has reconnected. The
+    /// presence of each session of this node goes to the members of its groups who are online on
+    /// `to`. Sessions that came online after the reconnection are skipped, because they have
+    /// already exchanged presence.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();

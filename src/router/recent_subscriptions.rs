@@ -10,7 +10,8 @@ use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
 /// How long a subscription stanza is remembered. After this time, all nodes know the new state of
-/// the subscription. The value equals `CHANGE_TIME_MAX` in `session_manager::session`.
+/// the subscription. `CHANGE_TIME_MAX` in `session_manager::session` allows the same time for a
+/// change of an account to reach all nodes.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Maximum number of remembered subscription stanzas. When the limit is reached, the oldest stanza

@@ -41,16 +41,17 @@ use crate::xmpp::stanza::Stanza;
 /// messages wait in memory and are not stored, so a client that merely switches networks receives
 /// everything in order.
 ///
-/// This is an unmeasured default. It is long enough for a handshake and a few round trips, but
-/// shorter than one second, the time within which senders get their messages acknowledged.
+/// This is an unmeasured default, long enough for a handshake and a few round trips. It is below
+/// one second, because the server aims to acknowledge each message to its sender within a second.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// How long the predecessor's node waits for late stanzas before it ends the handover. New messages
 /// for the successor are held back until then.
 ///
-/// Stanzas arrive late because other nodes may learn of the successor later than this node, and
-/// what they sent before that is still in transit. The value must therefore exceed twice the
-/// latency between two nodes. This is an unmeasured default, sufficient for a latency of 40 ms.
+/// A late stanza is one that another node sent to the predecessor before it learned of the
+/// successor. The news has to reach that node, and the stanza has to travel back, so the value must
+/// exceed twice the latency between nodes. This is an unmeasured default, sufficient for a latency
+/// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Maximum number of late stanzas that are queued for a former session while its earlier stanzas
@@ -122,9 +123,9 @@ impl Router {
         self.report_messages_of_session(session, messages);
     }
 
-    /// Prepares a copy of a message for the offline store. `is_alone` is `true` if the account has
-    /// no other connected client. Returns `None` if the message is already stored, is not worth
-    /// storing, or `is_alone` is `false`.
+    /// Prepares a copy of a message for the offline store. `is_alone` says that the account has no
+    /// other connected client; only then is a copy made. Also returns `None` if the message is
+    /// already stored, or is of a kind that the offline store does not keep.
     fn prepare_offline_copy(
         &self,
         session: &BoundSession,
@@ -185,7 +186,7 @@ impl Router {
         self.send_to_successor(items, to);
     }
 
-    /// The session of this node with this number, if it was resumed a short time ago.
+    /// Returns the former session `number`, if a successor has recently replaced it.
     pub(crate) fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
     }

@@ -45,8 +45,8 @@ use crate::xml::limits::Limits;
 use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::Domain;
 
-/// The limit for account registrations, which [`AddressLimiter`] requires. It has no effect here:
-/// other servers cannot register accounts.
+/// A placeholder for the limit on account registrations, which [`AddressLimiter`] requires. The
+/// values do not matter, because other servers cannot register accounts.
 const NO_REGISTRATIONS: (u32, Duration) = (1, Duration::from_secs(3_600));
 
 /// Maximum number of resumable streams on this node. Streams beyond this limit cannot be resumed
@@ -118,7 +118,7 @@ impl S2sListener {
         })
     }
 
-    /// Counts a failed authentication towards the limits of this address.
+    /// Counts a failed authentication towards the limit for the peer's IP address.
     pub(super) fn count_failed_authentication(&self, address: SocketAddr) {
         metrics::add(metrics::S2S_AUTHENTICATION_FAILED, 1);
         self.addresses.count_failed_authentication(address.ip(), Instant::now());

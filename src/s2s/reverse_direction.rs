@@ -88,7 +88,8 @@ impl ReverseDirection {
 
     /// Attaches a link to this stream, so that the stream carries this server's stanzas to the
     /// peer. Called once the pair of domains is authenticated and the peer has agreed to receive
-    /// stanzas. Returns `false` if the pair already has a link, or if this node is stopping.
+    /// stanzas. Returns `false` if this node already has a link for the pair or is stopping, or if
+    /// other nodes already have the maximum number of links for the pair.
     pub(super) fn attach_link(&mut self, pair: &DomainPair, properties: S2sLinkProperties) -> bool {
         let stanza_bytes_max = properties.stanza_bytes_max;
         self.link = self.links.adopt_incoming_stream(pair, properties);
@@ -269,9 +270,10 @@ impl ReverseDirection {
         self.sender.outbox().finish(last_bytes);
     }
 
-    /// Ends the stream with `last_bytes` when the peer no longer reads. If the stream carries a
-    /// link, the queued elements are returned instead of written, so that the stanzas among them
-    /// can be rerouted. Otherwise this works like `finish` and returns an empty list.
+    /// Ends the stream with `last_bytes`, for a peer that has stopped reading. If the stream
+    /// carries a link, returns the queued output without writing it, so that its stanzas can be
+    /// rerouted. If it carries no link, keeps the queued output ahead of `last_bytes`, and returns
+    /// an empty list.
     pub(super) fn abort(&self, last_bytes: Bytes) -> Vec<OutboxItem<TransitToken<DeliveryToken>>> {
         match &self.link {
             Some(_) => self.sender.outbox().abort(last_bytes),

@@ -134,8 +134,8 @@ impl RemoteServers {
     }
 
     /// Requeues a stanza that this node forwarded to another node, but that the other node did not
-    /// accept. The stanza may take a different route next time. It is sent ahead of later stanzas
-    /// to the same server.
+    /// accept. The stanza may take a different route next time. It is sent ahead of the later
+    /// stanzas of its flow.
     fn reroute_to_remote_server(&self, stanza: Bytes, envelope_token: EnvelopeToken) {
         let pair = match Stanza::parse_bytes(stanza.clone()) {
             Ok(stanza) => domain_pair(&stanza),

@@ -228,8 +228,8 @@ impl Credentials {
     }
 
     /// Adds decoy keys for SCRAM-SHA-512 if the account has no real ones. To a client that uses
-    /// this mechanism, the account then looks like an account that does not exist. `name` and
-    /// `secret` have the same meaning as in [`Self::decoy`].
+    /// this mechanism, the account then appears not to exist. The keys are derived from the
+    /// normalised account name `name` and from `secret`, so they are the same on every node.
     #[must_use]
     pub fn with_decoy_sha512(mut self, name: &str, secret: &[u8]) -> Self {
         if self.sha512.is_none()
@@ -314,8 +314,8 @@ impl Credentials {
         is_complete.then_some(keys)
     }
 
-    /// Whether `password` is the account's password. Slow by design; an invalid password takes as
-    /// long as a wrong one.
+    /// Whether `password` is the account's password. Slow by design. A malformed password, such as
+    /// one with forbidden characters, takes as long to check as one that is merely wrong.
     pub fn matches(&self, password: &str) -> bool {
         // accounts imported from other servers may have keys for one hash function only
         let available = [HashFunction::Sha256, HashFunction::Sha1].into_iter();

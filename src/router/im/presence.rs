@@ -1,4 +1,4 @@
-//! Creates presence stanzas (RFC 6121 §4), also those that end a subscription.
+//! Creates presence stanzas (RFC 6121 §4), including those that end a subscription.
 //! `session_manager/contacts` decides who receives whose presence, and the router delivers it.
 
 use bytes::Bytes;

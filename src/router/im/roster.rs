@@ -203,9 +203,9 @@ async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 
-/// Returns effects that send a roster push about a contact to all sessions of the account that have
-/// requested the roster, on all nodes. `contact` is what the account itself has stored. This
-/// function adds the data of shared groups.
+/// Returns effects that send a roster push for `contact`. The push goes to each session of the
+/// account that has requested the roster, on any node. Pass the contact as the account has stored
+/// it: this function merges in the data from shared groups.
 ///
 /// # Errors
 /// [`StoreError`].

@@ -237,9 +237,9 @@ fn handle_shared_contact_request(
     })
 }
 
-/// Adds the data from shared groups to both versions of a contact, `before` and `after` a change. A
-/// shared group, which an administrator defines, may provide a subscription that the account has
-/// not stored itself.
+/// Merges the data from shared groups into `before` and `after`, the old and the new version of a
+/// contact. This is needed because a shared group (contacts that an administrator has put in the
+/// roster) may provide a subscription that the account has not stored.
 fn merged(
     modules: &Modules,
     account: &BareJid,

@@ -65,9 +65,10 @@ pub struct Config {
     /// unacknowledged, for this long.
     pub write_timeout: Span,
     /// Maximum total size of the stanzas queued for one link. Above it, new stanzas are returned
-    /// with `resource-constraint`. To preserve their order, stanzas may also have to wait for an
-    /// earlier link to end. The same limit applies to those stanzas, separately for each pair of
-    /// sender and recipient.
+    /// with `resource-constraint`.
+    ///
+    /// The same limit applies to stanzas that are held back until an earlier link has ended, to
+    /// preserve their order. These are counted separately for each pair of sender and recipient.
     pub queue_bytes_max: Size,
     /// Timeout for opening a link. When it expires, another node tries to open the link. If that
     /// node fails too, the waiting stanzas are returned with `remote-server-timeout`.

@@ -90,7 +90,7 @@ pub enum S2sConnectStep {
     DaneChecked(DaneResult),
     /// No stream could be opened at this host.
     Failed(S2sEndpoint, S2sLinkError),
-    /// The host has not accepted this server yet, so the next host is tried as well.
+    /// The host is taking long to answer, so the next host is tried in parallel.
     Slow(S2sEndpoint),
 }
 

@@ -61,17 +61,17 @@ pub enum DaneResult {
     NoMatch,
 }
 
-/// Certificate usage of a TLSA record (RFC 7218 §2.1): the record names an authority in the chain,
-/// which this server must also trust.
+/// Certificate usage of a TLSA record (RFC 7218 §2.1): the record names a certificate authority in
+/// the peer's chain. The chain must also lead to an authority that this server trusts.
 const PKIX_TA: u8 = 0;
 /// Certificate usage of a TLSA record: the record names the peer's own certificate. That
 /// certificate must also be signed by an authority that this server trusts.
 const PKIX_EE: u8 = 1;
-/// Certificate usage of a TLSA record: the record names an authority in the chain, which need not
-/// be trusted otherwise.
+/// Certificate usage of a TLSA record: the record names a certificate authority in the peer's
+/// chain. The record alone makes this authority trusted.
 const DANE_TA: u8 = 2;
-/// Certificate usage of a TLSA record: the record names the server's own certificate, which any
-/// authority may have signed.
+/// Certificate usage of a TLSA record: the record names the peer's own certificate. It does not
+/// matter who has signed that certificate.
 const DANE_EE: u8 = 3;
 
 impl Tlsa {

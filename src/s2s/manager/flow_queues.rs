@@ -84,10 +84,10 @@ pub trait S2sRouteProvider<T> {
 
     /// Sends a stanza on `route`.
     ///
-    /// A route that accepts no more stanzas may still be sending earlier stanzas of the same flow,
-    /// and the refused stanza must not overtake them. The implementation must then keep a clone of
-    /// the token's `FlowTransit` until the route has sent everything. The clone keeps the flow in
-    /// transit, so that it cannot change its route.
+    /// If the route refuses the stanza while it is still sending earlier ones, the refused stanza
+    /// must not overtake them on another route. To prevent this, the implementation must keep a
+    /// clone of the token's `FlowTransit` until the route has sent everything. As long as the clone
+    /// exists, the flow counts as in transit and cannot change its route.
     ///
     /// # Errors
     /// Returns the stanza if the route accepts no more stanzas or is full.

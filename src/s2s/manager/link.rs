@@ -130,8 +130,8 @@ impl<T> S2sLink<T> {
         self
     }
 
-    /// Counts a stanza that was queued for sending or received. The link then no longer counts as
-    /// idle.
+    /// Counts a stanza that was received from the peer, or queued for sending. Resets the idle
+    /// time.
     pub fn note_stanza(&self) {
         self.stanzas.fetch_add(1, Ordering::Relaxed);
         let millis = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -55,8 +55,9 @@ impl FlowId {
 }
 
 /// Chooses the node whose link carries a flow. The candidates are the nodes whose links stay open
-/// (`kept_link_owners`). If another link is allowed, this node is also a candidate, and opens a
-/// link if chosen. `rows` lists the links of all nodes for the flow's pair of domains.
+/// (`kept_link_owners`). If there are fewer than `links_max` of them, this node is also a
+/// candidate, and opens a link if chosen. `rows` lists the links of all nodes for the flow's pair
+/// of domains.
 ///
 /// # Errors
 /// No node has a link, and this node does not open one, because earlier attempts have failed.
@@ -81,9 +82,9 @@ pub fn choose_link(
     }
 }
 
-/// Returns an earlier failure that makes it pointless for this node (`me`) to open a link, or
-/// `None` if it should try. If just one other node found the server unreachable, that failure is
-/// ignored, because the cause may be that node's own network.
+/// Returns the recorded failure that keeps this node (`me`) from opening a link, or `None` if it
+/// should try. Failures of any node count, with one exception: a single other node that found the
+/// server unreachable. The cause of that failure may be the other node's own network.
 fn known_failure(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> Option<S2sLinkErrorKind> {
     let own = rows.iter().filter(|row| row.owner == me).find_map(link_failure);
     let mut others = rows.iter().filter(|row| row.owner != me).filter_map(link_failure);

@@ -515,10 +515,11 @@ impl<T> S2sLinkTable<T> {
 }
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// Reopens or removes a link whose connection has ended. The link is reopened if there are
-    /// unsent stanzas or if `resume` is set. Resuming is useful even without unsent stanzas,
-    /// because the peer may have stanzas to resend. The new connection first sends the stanzas in
-    /// `unwritten`, then those in the link's queue.
+    /// Reopens or removes a link whose connection has ended. `unwritten` holds the stanzas that the
+    /// peer may not have received. A reopened link sends them first, followed by its queue.
+    ///
+    /// The link is reopened if it has stanzas to send, or if `resume` is set. Resuming is useful
+    /// even with nothing to send, because the peer may have stanzas to resend.
     pub(super) fn reopen_link(
         self: &Arc<Self>,
         link: &Arc<S2sLink<TransitToken<T>>>,

@@ -92,7 +92,8 @@ pub struct SrvRecord {
 }
 
 impl S2sResolver {
-    /// A resolver that asks the configured DNS servers, or else those of the system.
+    /// Creates a resolver that asks the configured DNS servers, or the system's if none are
+    /// configured.
     ///
     /// # Errors
     /// When the system's DNS configuration or the trust anchors for DNSSEC cannot be read.

@@ -26,7 +26,7 @@ pub struct S2sStreamSender<T> {
     outbox: Outbox<T>,
     /// The unacknowledged stanzas; `None` if the peer does not acknowledge stanzas.
     window: Option<AckWindow<OutboxItem<T>>>,
-    /// The time of the pending acknowledgement request, or `None` if no request is pending.
+    /// When the pending acknowledgement request was sent, or `None` if no request is pending.
     ack_requested_at: Option<Instant>,
     /// Whether reading from the stream is paused. During a pause, the peer's acknowledgements are
     /// not seen.
@@ -36,15 +36,14 @@ pub struct S2sStreamSender<T> {
     elements_bytes_max: usize,
 }
 
-/// Too many bytes wait for the peer's socket: the peer sends requests, but does not read the
-/// answers.
+/// Error: the outbox is full, because the peer sends requests but does not read the answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the peer does not read the answers to its requests")]
 pub struct PeerNotReading;
 
 impl<T: OutboxToken> S2sStreamSender<T> {
-    /// The sending side of a new stream, which carries no stanzas yet. While more than
-    /// `elements_bytes_max` bytes wait for the socket, [`Self::send_element`] fails.
+    /// Creates the sending side of a new stream, which carries no stanzas yet.
+    /// [`Self::send_element`] fails while the outbox holds more than `elements_bytes_max` bytes.
     pub fn new(elements_bytes_max: usize) -> Self {
         // the outbox has no limit of its own: `has_room` and `send_element` limit what is added
         Self {
@@ -61,9 +60,9 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Prepares the stream to carry stanzas from a link whose queue holds at most `queue_bytes_max`
-    /// bytes. This raises the outbox size above which `send_element` fails, because stanzas share
-    /// the outbox with other elements.
+    /// Raises the outbox size above which `send_element` fails, to make room for stanzas. Call this
+    /// before the stream carries a link's stanzas, because they share the outbox with other
+    /// elements. `queue_bytes_max` is the size limit of the link's queue.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back

@@ -23,9 +23,9 @@ pub struct SourceFlow {
     /// The node that has forwarded the stanzas to this node; this node itself if they come from its
     /// own clients.
     pub source: NodeId,
-    /// The number of times the stanzas have been forwarded between nodes. Because of this field, a
-    /// stanza that visits a node twice belongs to a different `SourceFlow` the second time.
-    /// Otherwise the stanza would wait for itself, as it is still in transit from its first visit.
+    /// The number of times the stanzas have been forwarded between nodes. This field gives a stanza
+    /// a different `SourceFlow` if it comes back to a node. Without the field, the stanza would
+    /// wait for itself, because the node still counts it as in transit from its first visit.
     pub hops: u8,
 }
 

@@ -17,8 +17,8 @@ use crate::xmpp::jid::Domain;
 pub struct DialbackSecrets(Vec<Zeroizing<[u8; 32]>>);
 
 impl DialbackSecrets {
-    /// Takes the secrets for dialback keys: usually one, or several while the cluster replaces its
-    /// shared secret. New keys are made with the first.
+    /// Wraps the secrets for dialback keys. There is usually one, but there are several while the
+    /// cluster replaces its shared secret. New keys are made with the first.
     pub fn new(secrets: Vec<Zeroizing<[u8; 32]>>) -> Self {
         Self(secrets)
     }
@@ -51,8 +51,9 @@ impl fmt::Debug for DialbackSecrets {
     }
 }
 
-/// The key for the stream `id` from `originating` to `receiving` (XEP-0185 §2). Domains contain no
-/// spaces, so the hashed text is different for each combination of the three.
+/// Computes the key that authenticates `originating` to `receiving` on the stream `id`
+/// (XEP-0185 §2). The three values are joined with spaces and hashed. This is unambiguous, because
+/// domains contain no spaces.
 fn key(secret: &[u8; 32], receiving: &Domain, originating: &Domain, id: &str) -> String {
     hmac_hex(secret, &format!("{receiving} {originating} {id}"))
 }

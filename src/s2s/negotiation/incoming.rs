@@ -96,8 +96,8 @@ enum State {
     Over,
 }
 
-/// State before a stream header. The optional fields are known from an earlier header or
-/// authentication on the same connection.
+/// State while waiting for the peer's stream header. After a stream restart, the optional fields
+/// hold what is already known from earlier on this connection.
 #[derive(Debug)]
 pub(super) struct ExpectS2sHeader {
     pub(super) channel: S2sChannel,

@@ -22,9 +22,9 @@ pub enum HeaderVersion {
     None,
 }
 
-/// Our stream header. `id` is `None` on outgoing streams, because the peer chooses their id. The
-/// header of an outgoing stream contains no `xml:lang`, because that would apply to all stanzas
-/// that do not name their language.
+/// Builds our stream header. `id` is `None` on outgoing streams, because the peer chooses the
+/// stream id. On those streams the header also omits `xml:lang`, which would otherwise become the
+/// default language of all stanzas that we send.
 pub fn header(from: &str, to: Option<&str>, id: Option<&str>, version: HeaderVersion) -> Bytes {
     write_header(&[
         ("xmlns", Some(SERVER)),

@@ -130,8 +130,8 @@ enum State {
 }
 
 impl OutgoingS2sMachine {
-    /// State machine for a connection on which nothing was sent yet. `channel` tells whether the
-    /// connection uses TLS from its start.
+    /// Creates the state machine for a connection on which nothing has been sent yet. `channel`
+    /// tells whether the connection uses TLS from its start.
     pub fn new(
         pair: DomainPair,
         policy: S2sPolicy,

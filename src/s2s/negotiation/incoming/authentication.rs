@@ -170,9 +170,9 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Handles the result of verifying a dialback key. If the peer has restarted the stream since
-    /// it sent this key, the result is ignored: it could be mistaken for that of a newer key for
-    /// the same domains.
+    /// Handles the result of verifying a dialback key. The result is ignored if the peer has
+    /// restarted the stream since it sent the key. Otherwise, the result for the old key could be
+    /// applied to a newer key for the same domains.
     pub(super) fn handle_key_result(
         mut self,
         request: &DialbackRequest,
