@@ -80,8 +80,8 @@ pub fn has_hash(text: &str, name: &str) -> bool {
 /// Returns the PEP nodes for which a client wants notifications. `text` is the result of
 /// [`hash_input`] for the client's disco#info answer.
 ///
-/// The nodes are read from `text` rather than from the answer, because a forged answer could list
-/// different features and still produce the same text and hash.
+/// The nodes are read from `text` rather than from the answer, because the hash vouches only for
+/// `text`. A forged answer could list different features and still produce the same text.
 pub fn notified_nodes(text: &str) -> BTreeSet<Box<str>> {
     let mut bytes_left = NOTIFIED_BYTES_MAX;
     let nodes = text.split('<').filter_map(|part| part.strip_suffix(NOTIFY));

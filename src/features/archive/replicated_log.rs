@@ -114,8 +114,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Time limit for [`ReplicatedLog::complete`], which fetches the missing records of an archive. The
 /// account's messages wait for that call, so a hanging disk must not block it forever. This is an
-/// unmeasured default, chosen to be longer than the 10 seconds that another node may take for each
-/// answer.
+/// unmeasured default, chosen to be longer than the timeout of a single request during the fetch
+/// (`READ_TIME_MAX` in `log::replication`, 10 seconds).
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How long [`ReplicatedLog::flush`] waits before it retries if the write queue is full.
@@ -143,9 +143,12 @@ pub trait RetentionPolicy: Send + Sync {
     /// deleted. Returns [`RecordId::MIN`] if nothing was deleted. Reads from the disk.
     fn first_kept(&self, owner: &str) -> RecordId;
 
-    /// Returns the smallest id of an owner's records that must stay on the disk. It may be smaller
-    /// than the result of [`Self::first_kept`]. File maintenance calls this method for many owners,
-    /// so it reads from the disk only for owners that have deleted records.
+    /// Returns the id from which an owner's records must stay on the disk. File maintenance may
+    /// drop records with smaller ids. The id may be smaller than [`Self::first_kept`], in which
+    /// case some deleted records stay on the disk.
+    ///
+    /// This method is called for many owners, so it reads from the disk only if the owner has
+    /// deleted records.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
@@ -221,7 +224,8 @@ pub struct ReplicatedLog {
     next_number: AtomicU64,
     policy: Arc<dyn RetentionPolicy>,
     health: StoreHealth,
-    /// The result of [`Self::has_caught_up`]; updated after each event.
+    /// The cached result of [`Self::has_caught_up`]. It is updated whenever the replication state
+    /// machine has handled an event.
     has_caught_up: AtomicBool,
     /// Whether `has_caught_up` was true at any time since this node began to serve.
     was_caught_up: AtomicBool,
@@ -562,8 +566,8 @@ impl ReplicatedLog {
         Ok((records, answer.next))
     }
 
-    /// Requests a page of one archive from its home node, using [`Self::export`]. Returns the
-    /// records and the value of `from` for the next page. That value is `None` on the last page.
+    /// Requests a page of an owner's records from the home node, starting at the id `from`. Returns
+    /// the records and the id at which the next page starts, or `None` if this is the last page.
     ///
     /// # Errors
     /// [`StoreError`]: the node has not answered.
@@ -578,7 +582,8 @@ impl ReplicatedLog {
         Ok((records, next.map(|(_, next)| next)))
     }
 
-    /// Asks a node how many old records there are in the archives that `request` selects.
+    /// Asks `node` to count the records with ids below `request.before`, in each archive that
+    /// `request` selects.
     ///
     /// # Errors
     /// [`StoreError`]: the node has not answered.

@@ -66,10 +66,11 @@ impl ArchiveParty {
 #[derive(Debug)]
 pub(super) struct ArchiveRouter {
     this: Weak<Self>,
-    /// For each account, the home node to which its messages are currently in flight. This keeps
-    /// messages in order when the home node changes. New messages then wait until the earlier
-    /// messages have reached the former home node. If that node has died, they wait until the
-    /// earlier messages have been resent to the new home node.
+    /// For each account, the home node to which its messages are in flight.
+    ///
+    /// This keeps messages in order when the home node changes: new messages wait until the earlier
+    /// ones have reached the former home node. If the former home node has died, new messages wait
+    /// until the earlier ones have been resent to the new home node.
     transfers: Arc<FlowOrder<BareJid, NodeId>>,
     /// Messages that were sent to an archive again and may be in it already, by account.
     retries: DashMap<Box<str>, ArchiveRetries>,
@@ -119,7 +120,8 @@ impl ArchiveRouting for ArchiveRouter {
         }
     }
 
-    /// If the message was sent again, first checks whether the archive contains it already.
+    /// Archives and delivers a message. For a resent message, first checks whether the archive
+    /// already contains it.
     fn archive_on_this_node(
         &self,
         router: &Router,
@@ -240,8 +242,9 @@ impl ArchiveRouter {
         }
     }
 
-    /// Handles a message that is not archived because a queue is full. If the archive is that of
-    /// the recipient, the message is not delivered either, and its sender gets an error.
+    /// Handles a message that cannot be archived because a queue is full. If `party` is the
+    /// recipient, the message is not delivered, and its sender gets an error. Otherwise the message
+    /// is still delivered, and is only missing from this archive.
     fn refuse_archive(
         &self,
         router: &Router,

@@ -58,8 +58,8 @@ impl Extension for Blocking {
         }
     }
 
-    /// Marks the session of a client that requests the block list, because the client must get all
-    /// later changes of the list (§3.3).
+    /// Flags a session when its client requests the block list. Flagged sessions are notified of
+    /// all later changes to the list (§3.3).
     fn session_flag_change(
         &self,
         request: &Stanza,
@@ -322,8 +322,8 @@ fn affected_contacts(
     accounts.iter().map(|jid| modules.contacts.contact(account, jid)).collect()
 }
 
-/// Unavailable presence from each available session of the account to the address `contact`, which
-/// the account has just blocked (§3.3).
+/// Builds unavailable presence for `contact`, an address that the account has just blocked (§3.3).
+/// There is one stanza from each of the account's available sessions.
 fn unavailable_presence(modules: &Modules, account: &BareJid, contact: &Jid) -> Vec<Effect> {
     let entries = modules.sessions.of(account.as_str());
     let available = entries.iter().filter(|entry| entry.row.priority.is_some());

@@ -36,8 +36,9 @@ enum Decision {
     Refused,
 }
 
-/// A registration as it is stored. Do not add fields to this struct: [`Self::encode`] writes the
-/// SCRAM-SHA-512 keys directly after it, so any new data must go after those keys.
+/// A registration as it is stored. Do not add fields to this struct: [`Self::encode`] appends the
+/// SCRAM-SHA-512 keys to the encoded struct, and a new field would shift them. Store new data after
+/// those keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RegistrationRow {
     decision: Decision,

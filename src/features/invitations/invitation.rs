@@ -15,9 +15,9 @@ use crate::util::unix_time::system_time;
 /// Characters of a token: no two look the same in most fonts, and none needs an escape in a URL.
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
-/// Length of a token in characters, which gives 120 random bits. XEP-0379 suggests at least 80
-/// bits. That is too many to find a token from its stored hash by brute force, so the hash needs no
-/// salt and no iterations.
+/// Length of a token in characters. It gives 120 random bits; XEP-0379 suggests at least 80. Brute
+/// force cannot recover such a token from its stored hash, so the hash needs no salt and no
+/// iterations.
 const TOKEN_CHARACTERS: usize = 24;
 
 /// Length of an invitation's id in bytes, before hex encoding. The id is a prefix of the token's
@@ -64,7 +64,7 @@ pub struct Invitation {
 }
 
 impl InvitationToken {
-    /// A new random token. `None`: the operating system returned no random bytes.
+    /// Generates a random token. Returns `None` if the operating system provides no random bytes.
     pub(super) fn new() -> Option<Self> {
         let mut random = Zeroizing::new([0; TOKEN_CHARACTERS]);
         rand::rngs::OsRng.try_fill_bytes(&mut *random).ok()?;

@@ -44,9 +44,9 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// Limit for the number of invitations in the cluster. At this limit, users cannot create more,
-/// while operators can go up to twice the limit. All invitations are cached in memory, which takes
-/// about 3 MB (not measured).
+/// Number of invitations in the cluster at which users cannot create any more. Operators can
+/// continue until there are twice as many. All invitations are cached in memory, which takes about
+/// 3 MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
@@ -61,9 +61,9 @@ const EXPIRED_RETENTION_SECONDS: u64 = 7 * 86_400;
 /// is an unmeasured default.
 const REPEATABLE_SECONDS: u64 = 3_600;
 
-/// Maximum clock difference between two nodes, in seconds. It is the tolerance when the creation
-/// times of an invitation and of an account are compared. It equals `AHEAD_MAX`, which limits how
-/// far in the future the timestamp of a stored row may be.
+/// Assumed maximum clock difference between two nodes, in seconds. An inviter's account may appear
+/// to be this much newer than its invitation without making the invitation invalid. The value
+/// equals `AHEAD_MAX`, which limits how far in the future the timestamp of a stored row may be.
 const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
 
 /// Rules for registration; the same on all nodes.
@@ -257,9 +257,11 @@ impl Invites {
         &self.policy
     }
 
-    /// Whether an invitation is optional or required for registration. Returns `Off` if no valid
-    /// invitation allows creating an account. Clients can then register only if registration is
-    /// open to everyone.
+    /// Returns whether an invitation is optional or required for registration.
+    ///
+    /// Returns `Off` if the configuration does not let invitations create accounts, or if no
+    /// unexpired invitation can create one. Clients can then register only if registration is open
+    /// to everyone.
     pub fn registration_mode(&self) -> InvitationRequirement {
         let registers = self.policy.config.accounts != Inviters::Nobody
             && self.cached().registers_until > now_seconds();

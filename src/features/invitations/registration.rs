@@ -46,7 +46,8 @@ const ABANDONED_SECONDS: u64 = 60;
 /// Unmeasured default.
 const REMOVALS_PER_CHANGE_MAX: usize = 100;
 
-/// A request for an account. Name and password obey the rules for registration.
+/// A request for an account. The username and the password already satisfy the rules for
+/// registration.
 #[derive(Debug, Clone, Copy)]
 pub struct Applicant<'a> {
     /// The wanted account.
@@ -531,9 +532,11 @@ impl Invites {
         Ok(())
     }
 
-    /// Finishes an abandoned registration that used an invitation. If the account cannot be
-    /// created, later maintenance runs retry for as long as the client may repeat its registration.
-    /// After that, the registration is given up and the invitation can be used again.
+    /// Finishes an abandoned registration that used an invitation. If that fails, later maintenance
+    /// runs retry.
+    ///
+    /// The registration is given up if the account still does not exist after `REPEATABLE_SECONDS`,
+    /// the time in which a client may repeat it. The invitation can then be used again.
     async fn resume_registration(&self, invitation: &Invitation, stored_use: &StoredUse) {
         let used = &stored_use.content;
         let result = match self.has_new_password(used) {
@@ -564,9 +567,9 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether the account created by the registration `used` has since changed its password. Its
-    /// credentials then differ from those in the registration, but it must not be mistaken for
-    /// another person's account.
+    /// Whether the registration `used` has created its account, and the user has since changed the
+    /// password. Without this check, the different credentials would suggest that another person
+    /// has taken the username.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

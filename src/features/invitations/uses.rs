@@ -48,7 +48,8 @@ pub(super) enum Progress {
 }
 
 /// One use of an invitation, as it is stored. Do not add fields to this struct: [`Self::encode`]
-/// writes the SCRAM-SHA-512 keys directly after it, so any new data must go after those keys.
+/// appends the SCRAM-SHA-512 keys to the encoded struct, and a new field would shift them. Store
+/// new data after those keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationUse {
     /// Bare JID of the new account, or of the new contact.

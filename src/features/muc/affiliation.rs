@@ -65,9 +65,11 @@ impl Role {
     }
 }
 
-/// Whether a moderator with the affiliation `actor` may kick an occupant with the affiliation
-/// `other`, or revoke the occupant's voice or moderator role (§8.2, §8.4, §9.7). An admin or owner
-/// can be kicked or demoted only by an owner.
+/// Whether a moderator may kick an occupant, or revoke the occupant's voice or moderator role
+/// (§8.2, §8.4, §9.7). `actor` is the moderator's affiliation, and `other` is the occupant's.
+///
+/// Only an owner may do this to an admin or owner. For any other occupant, `actor` must be at least
+/// as high as `other`.
 pub fn may_demote(actor: Affiliation, other: Affiliation) -> bool {
     match other {
         Affiliation::Admin | Affiliation::Owner => actor == Affiliation::Owner,

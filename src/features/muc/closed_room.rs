@@ -1,6 +1,6 @@
-//! The record that remains after a persistent room is closed (destroyed). While it exists, a user
-//! who enters the room from a bookmark gets an error with the address of the replacement room, and
-//! does not create a new room.
+//! The record that remains after a persistent room is closed (destroyed). While the record exists,
+//! a user who tries to enter, for example from a bookmark, does not create a new room. Instead, the
+//! user gets an error with the address of the replacement room.
 //!
 //! Only an administrator of the service can create the room again. Former owners cannot, because
 //! their clients also enter from bookmarks and would create the room by accident.

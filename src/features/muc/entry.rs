@@ -284,8 +284,10 @@ impl RoomState {
     /// of the other occupants, its own presence, the history and the subject.
     ///
     /// A room numbers the events that it processes. `step` is the number of the event
-    /// ([`RoomStep`](crate::features::muc::step::RoomStep)) in which the session entered. The other
-    /// parameters are the fields of [`RoomOutput::Welcome`].
+    /// ([`RoomStep`](crate::features::muc::step::RoomStep)) in which the session entered.
+    ///
+    /// `codes` and `id` are the additional status codes and the stanza id for the session's own
+    /// presence. `history` is the part of the history that the session has requested.
     pub fn welcome_stanzas(
         &self,
         (jid, step): (&Jid, u64),

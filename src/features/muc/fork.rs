@@ -17,7 +17,7 @@ use crate::features::muc::step::RoomChange;
 use crate::xmpp::jid::BareJid;
 
 /// The maximum total size, in bytes, of the former affiliations that a fork remembers. This is
-/// enough for about as many affiliations as a room can have.
+/// enough even if nearly all affiliations of a full room change.
 ///
 /// If one side of a split exceeds the limit, the merge uses the other side's fork. If both sides
 /// exceed it, the room keeps the settings, affiliations and subject that it has on its home node
@@ -106,8 +106,8 @@ impl PreviousValues {
         Some(base)
     }
 
-    /// Remembers the value in `stored` that `change` is about to replace. Does nothing if an even
-    /// earlier value is remembered.
+    /// Remembers the value in `stored` that `change` is about to replace. If the same value has
+    /// changed before, the value from before its first change is kept.
     pub(super) fn record(&mut self, stored: &StoredRoom, change: &RoomChange) {
         match change {
             _ if self.is_incomplete => {}

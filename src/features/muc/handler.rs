@@ -40,10 +40,10 @@ pub struct RoomContext<'a> {
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// The owner's choice to turn the archive on (`true`) or off (`false`), once it is stored. A
-    /// stanza that makes this choice is handled twice: the first pass asks the room service to
-    /// store the choice, and this field is set only in the second pass. See
-    /// [`RoomStep::archive_choice`].
+    /// The owner's choice to turn the archive on (`true`) or off (`false`). A stanza that makes
+    /// this choice is handled twice. In the first pass, this field is `None`, and the room asks the
+    /// room service to store the choice ([`RoomStep::archive_choice`]). In the second pass, this
+    /// field holds the stored choice.
     pub stored_archive_choice: Option<bool>,
     /// The archived message that the stanza asks to retract: see
     /// [`requested_id`](crate::features::muc::retraction::requested_id).

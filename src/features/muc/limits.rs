@@ -13,11 +13,12 @@ pub(super) const ROOM_BYTES_MAX: usize = 4 << 20;
 /// database write.
 pub(super) const ROW_BYTES_MAX: usize = 448 << 10;
 
-/// The maximum size, in bytes, of a persistent room's database row after two copies of the room
-/// were merged at the end of a network split. It is higher than [`ROW_BYTES_MAX`], because each
-/// side of the split may have filled the room up to that limit. It is 2 KiB below
-/// [`CHANGE_BYTES_MAX`] to leave space for the row's key, the room's address, which has at most
-/// 2,047 bytes.
+/// The maximum size, in bytes, of a persistent room's database row after a merge at the end of a
+/// network split. It is higher than [`ROW_BYTES_MAX`], because each side of the split may have
+/// filled the room up to that limit.
+///
+/// The row and its key must fit into one database write ([`CHANGE_BYTES_MAX`]). The key is the
+/// room's address, which has at most 2,047 bytes, so 2 KiB are reserved for it.
 pub(super) const MERGED_ROW_BYTES_MAX: usize = CHANGE_BYTES_MAX - (2 << 10);
 
 /// The maximum size, in bytes of XML, of a list of occupants or affiliations that a client

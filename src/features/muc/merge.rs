@@ -66,12 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Builds an artificial previous row ([`RoomStep::row_before`]) that makes the write of `merged`
-/// overwrite the rows on both sides of a network split. `ours` and `theirs` are the rows that the
-/// two sides have on disk.
+/// Builds an artificial previous row ([`RoomStep::row_before`]) for writing `merged` after a
+/// network split. `ours` and `theirs` are the rows that the two sides have on disk.
 ///
-/// A write stores only the fields that differ from the previous row. So wherever `ours` or `theirs`
-/// differs from `merged`, the returned row also differs from `merged`.
+/// A write stores only the fields that differ from the previous row. To overwrite both sides, it
+/// must store each field in which `ours` or `theirs` differs from `merged`. The returned row
+/// therefore differs from `merged` in all these fields.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,

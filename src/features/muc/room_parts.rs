@@ -133,9 +133,11 @@ impl StoredRoom {
         self.affiliations.iter().filter(move |(_, entry)| is_owner(entry)).map(|(owner, _)| owner)
     }
 
-    /// Whether the two rooms share an owner, or both have no owner. An import may treat an existing
-    /// room and an imported room with the same address as one room only if this is true. Otherwise
-    /// the owner of one room could read the archive of the other.
+    /// Whether the two rooms share an owner, or both have no owner.
+    ///
+    /// An import checks this when the imported room has the address of an existing room. If the
+    /// result is `false`, the rooms must not be treated as the same room: the owner of one could
+    /// then read the archive of the other.
     pub fn has_common_owner(&self, other: &Self) -> bool {
         let is_owner = |account: &BareJid| self.owners().any(|owner| owner == account);
         let is_without_owner = |room: &Self| room.owners().next().is_none();

@@ -49,7 +49,7 @@ pub(super) struct SegmentPart<'a> {
     owner: &'a str,
     pub(super) first: RecordId,
     pub(super) last: RecordId,
-    /// The sum of the digests of the part's records.
+    /// The part's digest: the sum of the checksums of its records.
     pub(super) digest: u64,
     offset: u64,
     bytes: u32,
@@ -244,8 +244,8 @@ impl SegmentFile {
         Ok(records)
     }
 
-    /// The first id, the last id and the digest of each part that has records of this owner in
-    /// `range`.
+    /// Lists the parts that have records of `owner` in `range`. Each entry is a part's first id,
+    /// its last id and its digest, a checksum of its records.
     pub(super) fn digests(
         &self,
         owner: &str,

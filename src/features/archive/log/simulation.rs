@@ -158,8 +158,8 @@ enum RunEvent {
         what: ReadAction,
     },
     Append(Vec<OwnedRecord>),
-    /// Fetch the records of an archive that the node lacks. This waits until the disk has finished
-    /// the first `writes` writes of this run.
+    /// Tells the node to fetch the records that it lacks in the archive of `owner`. The event waits
+    /// until the disk has finished the first `writes` writes of this run.
     Complete {
         number: u64,
         owner: Arc<str>,
@@ -181,9 +181,9 @@ struct Run {
     writes: (u64, u64),
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
-    /// The [`ReplicationEvent::Complete`] operations in progress, by number. Each entry has the
-    /// archive's owner and the ids that this node must have afterwards. These are the ids of the
-    /// confirmed records that members had when the operation began.
+    /// The running fetches of missing records ([`ReplicationEvent::Complete`]), by number. Each
+    /// entry has the archive's owner and the ids that this node must have after the fetch: those of
+    /// all confirmed records that cluster members had when the fetch began.
     completions: BTreeMap<u64, (Arc<str>, BTreeSet<RecordId>)>,
     next_number: u64,
 }
@@ -219,8 +219,8 @@ struct ArchiveRun {
     weakly_confirmed: BTreeSet<(Arc<str>, RecordId)>,
     /// Records that a node was told to remove, whether the removal was confirmed or not.
     removed: BTreeSet<(Arc<str>, RecordId)>,
-    /// Messages between nodes were lost, so a node may lack records until the next regular
-    /// comparison.
+    /// Whether messages between nodes may have been lost. If so, a node may lack records until the
+    /// nodes next compare their archives.
     has_loss: bool,
 }
 
@@ -362,8 +362,8 @@ impl ArchiveRun {
         }
     }
 
-    /// Removes records from the expected result if they were confirmed with only one disk and that
-    /// copy has been lost.
+    /// Stops expecting the records that were confirmed with only one disk and are no longer on any
+    /// disk.
     fn forget_single_copies(&mut self) {
         let has = |machine: &&Machine, (owner, id): &(Arc<str>, RecordId)| {
             let state = machine.log.0.borrow();

@@ -62,8 +62,8 @@ const JOURNAL_RECORDS_MAX: usize = 500_000;
 /// throttling, the indexes of these journals could fill the memory.
 ///
 /// Above this limit, a writer pauses before each batch, for one [`CATCH_UP_PAUSE`] per excess
-/// journal. The number of full journals is computed as the number of records in all journals
-/// divided by [`JOURNAL_RECORDS_MAX`].
+/// journal. For this purpose, every [`JOURNAL_RECORDS_MAX`] records in journals count as one full
+/// journal.
 const FULL_JOURNALS_MAX: usize = 5;
 
 /// How long a writer pauses before a batch, for each full journal in excess of
@@ -167,8 +167,8 @@ struct JournalMemory {
 /// would claim that this node still has the lost records.
 #[derive(Debug, Default)]
 struct MarksState {
-    /// The lowest sequence number that marks must have to be saved. Marks with a lower number are
-    /// outdated.
+    /// Each version of the marks has a sequence number. Versions with a lower number than this are
+    /// outdated and are not saved.
     first_number: u64,
     loss: LossState,
 }
@@ -186,7 +186,8 @@ enum LossState {
 }
 
 /// One run of the log, from opening to closing. It has a random id and the number of the first
-/// journal that it created. Each [`StorePosition`] contains the id of its epoch.
+/// journal that it created. A [`StorePosition`], a point in the log's write history, names its
+/// epoch by this id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct Epoch {
     id: u64,
@@ -535,8 +536,9 @@ impl ArchiveLog {
         read_state_file(&self.folder.join(MARKS_FILE)).map_err(|error| self.failed(&error))
     }
 
-    /// Saves marks to the disk. `number` is their sequence number. Does nothing if marks with a
-    /// higher number have been saved, or if `marks` were made before a loss of records.
+    /// Saves a version of the marks to the disk. `number` is the sequence number of that version.
+    /// Does nothing if a later version has been saved, or if `marks` were made before a loss of
+    /// records.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -890,8 +892,9 @@ impl ArchiveLog {
         StoreError { place: Arc::clone(&self.place), reason: error.to_string().into() }
     }
 
-    /// Whether `position`, which another node has remembered, belongs to this log. It does not if
-    /// the files of the log were replaced in the meantime, for example by an older copy.
+    /// Whether `position`, which another node has remembered, is a point in this log's write
+    /// history. That may not be the case if the log's files have since been replaced, for example
+    /// by an older copy.
     fn is_known(&self, position: &StorePosition) -> bool {
         let at = self.epochs.iter().position(|epoch| epoch.id == position.epoch);
         let Some(at) = at else { return false };
@@ -1048,8 +1051,9 @@ fn partition_micros(kept: u64) -> u64 {
 /// of that span. Both times are in microseconds since 1970.
 ///
 /// Normally this is the span that contains `micros`. Two exceptions keep the number of files
-/// bounded. Records from the future, which only a wrong clock produces, go to the last possible
-/// span. Imported records that have already expired go to the oldest span that is still kept.
+/// bounded. Records from the future, which only a wrong clock produces, all go to the span that
+/// contains `u64::MAX`. Imported records that have already expired go to the oldest span that is
+/// still kept.
 fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     let span = partition_micros(retention.kept);
     let start_of = |time: u64| time / span * span;

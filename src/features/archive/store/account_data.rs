@@ -28,7 +28,9 @@ use crate::xmpp::stanza::Stanza;
 const KEY_BYTES: usize = 16;
 
 impl ArchiveStore {
-    /// Exports an account's messages: see `MessageArchive::export_messages`.
+    /// Exports a page of an account's messages as XEP-0313 results. `from` is the cursor returned
+    /// with the previous page, or empty for the first page. Implements
+    /// `MessageArchive::export_messages`.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -45,12 +47,13 @@ impl ArchiveStore {
         Ok((results.collect(), next))
     }
 
-    /// Stores imported messages in the log: see `MessageArchive::store_imported`. Returns the rows
-    /// that were not stored, which the caller must write to the durable tables.
+    /// Stores imported messages, given as `rows`, in the log. Returns the rows that were not
+    /// stored, which the caller must write to the durable tables. Implements
+    /// `MessageArchive::store_imported`.
     ///
-    /// A message is also returned if the log would hide it. That applies to messages from before a
-    /// chat room of this name was closed, and to all messages of an account that was removed and
-    /// created again.
+    /// The returned rows include the messages that would be hidden in the log. For a chat room,
+    /// these are the messages from before an earlier room of the same name was closed. For an
+    /// account that was removed and created again, these are all messages.
     ///
     /// Repeating an import does not change the log, and does not restore messages that were deleted
     /// from it.

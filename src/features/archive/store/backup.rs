@@ -1,7 +1,7 @@
-//! Reads the messages in the archive log for backups, and counts old messages for purges. An
-//! archive's owner is an account or a chat room, and its home node is the node that makes all
-//! changes to it. With more than three nodes, no single node has all archives, so each home node is
-//! asked for its own.
+//! Reads the messages in the archive log for backups, and counts the messages that are older than a
+//! given time. An archive's owner is an account or a chat room, and its home node is the node that
+//! makes all changes to the archive. With more than three nodes, no single node has all archives,
+//! so each home node is asked for its own archives.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,7 +92,9 @@ impl ArchiveStore {
         Ok(rows)
     }
 
-    /// Counts old messages: see `MessageArchive::old_messages`.
+    /// Counts each owner's messages in the log that were archived before the time `before`, in
+    /// microseconds since 1970. Returns one page of counts, starting at the owner named `from`.
+    /// Implements `MessageArchive::old_messages`.
     ///
     /// # Errors
     /// [`StoreError`]: a node has not answered.
@@ -124,8 +126,8 @@ impl ArchiveStore {
 }
 
 impl BackupOwner {
-    /// Whether a message is in the backup: it was not deleted, and belongs to the present account
-    /// or to the room.
+    /// Whether a message belongs in the backup. It does unless it was deleted or belongs to a
+    /// former account of the same name.
     fn has(&self, id: RecordId, message: &LoggedMessage) -> bool {
         id >= self.first_kept && message.belongs_to(self.account, id)
     }

@@ -29,8 +29,8 @@ use crate::store::{DurableTables, Table, key_of};
 /// without the log ignore such keys.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
-/// Number of rows that are read at a time to find the latest mark. Usually the first row is the
-/// mark, or there is no mark.
+/// Number of rows that are read at a time to find the latest mark. The search runs backwards from
+/// the owner's last row. Usually that row is the mark, or there is no mark.
 const READ_ROWS: usize = 2;
 
 /// The deletion marks of all archives.
@@ -163,8 +163,8 @@ impl DeletionMarks {
         Ok(())
     }
 
-    /// Whether the marks in memory say that the messages of this archive before `first_kept` are
-    /// deleted.
+    /// Whether all messages of this archive before the id `first_kept` are already deleted. Checks
+    /// only the in-memory copy of the marks.
     pub(super) fn is_known(&self, owner: &str, first_kept: RecordId) -> bool {
         self.last_known(owner) >= first_kept
     }

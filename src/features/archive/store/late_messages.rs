@@ -59,10 +59,10 @@ const WAITING_MAX: usize = 2_000_000;
 /// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// The time since which this node has been able to detect late messages in this archive, in
-    /// microseconds since 1970. It is the smallest value of `Tail::followed_since` seen when these
-    /// messages arrived. `ArchiveStore::is_ordering_node` uses it to decide which node moves the
-    /// late messages.
+    /// Since when this node has been able to detect late messages in this archive, in microseconds
+    /// since 1970 (`Tail::followed_since`). If that time changed while the ids were collected, this
+    /// is the earliest value. `ArchiveStore::is_ordering_node` uses it to decide which node moves
+    /// the messages.
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
     /// Messages that are not late, but are duplicates of messages that this node has archived.
@@ -221,8 +221,9 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Finds all copies of the late messages, and plans which are moved or removed. The search
-    /// begins ten minutes before the first late message.
+    /// Finds all copies of the late or duplicate messages, and plans which copies are moved or
+    /// removed. The search begins `RECENT_MICROS` (ten minutes) before the earliest of these
+    /// messages.
     fn plan_order(
         &self,
         owner: &BareJid,
@@ -372,9 +373,11 @@ impl ArchiveStore {
     }
 
     /// Whether this node is responsible for moving an account's late messages. Normally the
-    /// account's home node is responsible. `followed_since` is the time since which this node has
-    /// been able to detect late messages in the archive. If the home node was started after that
-    /// time, it cannot tell which messages are late, so the previous home node moves them.
+    /// account's home node is responsible.
+    ///
+    /// `followed_since` is the time since which this node has been able to detect late messages in
+    /// the archive. A home node that was started after that time cannot tell which messages are
+    /// late. In that case the previous home node is responsible too.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

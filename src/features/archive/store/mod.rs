@@ -80,8 +80,8 @@ const RECENT_MICROS: u64 = 600_000_000;
 /// full, [`ArchiveStore::recent_ids`] waits for pending writes to finish.
 const OWN_IDS_MAX: usize = 1_024;
 
-/// Capacity of the cache of [`OwnerSettings`]. Each account or room counts twice, once for its key
-/// and once for its settings, so 50,000 of them fit. They take a few MB (not measured).
+/// Capacity of the cache of [`OwnerSettings`], enough for 50,000 accounts or rooms: the cache
+/// counts each key and each value as one item. A full cache takes a few MB (not measured).
 const CACHED_SETTINGS_MAX: usize = 100_000;
 
 /// Average size allowed per archived message, in bytes. An archive's size limit is this number
@@ -146,15 +146,16 @@ struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// The latest position that a home node has assigned to a new message. Clients may have
-    /// received the message at this position.
+    /// The latest position that this node or another home node has given to a new message. Clients
+    /// may already have received that message, so a message that arrives with an earlier position
+    /// can be late (see `late_messages`).
     last_assigned: u64,
     /// The ids that this node has recently assigned in this archive. Another node may write one of
     /// these messages to disk on this node's behalf and then replicate it back. The list lets this
     /// node recognise such a message as its own.
     own_ids: VecDeque<ArchiveId>,
-    /// The sequence number of the latest message in the archive. Messages of accounts get their
-    /// numbers when they are written.
+    /// The sequence number of the latest message. Sequence numbers count the messages of one
+    /// archive. An account's message gets its number only when it is written.
     last_number: u64,
     /// Whether `last_position` and `last_number` include the messages in the log. If not, they only
     /// include the durable table, and [`ArchiveStore::read_log_end`] must be called before new
@@ -162,9 +163,9 @@ pub struct Tail {
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// The sequence number of this archive's latest message in the write queue, which all archives
-    /// share. Once the queue has written that many messages, this archive has no unwritten
-    /// messages. It is 0 if no message of this archive has been queued.
+    /// How many messages the write queue had accepted, for all archives together, when this
+    /// archive's latest message was added. Once the queue has written that many, this archive has
+    /// no unwritten messages. It is 0 if no message of this archive has been queued.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
@@ -172,11 +173,11 @@ pub struct Tail {
     /// Where this archive's messages begin in the durable table. `None` if that has not been read
     /// yet.
     table_start: Option<TableStart>,
-    /// The position after which this node can detect late messages. A message is late if it arrives
+    /// This node can detect late messages only after this position. A message is late if it arrives
     /// after newer messages that clients may already have received (see `late_messages`).
     ///
-    /// It is set to the end of the archive when this node first has all messages from the other
-    /// nodes. Until then it is `None`.
+    /// The field is `None` until this node has fetched all messages from the other nodes. It is
+    /// then set to the end of the archive.
     followed_since: Option<u64>,
 }
 
@@ -400,8 +401,8 @@ impl ArchiveStore {
         self.fetch_missing(owner).await;
     }
 
-    /// Waits until the messages of an archive that are queued so far are on disks. Then fetches
-    /// those that are only in the logs of other nodes.
+    /// Waits until the archive's queued messages are on disk. Then fetches the messages that only
+    /// other nodes have in their logs.
     async fn complete(&self, owner: &BareJid) {
         self.wait_until_stored(owner).await;
         self.fetch_missing(owner).await;

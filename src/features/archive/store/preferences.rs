@@ -20,7 +20,7 @@ pub struct ArchivePreferences {
 }
 
 impl ArchivePreferences {
-    /// Preferences with empty lists: `default` applies to all addresses.
+    /// Creates preferences with empty lists, so that `default` applies to all addresses.
     pub fn of(default: ArchivePolicy) -> Self {
         Self { default, always: Vec::new(), never: Vec::new() }
     }
@@ -31,9 +31,11 @@ impl ArchivePreferences {
         DurableChange::put(Table::Archive, owner.as_str(), value)
     }
 
-    /// Whether messages exchanged with `other` are archived. A full address in a list takes
-    /// precedence over a bare one; an address in both lists is not archived. `is_contact` tells
-    /// whether `other` is in the roster.
+    /// Whether messages exchanged with `other` are archived. `is_contact` tells whether `other` is
+    /// in the roster.
+    ///
+    /// An entry for the full JID takes precedence over an entry for the bare JID. If the same JID
+    /// is in both lists, `never` wins.
     pub fn allows(&self, other: &Jid, is_contact: impl FnOnce() -> bool) -> bool {
         for address in [other.as_str(), other.bare_str()] {
             let is_in = |list: &[Box<str>]| list.iter().any(|item| **item == *address);

@@ -35,8 +35,8 @@ const READ_ROWS_MIN: usize = 8;
 /// The number of rows read at once if many are needed.
 const READ_ROWS: usize = 256;
 
-/// How far back, in microseconds, an archive is searched for messages that arrive a second time. It
-/// is far longer than a node waits for another one to acknowledge a message.
+/// How far back an archive is searched for an earlier copy of a resent message, in microseconds.
+/// This is far longer than one node waits for another to acknowledge a message.
 const DUPLICATE_AGE_MICROS_MAX: u64 = 600_000_000;
 
 /// Reads the messages of one account or room.
@@ -124,7 +124,8 @@ impl ArchiveStore {
         self.reader(account, 0)?.first_and_last()
     }
 
-    /// The archive ids of an account's recent messages: see `MessageArchive::recent_ids`.
+    /// Returns the archive ids of an account's recent messages, by deduplication id. The caller
+    /// uses them to recognise resent messages. Implements `MessageArchive::recent_ids`.
     pub async fn recent_ids(self: Arc<Self>, account: &BareJid) -> HashMap<DedupId, ArchiveId> {
         if self.with_tail(account, |tail| tail.own_ids.len() >= OWN_IDS_MAX) {
             // more messages may wait to be written than the tail remembers

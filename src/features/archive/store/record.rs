@@ -24,7 +24,8 @@ pub struct ArchiveRecord {
     pub number: u64,
     /// When the message was archived, in milliseconds since 1970.
     pub archived_millis: u64,
-    /// The other party: sender or recipient. In a room's archive: the real address of the sender.
+    /// In an account's archive, the address of the other party of the conversation. In a room's
+    /// archive, the real address of the sender.
     pub with: Box<str>,
     /// The message stanza as XML.
     pub message: Bytes,
@@ -42,9 +43,8 @@ pub struct ArchiveEntry {
 /// A message as it is stored in the log, with the data that only the log needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedMessage {
-    /// The tag of the account's incarnation (`AccountIncarnation::tag`), which distinguishes it
-    /// from earlier and later accounts of the same name. It is 0 if the account had no incarnation,
-    /// or if the owner is a chat room.
+    /// A number that identifies the account's incarnation (`AccountIncarnation::tag`). It is 0 for
+    /// a chat room, and for an account of an older server version, which recorded no incarnations.
     pub incarnation: u32,
     /// Whether the message was imported from another server. An imported message keeps its place in
     /// the archive, even if another node sends it after newer ones.
@@ -53,8 +53,8 @@ pub struct LoggedMessage {
     pub record: ArchiveRecord,
 }
 
-/// The bit that marks an imported message. [`LoggedMessage::encode`] stores it in one integer with
-/// the tag of the account's incarnation, which uses only 24 bits.
+/// The bit that marks an imported message. [`LoggedMessage::encode`] sets it in the `u32` that
+/// holds the field `incarnation`. The bit is free, because that number uses only 24 bits.
 const IMPORTED: u32 = 1 << 31;
 
 /// Maximum overhead of an encoded message in the log, in bytes, on top of its address and its
@@ -128,8 +128,8 @@ impl ArchiveRecord {
         postcard::from_bytes(bytes).ok()
     }
 
-    /// Whether the record is the tombstone of a message in a chat room that a moderator has
-    /// retracted (XEP-0425).
+    /// Whether the record is a tombstone: the placeholder that remains in a room's archive after a
+    /// moderator has retracted a message (XEP-0425).
     pub fn is_tombstone(&self) -> bool {
         let message = Stanza::parse_bytes(self.message.clone()).ok();
         let is_of_room = |message: &Stanza| message.kind == Kind::Message(MessageType::Groupchat);

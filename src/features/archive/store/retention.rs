@@ -66,9 +66,9 @@ fn failed(error: JoinError) -> ChangeError {
 /// Returns the position of that message, in microseconds since 1970, or `None` if the archive has
 /// fewer messages.
 ///
-/// `number` is the sequence number that the message is expected to have, and is used for a binary
-/// search. If the sequence numbers turn out to be unreliable, the function counts the messages
-/// instead.
+/// `first` and `last` are the ids between which to search. The function does a binary search for
+/// `number`, the sequence number that the wanted message should have. If the sequence numbers turn
+/// out to be unreliable, it counts the messages instead.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -236,14 +236,15 @@ impl ArchiveStore {
         }
     }
 
-    /// Deletes a removed account's messages from the log, which are those with ids below
+    /// Deletes a removed account's messages from the log. Its messages are those with ids below
     /// `removed_at`.
     ///
-    /// The account's tombstone hides these messages, but tombstones expire. The messages would then
-    /// reappear in backups, and in the archive of an externally managed account of the same name.
+    /// The record of the account's removal (its tombstone) already hides these messages, but that
+    /// record expires. The messages would then reappear in backups, and in the archive of an
+    /// externally managed account of the same name.
     ///
-    /// Returns `false`, and deletes nothing, if another node is the account's home node. The caller
-    /// must then try again later, because this node may become the home node if that node is lost.
+    /// Returns `false`, and deletes nothing, if this node is not the account's home node. The
+    /// caller must then try again later, because this node may take over if the home node is lost.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,

@@ -83,7 +83,9 @@ impl ArchiveStore {
         }
     }
 
-    /// Archives a message of a room: see `MessageArchive::archive_room_message`.
+    /// Queues a room's message to be written to the archive. Releases `token`, the responsibility
+    /// for the message, once the message is on disk or cannot be archived. Implements
+    /// `MessageArchive::archive_room_message`.
     pub fn archive_room_message(
         &self,
         room: &BareJid,
@@ -113,7 +115,8 @@ impl ArchiveStore {
         });
     }
 
-    /// The message with this id in a room's archive: see `MessageArchive::find_room_message`.
+    /// Reads the message with this id from a room's archive. Implements
+    /// `MessageArchive::find_room_message`.
     ///
     /// # Errors
     /// [`StoreError`].

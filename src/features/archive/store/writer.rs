@@ -150,9 +150,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Assigns sequence numbers to new messages of one archive, and returns whether it did so. If
-    /// the number of the archive's last message has not been read from the log yet, numbers are
-    /// assigned only if `is_forced` is `true`.
+    /// Assigns sequence numbers to new messages of one archive, and returns `true`.
+    ///
+    /// The numbers continue from the archive's last message. If that message has not been read from
+    /// the log yet, the function does nothing and returns `false`, unless `is_forced` is set.
     fn assign_numbers(
         &self,
         owner: &BareJid,

@@ -64,9 +64,9 @@ const IN_PARTS: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// If the replica is only a backup copy, this is the room's home node. It is `None` if the
-    /// replica counts as the room itself, which is the case until another node confirms that it has
-    /// taken over the room.
+    /// For a backup copy, the home node from which it was copied. `None` if the replica is the room
+    /// itself. A room that is being handed over counts as the room itself until the new home node
+    /// confirms the hand-over.
     pub(super) copy_of: Option<NodeId>,
 }
 

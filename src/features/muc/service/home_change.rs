@@ -88,8 +88,8 @@ impl MucService {
         }
     }
 
-    /// Marks each room whose other replica is on a node that was just lost. The room may live on at
-    /// that node, on the other side of a network split, and must then be merged later.
+    /// Prepares a later merge for each room whose other replica is on a node that was just lost.
+    /// The lost node may still be running the room on the other side of a network split.
     fn record_forks(&self) {
         for mut replica in self.replicas.iter_mut() {
             let (state, other) = match replica.value_mut() {
@@ -102,8 +102,8 @@ impl MucService {
         }
     }
 
-    /// If the node `other`, which holds a replica of the room, has been lost, records that in the
-    /// room's `state`. The record is needed to merge the two replicas after a network split.
+    /// Checks whether `other`, a node with a replica of the room, has been lost. If so, records the
+    /// loss in the room's `state`, so that the two replicas can be merged after a network split.
     pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
         if self.modules.cluster.members().contains(other) {
             return;

@@ -489,9 +489,9 @@ impl MucService {
     /// node has in memory as their home node. `owned` is the number of this node's rooms that
     /// `account` owns, including persistent rooms that are only on disk.
     ///
-    /// A room that lists a whole domain as an owner is not counted for the accounts of that domain.
-    /// Otherwise a room owner could use such entries to stop all those accounts from creating
-    /// rooms.
+    /// If a room lists a whole domain as an owner, the room does not count as owned by the accounts
+    /// of that domain. Otherwise one user could exhaust the limit of all those accounts, by making
+    /// their domain an owner of many rooms.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());

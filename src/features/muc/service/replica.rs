@@ -55,8 +55,9 @@ pub(super) struct HomeReplica {
     pub(super) may_exist_elsewhere: bool,
     /// The room's row on disk, as this node has last read or written it.
     pub(super) row: KnownRoomRow,
-    /// The value of the database's write counter for the room's row when this node last read the
-    /// row, or `None` if it has not read it. The row is read again when the counter changes.
+    /// Used to detect changes to the room's row. The database counts writes, and this is the count
+    /// from when this node last read the row. When the count changes, the row is read again. `None`
+    /// if this node has not read the row.
     pub(super) row_changes: Option<u64>,
     /// Recent changes of the room that have not reached all occupants.
     recent_steps: VecDeque<UndeliveredStep>,
@@ -140,7 +141,8 @@ pub(super) struct RoomSnapshot {
 }
 
 impl HomeReplica {
-    /// A room that is set up here, or was handed over to this node.
+    /// Creates the home node's replica of a room that is set up on this node or was handed over to
+    /// it.
     pub(super) fn new(state: RoomState, epoch: u64) -> Self {
         let (row, row_changes, recent_steps) = (KnownRoomRow::default(), None, VecDeque::new());
         let (is_backup_outdated, may_exist_elsewhere) = (false, false);
@@ -213,7 +215,7 @@ fn latest_that_fit<'a>(
 }
 
 impl BackupReplica {
-    /// The copy that remains after a room was handed over to `home_node`.
+    /// Creates the copy that this node keeps after it has handed a room over to `home_node`.
     pub(super) fn after_hand_over(snapshot: RoomSnapshot, home_node: NodeId) -> Self {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }

@@ -24,8 +24,9 @@ const UNSPLIT_BYTES_MAX: usize = ENVELOPE_BYTES_MAX - HEADER_BYTES;
 /// [`UNSPLIT_BYTES_MAX`].
 const PART_BYTES: usize = 512 << 10;
 
-/// Maximum size of a message in bytes. A room whose snapshot is larger has no backup copy. The
-/// limit leaves space for 4 MiB of room state plus 4 MiB of recent changes.
+/// Maximum size of a message in bytes. If a room's snapshot is larger, the room has no backup copy.
+/// The limit is twice the expected maximum of a snapshot: 4 MiB of room state plus 4 MiB of recent
+/// changes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Messages between nodes about a room. Wire format: new variants may only be appended.
