@@ -26,8 +26,8 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::VCARD;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum size of a vCard in bytes, including its photo. It must fit into a request to another
-/// node.
+/// Maximum size of a vCard in bytes, including its photo. The limit ensures that the vCard fits
+/// into one request between nodes.
 const VCARD_BYTES_MAX: usize = 256 << 10;
 
 /// Parses `text` as the bare JID of an account, and checks that the account exists. If either step
@@ -74,9 +74,11 @@ fn roster_contact(contact: Contact) -> RosterContact {
     }
 }
 
-/// Adds `contact` to the roster of the account with the address `text`. If the roster already has
-/// the contact, changes only the properties that `settings` contains. If `settings` has a
-/// subscription and the contact is a local account, the contact's own roster is changed to match.
+/// Adds `contact` to an account's roster. `text` is the account's bare JID. If the contact is
+/// already in the roster, only the properties given in `settings` are changed.
+///
+/// If `settings` sets a subscription and the contact is a local account, the contact's roster gets
+/// the matching subscription.
 pub async fn add_contact(
     admin: &Admin,
     text: &str,
@@ -180,8 +182,8 @@ pub fn list_offline(admin: &Admin, text: &str) -> ControlResponse {
     }
 }
 
-/// The metadata that operators see of one stored offline message. The message's key begins with the
-/// time at which the message was stored, in microseconds since 1970.
+/// Builds the summary of an offline message that operators see: sender, time and size. The time
+/// comes from the start of `key`, in microseconds since 1970.
 fn offline_message_info((key, message): (Vec<u8>, Bytes)) -> OfflineMessageInfo {
     let micros = key.first_chunk().map_or(0, |time| u64::from_be_bytes(*time));
     let when = system_time(Duration::from_micros(micros));

@@ -20,7 +20,7 @@ use crate::util::unix_time::now_millis;
 /// Interval between two samples of this node's counters of stanzas and logins.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Sessions are counted less often than the counters are sampled: once per this many samples.
+/// Number of sample intervals between two counts of the sessions.
 const SESSION_COUNT_EVERY: u32 = 2;
 
 /// Maximum number of samples in memory. They span one minute: 13 samples have 12 intervals.
@@ -160,9 +160,9 @@ pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
     }
 }
 
-/// Restores the history of session counts, which this node loses when it restarts. Asks the other
-/// nodes for their histories, and prepends the older samples of the longest one to this node's
-/// history. Returns whether any node answered.
+/// Restores the history of session counts, which this node loses when it restarts. Fetches the
+/// histories of the other nodes, picks the one that reaches back furthest, and copies its older
+/// samples. Returns whether any node answered.
 async fn adopt_longest_history(admin: &Admin) -> bool {
     let first = |history: &SessionHistory| history.day.first().map_or(u64::MAX, |first| first.at);
     let reports = request_reports(admin, WITH_HISTORY).await;

@@ -111,7 +111,8 @@ fn obstacle_alarm(report: &NodeReport) -> Option<Alarm> {
     Some(Alarm { is_critical: true, ..Alarm::new(node, words, "") })
 }
 
-/// Alarms if the machine of a node will soon run out of disk space, memory or file descriptors.
+/// Returns an alarm for each resource that the reporting node will soon run out of: disk space,
+/// memory or file descriptors.
 pub(super) fn machine_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm> + use<> {
     let machine = report.activity.as_ref().map(|activity| &activity.machine);
     machine.map(|machine| resource_alarms(&report.name, machine)).into_iter().flatten()

@@ -1,8 +1,9 @@
-//! Obtains certificates from an ACME authority (RFC 8555). The certificates are stored in rows that
-//! are replicated to all nodes. One node orders them for the whole cluster: the home node of these
-//! rows, which is the node that makes all changes to them. Every node writes the certificates to
-//! files in its data directory, where [`Certificates`] reads them. Every node answers the
-//! authority's challenges.
+//! Obtains certificates from an ACME authority (RFC 8555).
+//!
+//! The certificates are stored in table rows that are replicated to all nodes. One node, called the
+//! home node, is responsible for these rows and orders certificates for the whole cluster. Every
+//! node answers the authority's challenges. Every node also writes the certificates to files in its
+//! data directory, where [`Certificates`] reads them.
 //!
 //! The ACME client, which orders the certificates, is only compiled with the cargo feature `acme`.
 
@@ -63,11 +64,12 @@ pub fn folder(config: &Config, data_dir: &Path) -> Option<PathBuf> {
     config.enabled.then(|| data_dir.join(FOLDER))
 }
 
-/// Decides which domains share a certificate. Returns a map from the topmost domain of each
-/// certificate to all names in that certificate.
+/// Groups `domains` into certificates: a domain shares one certificate with its subdomains. Returns
+/// a map with one entry per certificate. The key is the parent domain, and the value holds all
+/// names that the certificate covers.
 ///
-/// A domain shares one certificate with its subdomains. Unrelated domains get separate
-/// certificates, so that a name that the authority cannot validate delays only one certificate.
+/// Unrelated domains get separate certificates. If the authority cannot validate a name, only one
+/// certificate is then delayed.
 pub fn certificates_for(domains: &[Domain]) -> BTreeMap<String, BTreeSet<String>> {
     let mut names: Vec<String> = domains.iter().filter_map(dns_name).collect();
     names.sort_by_key(String::len);
@@ -157,8 +159,8 @@ pub enum RenewError {
 #[derive(Debug)]
 pub struct Acme {
     config: Config,
-    /// Maps the topmost domain of each certificate to all names in that certificate (see
-    /// [`certificates_for`]).
+    /// One entry per certificate. The key is the parent domain, and the value holds that domain and
+    /// its subdomains (see [`certificates_for`]).
     certificate_names: BTreeMap<String, BTreeSet<String>>,
     folder: PathBuf,
     certificates: Arc<Certificates>,
@@ -325,8 +327,8 @@ impl Acme {
         is_done
     }
 
-    /// Removes the files of certificates that are no longer ordered. Returns whether it has removed
-    /// any.
+    /// Removes the certificate files of domains that no longer need a certificate. Returns whether
+    /// any file was removed.
     fn remove_obsolete_files(&self) -> bool {
         let files = fs::read_dir(&self.folder).into_iter().flatten();
         let is_other = |path: &PathBuf| {

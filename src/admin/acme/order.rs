@@ -347,7 +347,7 @@ impl Acme {
     }
 }
 
-/// Reads the key of an existing account with the authority.
+/// Reads the key for external account binding (RFC 8555 §7.3.4) from `file`.
 ///
 /// # Errors
 /// Returns a message that names the file and says what is wrong with it.

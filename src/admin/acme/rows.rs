@@ -2,10 +2,11 @@
 //! node has a copy on disk. The rows are in the settings table, because nodes that run an older
 //! version preserve unknown rows in that table.
 //!
-//! Each row has a home node, which makes all changes to it. The keys of all these rows begin with
-//! `OWNER`, so they have the same home node. That node orders the certificates.
+//! The prefix of a row's key determines which node is responsible for the row: its "home node". All
+//! rows of this module have the prefix `OWNER`, and thus the same home node. That node orders the
+//! certificates.
 //!
-//! The cluster's cookie is a secret that all its nodes know.
+//! Private keys are encrypted with the cluster's cookie, a secret that all nodes share.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,7 +33,8 @@ const ATTEMPT: &str = "attempt ";
 #[cfg(feature = "acme")]
 const ACCOUNT: &str = "account ";
 
-/// A certificate that was issued. New fields are only ever added at the end.
+/// Stored form of an issued certificate. Add new fields only at the end, so that older versions can
+/// still decode the row.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IssuedCertificate {
     /// The address of the authority's directory.
@@ -43,7 +45,8 @@ pub(super) struct IssuedCertificate {
     pub(super) key: Vec<u8>,
 }
 
-/// The last attempt to order a certificate. New fields are only ever added at the end.
+/// Stored record of the last attempt to order a certificate. Add new fields only at the end, so
+/// that older versions can still decode the row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OrderAttempt {
     /// The node that places the order. If the attempt is unfinished and that node is no longer in

@@ -1,10 +1,10 @@
-//! Decides when to order certificates from the ACME authority. A certificate is renewed after two
-//! thirds of its lifetime, at the time that the authority suggests (RFC 9773), or when it lacks a
-//! configured name. Failed orders are retried after increasing pauses.
+//! Decides when to order certificates from the ACME authority. A certificate is renewed at the time
+//! that the authority suggests (RFC 9773), or else after two thirds of its lifetime. It is also
+//! renewed if it lacks a configured name. Failed orders are retried after increasing pauses.
 //!
-//! Certificates are stored in replicated rows. Orders are placed by the home node, which is the
-//! node that makes all changes to these rows. If the home node leaves an order undone, the backup
-//! node places it. The backup node is the node that would take over if the home node failed.
+//! Certificates are stored in replicated rows. The node that is responsible for these rows, called
+//! the home node, places the orders. The backup node is the node that would take over if the home
+//! node failed. It places an urgent order itself if the home node does not.
 //!
 //! Private keys are stored encrypted with the cluster's cookie, a secret that all nodes share.
 
@@ -44,12 +44,12 @@ const HOME_NODE_TIME_MAX: Duration = Duration::from_secs(600);
 /// node. This is an unmeasured default.
 const STABLE_MEMBERS_TIME: Duration = Duration::from_secs(2);
 
-/// Minimum interval at which the authority is asked when to renew a certificate. Each response says
-/// how long to wait before asking again, and a shorter wait is raised to this value. This is an
+/// Minimum time between two requests for the authority's suggested renewal time. Each response says
+/// how long to wait before the next request, and a shorter wait is raised to this value. This is an
 /// unmeasured default.
 const ASK_INTERVAL_MIN: Duration = Duration::from_secs(3_600);
-/// Maximum interval at which the authority is asked when to renew a certificate. If the authority
-/// suggests a longer interval, this value is used instead. This is an unmeasured default.
+/// Maximum time between two requests for the authority's suggested renewal time. If the authority
+/// asks for a longer wait, this value is used instead. This is an unmeasured default.
 const ASK_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 
 /// Why a certificate is ordered.
@@ -76,8 +76,8 @@ struct Suggestion {
 }
 
 impl Acme {
-    /// Orders all certificates that are due, while this node is responsible for orders. Never
-    /// returns.
+    /// Orders each certificate when it becomes due, provided that this node is responsible for the
+    /// order. Never returns.
     pub async fn order_when_due(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         let mut suggestions: BTreeMap<String, Suggestion> = BTreeMap::new();
@@ -176,10 +176,10 @@ impl Acme {
     }
 
     /// Whether a certificate for `names` may be ordered now. `attempt` is the previous attempt, if
-    /// there was one. Normally, a new order must wait until its [`OrderAttempt::retry_at`]. There
-    /// is no wait in two cases:
-    /// - The names or the configured authority have changed since the attempt.
-    /// - A crash interrupted the attempt, and it was not already a retry.
+    /// any. Normally, the new order must wait until [`OrderAttempt::retry_at`]. There is no wait in
+    /// two cases:
+    /// - The names or the configured authority have changed since the previous attempt.
+    /// - The previous attempt was a first try, and its node crashed before finishing it.
     ///
     /// `is_alive` returns whether a node is still in the cluster.
     fn may_order(
@@ -414,10 +414,12 @@ fn reason(
     }
 }
 
-/// Whether an order is urgent enough for the backup node to place it instead of the home node. It
-/// is urgent if there is no certificate, if the certificate expires soon, or if an operator has
-/// requested a new one. The pause after the last attempt must also be over. Other orders are left
-/// to the home node, because its settings may differ and require no order.
+/// Whether an order is urgent enough for the backup node to place it. An order is urgent if there
+/// is no certificate, if the certificate expires soon, or if an operator has requested a new one.
+/// Returns `false` during the pause that follows a failed attempt.
+///
+/// The backup node leaves all other orders to the home node. The two nodes may have different
+/// settings, and would otherwise keep replacing each other's certificates.
 ///
 /// `leaf` is the current certificate, whichever authority issued it. `attempt` is the last attempt
 /// to order a certificate.

@@ -279,9 +279,9 @@ fn shared_groups(modules: &Modules) -> &SharedGroups {
     modules.contacts.groups()
 }
 
-/// Edits the group definitions that come from operators' commands: reads them, applies `change`,
-/// and stores the result. Besides whole groups, these definitions hold the members that commands
-/// have added to groups from the configuration or a directory.
+/// Reads the group definitions that operators have made with commands, applies `change` to them,
+/// and stores the result. If a command adds members to a configured group or an LDAP group, those
+/// members are part of these definitions too.
 async fn change_commanded(
     modules: &Modules,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,

@@ -34,10 +34,12 @@ const BATCH_MAX: usize = 100;
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// Prefix of [`PurgeResult::next`] that marks the second phase of an archive purge.
-/// [`purge_messages`] first searches the replicated archive table. In the second phase, it searches
-/// the archived messages that are stored outside that table. No account or room name begins with
-/// this character.
+/// Marks a position ([`PurgeResult::next`]) as belonging to the second phase of an archive purge.
+/// The first phase of [`purge_messages`] searches the replicated archive table. The second phase
+/// searches the archived messages that are stored elsewhere.
+///
+/// The marker is put in front of the position. It is unambiguous, because no address of an account
+/// or room begins with this character.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.
@@ -74,8 +76,8 @@ pub struct PurgeOptions {
 /// What was deleted, or what a dry run would delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PurgeResult {
-    /// The deleted accounts, or the accounts and rooms whose messages were deleted. An account or
-    /// room with very many messages can be in more than one answer.
+    /// The deleted accounts, or the accounts and rooms whose messages were deleted. If deleting the
+    /// messages of an account or room takes several requests, it is listed in each response.
     pub owners: Vec<String>,
     /// Number of deleted messages; always 0 if accounts were deleted.
     pub messages: u64,

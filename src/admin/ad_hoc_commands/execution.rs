@@ -214,9 +214,11 @@ fn number_of(values: &FormValues, var: &str) -> usize {
     value_of(values, var).parse().unwrap_or(0)
 }
 
-/// Returns the chat room domains that are affected by a command addressed to `domain`. These are
-/// the `muc_domains` that are subdomains of `domain`, plus those that are not a subdomain of any
-/// domain in `served`.
+/// Returns the chat room domains to which a command for `domain` applies. `served` holds all
+/// account domains, and `muc_domains` holds all room domains.
+///
+/// A room domain belongs to its closest parent domain in `served`. If it has no parent there, it
+/// belongs to every account domain.
 fn room_domains<'a>(
     domain: &str,
     served: &BTreeSet<Box<str>>,

@@ -183,7 +183,7 @@ impl FormField {
     }
 }
 
-/// A form that only shows a text, and that the user submits to continue.
+/// Builds a form that has a text but no input fields. The user submits it to continue.
 pub fn notice(form_type: &str, title: &str, text: &str) -> Element {
     Element::new("x", DATA)
         .attr("type", "form")

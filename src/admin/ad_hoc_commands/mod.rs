@@ -34,7 +34,8 @@ pub struct Commands {
     sessions: AdHocSessions,
 }
 
-/// The user of a command: an administrator, or an account of the addressed domain.
+/// The user who runs a command: either an administrator, or an account of the domain to which the
+/// command was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdHocUser {
     /// The user's account.
@@ -54,8 +55,8 @@ enum Action {
 }
 
 impl Commands {
-    /// Creates the extension. `admins` are the accounts that may use the commands for
-    /// administrators.
+    /// Creates the handler for ad-hoc commands. Only the accounts in `admins` may run the
+    /// administrative commands.
     pub fn new(admins: impl IntoIterator<Item = BareJid>) -> Self {
         Self { admins: admins.into_iter().collect(), sessions: AdHocSessions::default() }
     }

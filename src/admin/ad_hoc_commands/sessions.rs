@@ -24,9 +24,8 @@ const PER_ACCOUNT_MAX: usize = 10;
 /// Time limit for filling in a form. This is an unmeasured default.
 const FILL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// How long after its start a waiting command is forgotten. A command expires earlier, after
-/// [`FILL_TIME_MAX`], but is remembered until this time so that a late form gets the error
-/// `session-expired`.
+/// How long a waiting command is remembered, counted from its start. This is longer than
+/// [`FILL_TIME_MAX`], so that a form that is submitted too late gets the error `session-expired`.
 const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The commands on this node that wait for their forms.

@@ -57,9 +57,9 @@ const LIST_LIMIT_MAX: usize = 1_000;
 /// Maximum value of parameters that are a number of days: a hundred years.
 const DAYS_MAX: u32 = 36_500;
 
-/// The scopes that the status page gets without a token when it is opened on this machine. They are
-/// kept minimal, because any program on this machine can send such requests. Other hosts can send
-/// them too, if a proxy or port forwarder on this machine hides their addresses.
+/// The scopes that a request from the status page gets if it comes from this machine and has no
+/// token. They are kept minimal, because any program on this machine can send such a request. Even
+/// a remote host can appear to be local if it connects through a local proxy or port forwarder.
 const LOCAL_SCOPES: [Scope; 1] = [Scope::ClusterRead];
 
 /// The only scopes that the status page can use. Other scopes of the user's token have no effect on
@@ -81,8 +81,8 @@ struct ApiMiddlewareState {
     admin: Arc<Admin>,
     scopes: RequiredScopes,
     rate_limiter: ApiRateLimiter,
-    /// If this middleware serves the status page, the value says who may use the page. It is `None`
-    /// if the middleware serves applications, which always need a token.
+    /// Who may use the status page, if this middleware serves that page. `None` if the middleware
+    /// serves applications, which always need a token.
     page_access: Option<PageAccess>,
 }
 
