@@ -193,7 +193,8 @@ impl CertificateWatch {
         uncovered.into_iter().map(fault).collect()
     }
 
-    /// Updates the metrics of the number of faults and of the remaining validity of each file.
+    /// Updates two metrics: the number of certificate faults, and the time until each certificate
+    /// expires.
     pub(super) fn update_metrics(&self, now: SystemTime) {
         metrics::set(metrics::CERTIFICATE_FAULTS, self.faults(now).len());
         let mut measured = BTreeSet::new();

@@ -11,8 +11,8 @@ use crate::admin::page_access::PageAccess;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Path of the Unix socket for operators' commands. Only the user that runs the server can use
-    /// it.
+    /// Path of the Unix socket for operators' commands. Only the system user that runs the server
+    /// can connect to it.
     pub socket: PathBuf,
     /// Addresses of the HTTP server for health checks, readiness, metrics and the status page.
     /// Everything except the status page is served without authentication. These addresses should

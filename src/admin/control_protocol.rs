@@ -205,10 +205,11 @@ pub enum ControlRequest {
         /// Whether to replace rows that have changed since the backup. Otherwise they stay as they
         /// are.
         overwrite: bool,
-        /// Whether to also restore rows that were removed since the backup, and rows that may be
-        /// outdated, such as offline messages that the user has since read. This field is
-        /// serialised only if it is `true`, because nodes that run an older version refuse requests
-        /// with unknown fields.
+        /// Whether to also restore two kinds of rows: those that were removed since the backup, and
+        /// those that may be outdated (such as offline messages that have since been delivered).
+        ///
+        /// This field is serialised only if it is `true`, because nodes that run an older version
+        /// refuse requests with unknown fields.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         everything: bool,
     },
@@ -329,9 +330,9 @@ pub enum ControlResponse {
         /// Description of the error.
         message: String,
     },
-    /// The command has not finished yet, and the client must send it again to get the result. Only
-    /// `Join` gets this response, because a node that was removed from the cluster has to restart
-    /// before it can rejoin.
+    /// The command has not finished yet, and the client must send it again to get the result. This
+    /// happens only when `Join` brings back a removed node: the cluster has admitted the node
+    /// again, but the node still has to start.
     Again {
         /// Description of the progress.
         message: String,
@@ -481,10 +482,12 @@ pub enum ControlResponse {
 pub struct NodeInfo {
     /// The name of the node.
     pub node: String,
-    /// The state of the node. A node that answers is `serving`, `joining`, `draining` (it sends new
-    /// clients to other nodes) or `leaving`. Otherwise, the state is `silent` if the node does not
-    /// answer, `gone` if it is missing from the cluster, or `removed` if an operator has removed
-    /// it.
+    /// The state of the node, one of:
+    /// - `serving`, `joining` or `leaving`;
+    /// - `draining`: it sends new clients to other nodes;
+    /// - `silent`: it seems to be running, but does not answer;
+    /// - `gone`: it belongs to the cluster, but is not connected;
+    /// - `removed`: an operator has removed it from the cluster.
     pub state: String,
     /// The address at which other nodes connect to the node. If the node is not running, this is
     /// its last known address.
@@ -797,9 +800,8 @@ pub struct S2sStreamInfo {
     pub state: String,
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
-    /// Whether this server has verified that the other server's certificate is valid for the remote
-    /// domain. It is `None` for a stream that is only incoming. In that case, `proof` says how the
-    /// other server authenticated.
+    /// Whether the other server's certificate was verified as valid for the remote domain. `None`
+    /// if the stream only carries incoming stanzas; see `proof` for such a stream.
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -921,9 +923,9 @@ pub struct ComponentInstanceInfo {
     pub node: String,
     /// Title of the instance in service discovery; may be empty.
     pub title: String,
-    /// The state of the instance: `serving`, `draining` or `standing by`. A domain's traffic can be
-    /// divided into buckets, each of which goes to one instance. If there are more instances than
-    /// buckets, an instance without a bucket is `standing by`.
+    /// The state of the instance: `serving`, `draining` or `standing by`. An instance stands by if
+    /// the domain's traffic is divided into a fixed number of shares ("buckets"), and all of them
+    /// are assigned to other instances.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,

@@ -516,8 +516,8 @@ async fn set_vcard_field(admin: &Admin, account: &str, field: &str, content: &st
 }
 
 /// Creates a shared group, or changes it if it exists. `label` is the group's name in rosters.
-/// `display` lists the groups whose members this group's members see in their rosters. The names in
-/// `display` are separated by `;`, or by `\n` as in older versions of ejabberd.
+/// `display` is a list of groups: their members appear in the rosters of this group's members. The
+/// list is separated by `;`, or by `\n` as in older versions of ejabberd.
 async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> CtlResult {
     let sees = display.split("\\n").flat_map(|names| names.split([';', '\n']));
     let sees: BTreeSet<String> =

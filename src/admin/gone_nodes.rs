@@ -1,5 +1,5 @@
-//! Nodes that belong to the cluster but do not run. Each is reported until it returns or is
-//! removed.
+//! Nodes that belong to the cluster but are not connected, called "gone" or "missing" nodes. Each
+//! is reported to operators until it returns or is removed from the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

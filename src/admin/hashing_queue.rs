@@ -1,6 +1,6 @@
-//! Hashes the passwords of imports, on as many threads as there are cores. More threads would not
-//! be faster, and would delay clients. Each thread takes its next password directly from a queue,
-//! so it does not wait for the async runtime.
+//! Hashes the passwords of imported accounts, with one thread per CPU core. More threads would not
+//! be faster, and would take CPU time from connected clients. Each thread takes its next password
+//! directly from a queue, so it never waits for the async runtime.
 
 use std::collections::VecDeque;
 use std::num::NonZero;

@@ -90,7 +90,8 @@ impl ProcessHealth {
         Self { machine, page: StatusPage::new(page), ..Self::default() }
     }
 
-    /// Sets whether the cluster refuses this node because it was removed.
+    /// Records whether this node was removed from the cluster, and is therefore refused by the
+    /// other nodes.
     pub fn set_removed(&self, is_removed: bool) {
         self.is_removed.store(is_removed, Ordering::Relaxed);
     }

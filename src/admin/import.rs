@@ -61,9 +61,9 @@ static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node of the cluster that still runs the first release of Jabiru, if there is one. While
-    /// there is such a node, the import refuses accounts that have only SCRAM-SHA-1 keys, because
-    /// most logins at that node need SCRAM-SHA-256 keys.
+    /// A node that still runs the first release of Jabiru, if the cluster has one. In that case,
+    /// accounts that have only SCRAM-SHA-1 keys are not imported, because most logins at such a
+    /// node need SCRAM-SHA-256 keys.
     older_node: Option<ClusterNode>,
 }
 
@@ -72,9 +72,9 @@ struct ImportSettings {
 /// is hashed, which would cost every node a separate commit per account.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Held while this account is not ready to be written, and dropped once it is ready or has been
-    /// refused. Each account of the request holds such a receiver of the same channel. The barrier
-    /// opens when the last receiver is dropped.
+    /// Keeps the barrier closed while this account is not ready to be written. Every account of the
+    /// request holds one such receiver, and drops it when the account is ready or refused. The
+    /// barrier opens when all receivers have been dropped.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -137,15 +137,17 @@ pub struct ImportResult {
 pub enum ImportOutcome {
     /// The account or chat room was created.
     Made,
-    /// The account or chat room already existed, and any missing data was added. An existing
-    /// account must have the same password as the imported one, and an existing room must share an
-    /// owner with the imported one. A room that was closed on this server also gets this outcome,
-    /// but it stays closed.
+    /// The account or chat room already existed, and any missing data was added. An account counts
+    /// as the same if its password matches the imported one. A room counts as the same if it shares
+    /// an owner with the imported room.
+    ///
+    /// A room that was closed on this server also gets this outcome, but it stays closed.
     Known,
     /// The part was not the first one of the account or chat room, and its data was added.
     Continued,
-    /// Nothing was imported, because no user could log in to the account. The other server has no
-    /// password for it, and this server has no external service that checks its password.
+    /// Nothing was imported, because it would be impossible to log in to the account. The other
+    /// server has no password for the account, and this server has no external authentication
+    /// service for it.
     Unclaimed,
     /// Nothing was imported; the text says why.
     Refused(String),

@@ -34,9 +34,9 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
-/// Tolerance, in microseconds, within which archived messages count as simultaneous. Such messages
-/// keep the order that they have in the imported file. The tolerance is needed because other
-/// servers export timestamps in whole seconds.
+/// Tolerance for timestamps that are out of order, in microseconds. If an archived message is at
+/// most this much older than the previous one in the imported file, it is still stored after that
+/// message. The tolerance is needed because other servers export timestamps in whole seconds.
 const SAME_TIME_MICROS: u64 = 1_000_000;
 
 /// Timestamps of the last imported messages of an account, in microseconds since 1970. A field is 0

@@ -32,9 +32,8 @@ const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long another node may take to answer a request to start or end its drain.
 const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long this node waits before it confirms a request to drain with a deadline. If the drain
-/// fails within this time, the node answers with the failure instead. The drain continues after the
-/// confirmation, until the deadline.
+/// How long this node watches a new drain for errors before it reports success. This applies to a
+/// drain with a deadline, which continues in the background after the report.
 const DRAIN_BEGUN_AFTER: Duration = Duration::from_millis(100);
 
 /// Longest allowed deadline of a drain, in seconds: one week.

@@ -37,9 +37,9 @@ const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 /// `[server] stop_time_max`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long `leave` waits for the process of the removed node to close its database and exit.
-/// `leave` detects the exit by probing the node's cluster port. The wait is limited because another
-/// process may have taken over that port.
+/// How long `leave` waits for the removed node's process to close its database and exit. `leave`
+/// assumes that the process is running as long as its cluster port accepts connections. The wait
+/// needs a limit, because another process may have taken over that port.
 const PROCESS_END_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Time limit for a new node to start serving after `bootstrap`. It is longer than the time that
@@ -47,8 +47,8 @@ const PROCESS_END_TIME_MAX: Duration = Duration::from_secs(5);
 const BOOTSTRAP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// If several nodes record the same event within this many milliseconds, their records are merged.
-/// This is an unmeasured default. It allows for differences between clocks, and for the second that
-/// nodes need to notice that a node has gone silent.
+/// This is an unmeasured default. It allows for clock differences, and for the delay of about one
+/// second before a node notices that another node has gone silent.
 const SAME_EVENT_MILLIS_MAX: u64 = 5_000;
 
 /// Minimum length of a stall that appears in the merged list of events, in milliseconds. A stall is
@@ -300,9 +300,11 @@ pub async fn events(admin: &Arc<Admin>, limit: usize) -> ControlResponse {
     ControlResponse::Events { events: events.split_off(surplus), silent }
 }
 
-/// Asks all nodes for their events. Returns the events, the oldest first, and the names of the
-/// nodes that did not answer. The result may have more than `limit` events, because the limit
-/// applies to each other node separately, and does not apply to this node's own events.
+/// Collects the events of all nodes. Returns the events, the oldest first, and the names of the
+/// nodes that did not answer.
+///
+/// Each other node is asked for its newest `limit` events, and all events of this node are added.
+/// The result can therefore have more than `limit` events.
 pub(super) async fn newest_events(
     admin: &Arc<Admin>,
     limit: usize,
@@ -352,9 +354,9 @@ pub struct MergedEvent {
     pub is_loss: bool,
 }
 
-/// Length of the period after a node's start in which [`merge_events`] ignores that node's "joined"
-/// events, in milliseconds. Such events are misleading, because a starting node records every other
-/// node as joined, even one that has long been running. This is an unmeasured default.
+/// [`merge_events`] ignores the "joined" events that a node records in this many milliseconds after
+/// its start. A starting node records every other node as joined, even one that has long been
+/// running, so these events are misleading. This is an unmeasured default.
 const START_MILLIS_MAX: u64 = 10_000;
 
 /// Merges the records that several nodes have made of the same event. Short stalls (periods in

@@ -45,10 +45,10 @@ pub struct NodeReport {
     /// Number of external component instances connected to this node. An instance that serves
     /// several domains is counted once per domain.
     pub routes: u64,
-    /// Number of changes that this node has made to its own ephemeral rows. Comparing it with
-    /// `replicas` in another node's report shows how many changes that node is missing.
+    /// Number of changes that this node has made to its own ephemeral rows. Another node is behind
+    /// if its `replicas` has a lower number for this node.
     pub rows_version: u64,
-    /// For each other node: how many changes of that node's ephemeral rows this node has received.
+    /// For each other node, the latest `rows_version` of that node that this node has received.
     pub replicas: Vec<(NodeId, u64)>,
     /// All nodes that this node sees, including itself.
     pub members: Vec<NodeId>,
@@ -56,8 +56,8 @@ pub struct NodeReport {
     pub durable_rows: u64,
     /// Digest of all durable rows; equal on nodes with the same data.
     pub durable_digest: u64,
-    /// For each other node, the number of writes of durable rows that it acknowledged late or
-    /// never. The counts begin when this node starts.
+    /// For each other node, how often that node has acknowledged a write of durable rows late or
+    /// not at all. The counts begin when this node starts.
     pub durable_late: Vec<(NodeId, u64)>,
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.
@@ -78,8 +78,8 @@ pub struct NodeReport {
     /// Seconds until this draining node tells its remaining clients to reconnect. `None` if the
     /// node is not draining, or if its drain has no deadline.
     pub draining_for: Option<u64>,
-    /// Nodes that have stopped acknowledging this node's messages. Each entry is the id of such a
-    /// node, and the number of seconds for which the outgoing queue to it has been stuck.
+    /// Nodes that have stopped acknowledging the data that this node sends them. Each entry is a
+    /// node's id, and the number of seconds for which delivery to that node has been stuck.
     #[serde(default)]
     pub blocked: Vec<(NodeId, u64)>,
     /// The problem that keeps this node from serving clients until an operator intervenes. `None`

@@ -39,7 +39,7 @@ impl Problem {
         Self { status, detail: detail.to_string(), field: None, retry_after: None }
     }
 
-    /// The answer to a request with an invalid field: status 422.
+    /// Creates the error for a request with an invalid field. Its status is 422.
     pub(super) fn invalid_field(field: &str, detail: impl ToString) -> Self {
         let field = Some(field.to_owned());
         Self { field, ..Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail) }

@@ -1,4 +1,5 @@
-//! Rate limits of API requests, for each token and for each client address without a valid token.
+//! Rate limits for API requests. Requests with a valid token are counted per token. All other
+//! requests are counted per IP address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use crate::units::Span;
 
-/// A client may send as many requests at once as the rate limit allows in two seconds.
+/// Size of a burst, expressed as a time: a client may send two seconds' worth of requests at once.
 const BURST: Span = Span::seconds(2);
 
 /// Maximum number of clients that the rate limiter tracks. At this limit, idle clients are removed
