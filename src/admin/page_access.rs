@@ -40,8 +40,8 @@ pub enum PageAccess {
     Off,
 }
 
-/// Checks whether a request can be answered without a token, because a user of this machine has
-/// sent it.
+/// Checks that `request` needs no token: `access` must exempt local users, and the request must
+/// come directly from this machine.
 ///
 /// # Errors
 ///
@@ -64,9 +64,9 @@ pub(super) fn check_local(access: PageAccess, request: &Request) -> Result<(), &
     }
 }
 
-/// Checks whether a request for data or for a change may be answered without a token. This is
-/// allowed only if a user on this machine sent the request. A request triggered by another web site
-/// in that user's browser is refused.
+/// Checks whether an API request from the status page may be answered without a token. Besides
+/// passing `check_local`, the request must have the page's header, and must not have been triggered
+/// by another web site in the user's browser.
 ///
 /// # Errors
 ///

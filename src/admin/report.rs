@@ -23,17 +23,17 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// Delay after which a node without any link to this node counts as unreachable rather than dead,
-/// provided that the gossip protocol still reports it as alive. The delay is longer than gossip
-/// needs to detect a dead node (up to 0.75 s).
+/// How long this node must have been unable to reach another node before the status lists that node
+/// as unreachable. Until then, the node is left out, because it may simply have died. The gossip
+/// protocol detects a dead node sooner (within 0.75 s), and a dead node stays left out.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Largest cluster, in nodes, in which the clocks are compared at every [`CLOCK_CHECK_INTERVAL`].
-/// Larger clusters compare them less often, because each node has to ask all others. This is an
-/// unmeasured default.
+/// The interval between clock comparisons is one [`CLOCK_CHECK_INTERVAL`] for each group of up to
+/// this many nodes. Larger clusters thus compare their clocks less often, because each node has to
+/// ask all others. This is an unmeasured default.
 const CLOCK_CHECK_NODES: usize = 8;
 
 /// Maximum number of faulty links that a status lists. The limit keeps the status small when the
@@ -116,8 +116,9 @@ pub struct NodeStatus {
     /// Round-trip time between the answering node and the described node, in milliseconds; null if
     /// the two are the same node.
     pub round_trip: Option<f64>,
-    /// Replication lag: the number of updates to the described node's list of sessions and other
-    /// connections that the answering node has not received yet.
+    /// Replication lag. The described node sends an update whenever its sessions or other
+    /// connections change. This is the number of updates that the answering node has not received
+    /// yet.
     pub lag: Option<u64>,
     /// Milliseconds by which the described node's clock is ahead of the answering node's.
     pub clock_off: Option<i64>,

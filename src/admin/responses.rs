@@ -54,7 +54,8 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
 }
 
 /// Appends a warning to a successful response if some nodes still run the first release of Jabiru.
-/// The warning names those nodes, because they store the command's change but do not apply it.
+/// Call it for changes that such nodes store but do not apply, such as blocks and shared groups.
+/// The warning names those nodes.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();
     match response {

@@ -41,8 +41,8 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
 /// Size of the first read from a connection, in bytes. Most commands are shorter.
 const FIRST_BYTES: usize = 4_096;
 
-/// Binds the control socket to `path`. Access is restricted to the owner before the socket appears
-/// at that path.
+/// Binds the control socket to `path`. Only the system user that runs the server can connect. The
+/// permissions are set before the socket appears at `path`.
 ///
 /// # Errors
 ///

@@ -94,9 +94,9 @@ pub struct PerAccountLimits {
     pub burst: Span,
     /// Accounts that are exempt from the rate limits. `files_bytes_max` still applies to them.
     pub exempt: BTreeSet<BareJid>,
-    /// Maximum total size of the uploaded files that the cluster stores for one account. If it is
-    /// `0B`, the limit is a quarter of `[upload] bytes_max` or the account's daily upload
-    /// allowance, whichever is larger.
+    /// Maximum total size of the uploaded files that the cluster stores for one account. `0B`
+    /// selects the default, which is the larger of two values: the account's daily upload
+    /// allowance, and a quarter of `[upload] bytes_max`.
     pub files_bytes_max: Size,
 }
 

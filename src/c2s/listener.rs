@@ -89,8 +89,8 @@ pub struct C2sListener {
     pub(super) rates: TrafficMeters,
     pub(super) refused_connections: RefusedConnections,
     pub(super) logins: Logins,
-    /// Limits to [`REFUSALS_MAX`] the number of refused clients that are being sent an error at the
-    /// same time.
+    /// Limits how many refused clients are being sent an error at the same time. There are
+    /// [`REFUSALS_MAX`] permits.
     pub(super) refusal_permits: Semaphore,
     pub(super) stanzas: ::metrics::Counter,
 }

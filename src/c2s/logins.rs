@@ -18,8 +18,8 @@ use crate::util::metrics;
 const TARGET: &str = "jabiru::login";
 
 /// Maximum number of log lines that one [`LogLineLimiter`] allows per second. Further failed logins
-/// are counted, but not logged. This is an unmeasured default. It lets fail2ban block every address
-/// of a large attack within seconds, and amounts to about 1 GB of log a day.
+/// are counted, but not logged. This is an unmeasured default. At this rate, fail2ban sees all IP
+/// addresses of a large attack within seconds, and the log grows by about 1 GB a day.
 const LINES_PER_SECOND_MAX: u32 = 100;
 
 /// Maximum number of characters of an account in the log. A JID can have 3,071 bytes, but its
@@ -29,9 +29,9 @@ const ACCOUNT_CHARACTERS_MAX: usize = 256;
 /// Counts the logins of all clients of this node, and logs the failed ones.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// Limits the log lines about wrong passwords and unknown accounts. All other failed logins use
-    /// the separate limiter `others`. Those failures cost a client nothing, so with a shared limit
-    /// it could use them to crowd its password guesses out of the log.
+    /// Limits the log lines about wrong passwords and unknown accounts. All other failed logins
+    /// have their own limiter, `others`. With a shared limiter, an attacker could use up the limit
+    /// with other failures, which are cheap to cause, and so keep password guesses out of the log.
     guesses: Mutex<LogLineLimiter>,
     others: Mutex<LogLineLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not
@@ -48,9 +48,9 @@ struct LogLineLimiter {
 }
 
 impl LogLineLimiter {
-    /// Returns whether another line may be logged now, and the number of suppressed lines that have
-    /// not been reported yet. That number is returned only by the first call of each one-second
-    /// window. All other calls return 0 for it.
+    /// Decides whether another line may be logged now. Also returns the number of suppressed lines
+    /// that the caller should report. Suppressed lines are reported by the first call of the next
+    /// one-second window; in all other calls, the number is 0.
     fn allow_line(&mut self, now: Instant) -> (bool, u64) {
         let is_over = |begin| now.saturating_duration_since(begin) >= Duration::from_secs(1);
         let mut left_out = 0;

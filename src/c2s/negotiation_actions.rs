@@ -99,9 +99,9 @@ impl PendingClient<'_> {
 
     /// Creates a session and returns its full JID. If `resource` is `None`, the server chooses one.
     ///
-    /// Fails if the account was disabled during the login. This is checked only after the session
-    /// is in the session table, so that no session is missed: disabling an account ends all of its
-    /// sessions in that table.
+    /// Fails if the account was disabled during the login. The session is added to the session
+    /// table before this check. If the account is disabled after the check, the session is
+    /// therefore found in the table and closed.
     pub(super) fn bind(
         &mut self,
         account: &BareJid,

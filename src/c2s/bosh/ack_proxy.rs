@@ -25,7 +25,7 @@ pub(super) enum AckProxy {
     Requested,
     /// This module acknowledges the stanzas for the client.
     Active {
-        /// Number of stanzas that were sent to the client before stream management was enabled.
+        /// Number of stanzas that the stream had sent before stream management was enabled.
         stanzas_before: u64,
         /// Number of stanzas that count as acknowledged so far. It starts at `stanzas_before`.
         acknowledged: u64,
@@ -78,10 +78,9 @@ impl AckProxy {
         AckProxyAction::Forward
     }
 
-    /// Decides what to do with an element that the stream sends to the client. If this module has
-    /// requested stream management, the stream management elements are meant for it and are not
-    /// forwarded. `stanzas_before` is the number of stanzas that the stream sent before this
-    /// element.
+    /// Decides what to do with an element that the stream sends to the client. Once this module has
+    /// sent `<enable/>`, it consumes all stream management elements itself. `stanzas_before` is the
+    /// number of stanzas that the stream sent before this element.
     pub(super) fn handle_stream_element(
         &mut self,
         element: &Bytes,

@@ -19,8 +19,8 @@ use crate::c2s::bosh::body::{
 use crate::xmpp::stanza::is_stanza;
 
 /// Upper limit for the client's `hold` value, the number of requests that the server holds without
-/// answering. This is an unmeasured default. One request is enough, because the client can send
-/// data on a second connection in the meantime.
+/// answering. This is an unmeasured default. Holding one request is enough: the server can answer
+/// it when there is data, and the client can send its own data in a second request.
 const HOLD_MAX: usize = 1;
 /// Upper limit for the client's `wait` value, the time for which the server holds a request. This
 /// is an unmeasured default, chosen because many proxies abort an unanswered request after little
@@ -38,9 +38,10 @@ const INACTIVITY_MAX: Duration = Duration::from_secs(75);
 /// Maximum pause that a client may request, for example while it loads another page (XEP-0124 §10).
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// Maximum total size of the elements in one answer. An element that exceeds it is sent alone. The
-/// size is chosen for requests that another node has forwarded: the answer then fits into a single
-/// response to that node (`cluster::node_request`).
+/// Maximum total size of the elements in one answer. A larger element is sent alone.
+///
+/// If the client's request was forwarded by another node, the answer goes back through that node.
+/// This size lets the answer fit into a single response between nodes (`cluster::node_request`).
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// Size limit for the queue of elements that wait for the next answer. When the queue reaches it,

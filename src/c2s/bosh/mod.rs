@@ -69,7 +69,7 @@ impl Drop for BoshSessionEntry {
 }
 
 impl BoshSessions {
-    /// An empty table for at most `sessions_max` sessions at a time.
+    /// Creates an empty session table that holds at most `sessions_max` sessions.
     pub(super) fn new(sessions_max: usize) -> Self {
         let (new_streams, new_stream_receiver) = mpsc::channel(NEW_STREAMS_MAX);
         Self {

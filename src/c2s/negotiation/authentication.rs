@@ -247,8 +247,8 @@ impl ExpectAuth {
 
     /// Determines the account of a client that logs in with its certificate (XEP-0178 §2).
     ///
-    /// The requested account is `authorization`. If that is empty, it is the `from` of the stream
-    /// header. The certificate must name the requested account. If the client requests no account,
+    /// The client can request an account in `authorization` or, if that is empty, in the `from` of
+    /// the stream header. The certificate must then name the requested account. Without a request,
     /// the certificate must name exactly one account of this domain, which is then used.
     fn check_certificate_claim(
         &self,

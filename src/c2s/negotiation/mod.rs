@@ -56,9 +56,10 @@ pub struct ClientStreamSettings {
     /// SCRAM iteration count that the server reports for accounts that do not exist. It equals the
     /// count used for new passwords, so it does not reveal that an account is missing.
     pub iterations: Iterations,
-    /// A secret that is the same on all nodes. The server uses it to derive fake credentials for
-    /// accounts that do not exist. It also uses it to derive a resource for each client device that
-    /// stays the same across logins (XEP-0386).
+    /// A secret that is the same on all nodes. The server derives two things from it:
+    /// - fake credentials for accounts that do not exist;
+    /// - a stable resource for each client device, so that the device gets the same resource at
+    ///   every login (XEP-0386).
     pub decoy_secret: [u8; 32],
     /// Rules for in-band registration of accounts. `None` if registration is not allowed.
     pub registration: Option<RegistrationRules>,
@@ -154,7 +155,7 @@ pub enum ClientStreamAction {
     VerifyExternally(PasswordLogin),
     /// Check this login by token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenVerified`].
     VerifyFastToken(Box<FastTokenLogin>),
-    /// Store the keys for SCRAM-SHA-512 from these credentials for this account.
+    /// Take the SCRAM-SHA-512 keys from the given credentials, and add them to the stored account.
     StoreSha512Keys(BareJid, Credentials),
     /// Create a login token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenCreated`]. The
     /// fields are the account, the id of the client's device, and the mechanism that the token is
@@ -301,8 +302,8 @@ impl ClientChannel {
 }
 
 impl ClientStreamSettings {
-    /// The default settings: TLS is required, the default mechanisms are offered, and the fifth
-    /// failed attempt to authenticate ends the stream.
+    /// Creates the default settings: TLS is required, the default mechanisms are offered, and the
+    /// fifth failed attempt to authenticate ends the stream.
     pub fn new(domains: Vec<Domain>, decoy_secret: [u8; 32]) -> Self {
         Self {
             domains,

@@ -32,9 +32,9 @@ use crate::xmpp::namespaces::{
     BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
 };
 
-/// Length in bytes, before hex encoding, of the id at the end of each resource that the server
-/// assigns. It is chosen, without a measurement, to be long enough that two devices of an account
-/// never get the same id.
+/// Length of the device id with which a server-assigned resource ends, in bytes before hex
+/// encoding. This is an unmeasured default, chosen so that two devices of an account never get the
+/// same id.
 const DEVICE_BYTES: usize = 9;
 
 /// The client's requests in `<authenticate/>`.

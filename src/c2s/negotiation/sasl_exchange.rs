@@ -49,7 +49,8 @@ pub(super) enum SaslExchange {
     Verify(ClaimedIdentity),
     /// OAUTHBEARER waits for the check of the token.
     VerifyToken(ClaimedIdentity),
-    /// EXTERNAL waits for the account data: the account must exist.
+    /// The client logs in with a certificate (EXTERNAL), and the server is looking up whether the
+    /// account exists.
     FindForCertificate(ClaimedIdentity),
     /// The server has rejected an OAUTHBEARER token in a challenge, and waits for the client's
     /// response. Only then may the server send `<failure/>` (RFC 7628 §3.2.3). The failed attempt

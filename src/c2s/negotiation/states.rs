@@ -242,7 +242,8 @@ impl ExpectClientHeader {
         Self { channel, known: KnownIdentity::Nothing }
     }
 
-    /// The state after authentication, when the client restarts the stream.
+    /// Creates the state in which an authenticated client must restart the stream with a new
+    /// header.
     pub(super) fn authenticated(channel: ClientChannel, account: BareJid) -> Self {
         Self { channel, known: KnownIdentity::Account(account) }
     }
@@ -301,8 +302,8 @@ fn offer_features(
 }
 
 impl ExpectBind {
-    /// The state after authentication. `lang` is the default language of stanzas, from the client's
-    /// last stream header.
+    /// Creates the state for a client that has just authenticated. `lang` is the default language
+    /// of stanzas, from the client's last stream header.
     pub(super) fn new(account: BareJid, lang: Option<String>) -> Self {
         Self { account, lang, attempts: 0 }
     }
