@@ -1,5 +1,5 @@
-//! Private XML storage (XEP-0049): stores XML elements for clients, unchanged. Chat room bookmarks
-//! are an exception: they are stored as PEP items instead: see `bookmarks`.
+//! Private XML storage (XEP-0049): stores XML elements for clients, unchanged. The exception is
+//! chat room bookmarks, which `pep::bookmarks` converts to PEP items.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,8 @@ use crate::features::muc::room_parts::{
 use crate::features::muc::settings::RoomSettings;
 use crate::xmpp::jid::BareJid;
 
-/// Estimated size of the numbers, lengths and flags in a small structure, such as an affiliation.
+/// Estimated number of bytes that the numbers, length prefixes and flags add to one encoded entry,
+/// such as an affiliation.
 pub(super) const ENTRY_BYTES: usize = 8;
 
 /// The approximate encoded sizes in bytes of the parts of a room.
@@ -63,10 +64,10 @@ pub(super) fn row_bytes(room: &StoredRoom) -> usize {
 /// Returns the accounts whose affiliations must be removed to keep the stored room within
 /// [`MERGED_ROW_BYTES_MAX`]. The result is empty if the room already fits.
 ///
-/// Affiliations are kept in this order of priority: owners, admins, outcasts, members. So an admin
-/// who adds many entries on one side of a network split cannot displace owners and admins in the
-/// merge. Within each group, entries are taken in address order. All nodes therefore remove the
-/// same affiliations, and repeating a merge changes nothing.
+/// A room can grow too large when its copies are merged after a network split. Owners are kept
+/// first, then admins, outcasts and members. So an admin who bans many users during the split
+/// cannot displace owners and admins. Entries with the same affiliation are kept in the order of
+/// their JIDs. All nodes therefore remove the same entries, and repeating a merge changes nothing.
 pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
     // the estimated size is never less than the exact one
     if row_bytes(room) <= MERGED_ROW_BYTES_MAX || room.encode().len() <= MERGED_ROW_BYTES_MAX {

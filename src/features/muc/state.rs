@@ -54,11 +54,12 @@ pub struct RoomState {
     /// The sizes of the stored data, the occupants and the history, updated with each change.
     #[serde(skip)]
     sizes: Sizes,
-    /// The record of an earlier room with this address that its owner has closed.
+    /// Set if an earlier room had the same address and was closed by its owner.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
-    /// Set when a node with a copy of the room is lost. Records the room's state at that time, as
-    /// the base for merging that copy after a network split. `None` if no merge is pending.
+    /// Set when another node that has a copy of the room is lost. After a network split, that copy
+    /// must be merged with this one. The `Fork` records the state that both copies had in common.
+    /// `None` if no merge is pending.
     #[serde(skip)]
     pub fork: Option<Fork>,
     /// The previous values of the settings, affiliations and subject that have changed since the
@@ -176,7 +177,8 @@ impl RoomState {
         self.occupants.get(self.nicks.get(jid)?)
     }
 
-    /// The affiliation of an account. An entry for a domain applies to all its accounts (§9.2).
+    /// Returns the affiliation of an account. If the account has no entry of its own, the entry for
+    /// its domain applies (XEP-0045 §9.2).
     pub fn affiliation(&self, account: &BareJid) -> Affiliation {
         let of = |jid: &BareJid| self.stored.affiliations.get(jid).map(|entry| entry.affiliation);
         let domain = || of(&BareJid::parse(account.domain()).ok()?);
@@ -320,8 +322,8 @@ impl RoomState {
         self.fork.as_ref().and_then(|fork| fork.previous.restore(&self.stored))
     }
 
-    /// Remembers the value that `change` replaces, because a copy of the room on another node may
-    /// still have it. A later merge needs this value.
+    /// Remembers the value that `change` is about to replace. A merge after a network split needs
+    /// the old value to reconstruct the state that both copies of the room had in common.
     pub(super) fn record_previous(&mut self, change: &RoomChange) {
         self.unreplicated.record(&self.stored, change);
         if let Some(fork) = &mut self.fork {

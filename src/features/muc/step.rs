@@ -30,8 +30,8 @@ pub enum RoomChange {
     /// The room was locked or unlocked. `Some` holds the time, in seconds since 1970, at which the
     /// room began to wait for its first configuration. `None` unlocks the room.
     Locked(Option<u64>),
-    /// The subject has changed. Contains the message that has set it, in the form of
-    /// [`StoredRoom::subject`].
+    /// The subject has changed. Contains the message that set the subject, which becomes the value
+    /// of [`StoredRoom::subject`].
     Subject(Bytes),
     /// A message was added to the history, and the oldest ones were removed.
     HistoryMessage {
@@ -69,7 +69,7 @@ pub struct HistoryRequest {
     pub messages_max: Option<u32>,
     /// The maximum number of characters in all requested messages together.
     pub characters_max: Option<u32>,
-    /// The time of the oldest requested message, in seconds since 1970.
+    /// Only messages from this time on are requested. The time is in seconds since 1970.
     pub since: Option<u64>,
 }
 
@@ -129,8 +129,9 @@ pub enum RoomRowAction {
 /// The result of one event in a room, usually a stanza that the room has handled.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoomStep {
-    /// The deduplication id of the stanza that caused the step. The messages that carry the step's
-    /// stanzas to other nodes get ids derived from it, so that no session receives a stanza twice.
+    /// The deduplication id of the stanza that caused the step. This id stays the same if the
+    /// stanza is resent after a node failure. When the step's own stanzas go to other nodes, they
+    /// get ids derived from this one, so that no session receives them twice.
     pub dedup_id: DedupId,
     /// The changes of the room's state, in order.
     pub changes: Vec<RoomChange>,
@@ -142,8 +143,9 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The baseline for writing the room's database row: only fields that differ from it are
-    /// written. If it is `None`, the baseline is the row as this node last read or wrote it.
+    /// Only the fields that differ from this value are written to the room's database row. Set when
+    /// two copies of the room are merged. If it is `None`, the fields are compared with the row as
+    /// this node last read or wrote it.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// Set if the owner asks to turn the archive on (`true`) or off (`false`). The step has no
@@ -151,8 +153,8 @@ pub struct RoomStep {
     /// stanza again.
     #[serde(skip)]
     pub archive_choice: Option<bool>,
-    /// Set if the sender has requested the archive and may read it. Tells whether the sender sees
-    /// the authors' real addresses or only their nicknames.
+    /// Set if the stanza is an archive query that its sender is allowed to make. Says whether the
+    /// results show the real addresses of the messages' authors, or only their nicknames.
     #[serde(skip)]
     pub archive_access: Option<SenderVisibility>,
     /// A private message between occupants, which the room service adds to the archive of the

@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Capacity of the cache of avatar hashes. Each account counts as one entry, and its hash as
-/// another. A full cache takes about 20 MB (not measured).
+/// Maximum size of the cache of avatar hashes: the number of cached accounts plus the number of
+/// their hashes. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// Announces the conversion of avatars. The extensions for vCards and PEP carry it out, with the
@@ -52,7 +52,7 @@ impl Extension for AvatarConversion {
 /// Avatar that an account has published by PEP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PublishedAvatar {
-    /// The account has published no avatar, or none that a vCard can contain.
+    /// The account has published no avatar, or its avatar cannot be put into a vCard.
     Unavailable,
     /// The account has published that it has no avatar.
     Disabled,
@@ -67,8 +67,8 @@ enum PublishedAvatar {
 
 /// Cache of each account's avatar hash, as [`published_hash`] returns it.
 ///
-/// The hash is added to the presence of all clients of an account (XEP-0398 §4), even if another
-/// client has published the avatar. Older clients of its contacts notice a new avatar by the hash.
+/// The hash is added to the presence of all the account's clients, whichever of them has published
+/// the avatar (XEP-0398 §4). Contacts with older clients notice a new avatar by this hash.
 #[derive(Debug)]
 pub(super) struct AvatarHashes(AccountRowCache<Box<str>>);
 

@@ -104,7 +104,7 @@ pub fn old_items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreEr
     Ok(if is_empty { Vec::new() } else { vec![(OLD_ITEM_ID.into(), item)] })
 }
 
-/// The event that tells older clients the new list after a change of the bookmarks.
+/// Builds the PEP event that sends the current list of bookmarks to older clients.
 ///
 /// # Errors
 ///
@@ -269,8 +269,8 @@ fn read_other_elements(store: &PepStore<'_>) -> Result<Element, StoreError> {
     Ok(elements)
 }
 
-/// The XEP-0402 bookmarks of an account by the address of the room, each with the time of its PEP
-/// item in microseconds since 1970.
+/// Returns the account's XEP-0402 bookmarks, keyed by room address. Each value is the time of
+/// publication, in microseconds since 1970, and the `<conference/>` element.
 fn bookmarks_by_room(store: &PepStore<'_>) -> Result<BTreeMap<String, (u64, Element)>, StoreError> {
     let rooms = items(store)?.into_iter().filter_map(|(room, item)| {
         let conference = Element::parse(&item.payload, "").ok()?;

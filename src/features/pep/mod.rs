@@ -261,9 +261,9 @@ impl PresenceHooks for Pep {
         self.notifier.require_remote_probe(account);
     }
 
-    /// Clears this cluster node's records of which clients on other servers want PEP events. An
-    /// account's records are needed only on its home node (the cluster node that makes all changes
-    /// to the account), and some accounts have just moved to another one.
+    /// Forgets which clients on other servers want PEP events. These records belong on each
+    /// account's home node, the cluster node that makes all changes to the account. Some accounts
+    /// have just moved to another home node, so the records may be outdated.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
     }

@@ -31,7 +31,7 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
 use crate::xmpp::stanza::Stanza;
 
-/// Capacity of the cache of PEP nodes. Each account counts as one entry, and so does each of its
+/// Maximum size of the cache of PEP nodes: the number of cached accounts plus the number of their
 /// PEP nodes. A full cache takes about 30 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
@@ -110,9 +110,11 @@ impl PepNotifier {
         }
     }
 
-    /// Sends a session the last item of each PEP node in `nodes`, from each account in `accounts`
-    /// (XEP-0163 §4.3.4). Called when the session has become available, when its client wants
-    /// events of more PEP nodes, and when the session may see the presence of further accounts.
+    /// Sends the last published items to a session (XEP-0163 §4.3.4). `accounts` are the
+    /// publishers, and `nodes` names the PEP nodes whose items are sent.
+    ///
+    /// Called when the session becomes available, when its client asks for events of more PEP
+    /// nodes, and when the session is allowed to see the presence of more accounts.
     pub(super) fn send_last_items(
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,

@@ -39,7 +39,7 @@ pub struct PepNodeOptions {
     pub items_max: Option<u32>,
     /// Whether items are stored.
     pub is_persistent: bool,
-    /// On which occasions clients get the last item again after its publication.
+    /// When the node's last item is sent to a client.
     pub send_last: SendLastItem,
     /// Whether subscribers are notified of removed items.
     pub notify_retract: bool,

@@ -89,11 +89,11 @@ fn subscription(node: &str, jid: &Jid) -> Element {
 }
 
 /// Builds the answer to a request for items (§6.5.3). `items` are all items of the node, and `page`
-/// selects the range that the client wants.
+/// selects those that the client wants.
 ///
-/// The range is truncated to at most `items_max` items and `ANSWER_BYTES_MAX` bytes. Normally the
-/// start of the range is kept. If `page.before` is set, the end is kept instead. An answer that
-/// omits any items includes the total count.
+/// The answer contains at most `items_max` items and `ANSWER_BYTES_MAX` bytes. If the selected
+/// items do not all fit, the first ones are sent. If `page.before` is set, the last ones are sent
+/// instead. An answer that omits any of the node's items includes their total number.
 ///
 /// # Errors
 ///

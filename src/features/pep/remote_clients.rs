@@ -25,9 +25,9 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of accounts for which this node records the clients of contacts on other servers.
-/// Before a further account is added, all records are deleted. The contacts of an account are then
-/// probed again when it next publishes something.
+/// Maximum number of accounts for which this cluster node records remote clients. At the limit, all
+/// records are deleted to make room for another account. Each account's contacts are then probed
+/// again when the account next publishes something.
 const ACCOUNTS_MAX: usize = 20_000;
 
 /// Maximum number of remote clients recorded for one account. Further clients receive no events.

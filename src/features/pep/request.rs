@@ -107,8 +107,8 @@ pub enum PubsubRequest {
     },
 }
 
-/// The page of a list that a client requests (XEP-0059 §2). The page lies between the items whose
-/// ids are given. If no id is given, the page is the whole list.
+/// The page of a list that a client requests (XEP-0059 §2). `after` and `before` are item ids that
+/// bound the page. If both are `None`, the page is the whole list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ItemPage {
     /// Only items after the one with this id.

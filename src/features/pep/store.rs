@@ -214,9 +214,10 @@ impl<'a> PepStore<'a> {
     }
 }
 
-/// Returns the common prefix of the keys of one kind of rows of an account. `what` is the kind,
-/// such as [`ITEMS`]. Other tables use only the account as the prefix. Including the kind lets
-/// `DurableTables::rows_of_owner` list the rows of one kind.
+/// Returns the key prefix for one kind of an account's rows. `what` is the kind, such as [`ITEMS`].
+///
+/// In other tables, the prefix is only the account. Here it also contains the kind, so that
+/// `DurableTables::rows_of_owner` can list each kind separately.
 fn key_prefix(account: &BareJid, what: &str) -> String {
     format!("{account}\0{what}")
 }

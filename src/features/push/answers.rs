@@ -20,10 +20,9 @@ use crate::xmpp::stanza::Stanza;
 /// later notification.
 const PENDING_ANSWERS_MAX: usize = 100_000;
 
-/// How long a notification is remembered, at least, while it waits for its answer. When
-/// [`PENDING_ANSWERS_MAX`] is reached, older notifications are forgotten and their answers are
-/// ignored. This is an unmeasured default, chosen to be longer than it takes to connect to another
-/// server.
+/// How long an unanswered notification is remembered at least. When [`PENDING_ANSWERS_MAX`] is
+/// reached, notifications older than this are forgotten, and their answers will be ignored. This is
+/// an unmeasured default, chosen to be longer than it takes to connect to another server.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Prefix of the ids of notifications to push services.

@@ -54,9 +54,9 @@ pub(super) struct SentPushNotification {
 }
 
 impl PushNotifier {
-    /// Records the number of new messages for a client. Returns the delay after which the caller
-    /// must send a notification. Returns `None` if a notification is already scheduled, or if this
-    /// node tracks too many accounts to add this one.
+    /// Adds `messages` to the number of messages that wait for a client. Returns the delay after
+    /// which the caller must send a notification. Returns `None` if a notification is already
+    /// scheduled, or if `ACCOUNTS_MAX` leaves no room for this account.
     fn add_messages(&self, account: &BareJid, key: &PushKey, messages: usize) -> Option<Duration> {
         if self.rate_limiters.len() >= ACCOUNTS_MAX && !self.rate_limiters.contains_key(account) {
             self.rate_limiters
@@ -183,9 +183,12 @@ impl PushNotifier {
     }
 }
 
-/// Whether a client should be notified of messages that wait in `place`. A client is not notified
-/// if it is connected, or if it will get the messages from another place. `client` is the client's
+/// Whether a client should be notified of messages that wait in `place`. `client` is the client's
 /// resource, and `entries` are the sessions of its account.
+///
+/// - Offline store: all clients that are not connected are notified.
+/// - Archive: all clients without a session are notified.
+/// - A session's queue: only the client of that session is notified.
 fn is_recipient(client: &str, place: WaitingPlace<'_>, entries: &SessionEntries) -> bool {
     match place {
         WaitingPlace::OfflineStore => {

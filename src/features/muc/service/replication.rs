@@ -24,8 +24,8 @@ use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::jid::BareJid;
 
 /// How long to wait for the backup node to accept a step. After this time, the step is delivered to
-/// the occupants without a backup copy. The loss of the backup node is detected sooner than this.
-/// This is an unmeasured default.
+/// the occupants without a backup copy. This is an unmeasured default, longer than the cluster
+/// takes to detect the loss of a node.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum size of a [`RoomStep`] that is sent to the backup node as an incremental update. For a
@@ -231,8 +231,8 @@ impl MucService {
         }
     }
 
-    /// Handles a message about a room that did not reach the backup node `by`. The next update goes
-    /// to the room's current backup node, and contains the whole room.
+    /// Handles a replication message that did not reach the node `by`. If `by` is the room's backup
+    /// node, the room is marked as having no backup, so that the next update sends the whole room.
     pub(super) fn handle_undelivered_replica_message(&self, by: NodeId, body: &Bytes) {
         let Ok((name, _)) = postcard::from_bytes::<(Box<str>, ReplicaMessage)>(body) else {
             return;

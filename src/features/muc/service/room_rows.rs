@@ -17,9 +17,9 @@ use crate::store::fields::{with_field_times_of, without_field_times};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::BareJid;
 
-/// Decodes a room's row, which holds either a record that the room was closed or a persistent room.
-/// At most one element of the returned pair is `Some`. Both are `None` if the row holds only a
-/// closing record that has expired.
+/// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, the record that
+/// the room was closed. So at most one element of the returned pair is `Some`. Both are `None` if
+/// the `ClosedRoom` has expired.
 pub(super) fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
     let row = without_field_times(row);
     let closed = ClosedRoom::decode(row, now_seconds());

@@ -153,7 +153,8 @@ impl StoredRoomCounts {
 }
 
 impl MucService {
-    /// Counts the persistent rooms again in the background, if that is due.
+    /// Starts a new count in the background if the last one has expired or the cluster members have
+    /// changed.
     pub(super) fn update_stored_room_counts(&self) {
         let members = self.modules.cluster.members();
         let Some(service) = self.this.upgrade() else { return };

@@ -15,7 +15,8 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
 impl MucService {
-    /// The vCard of a room, if the room needs it to handle this stanza.
+    /// Reads the room's vCard if it is needed to handle `stanza` (see `needs_vcard`). Returns
+    /// `None` if it is not needed, does not exist or cannot be read.
     pub(super) fn vcard_for(&self, name: &BareJid, stanza: &Stanza) -> Option<Bytes> {
         if !needs_vcard(stanza) {
             return None;

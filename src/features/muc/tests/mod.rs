@@ -226,8 +226,13 @@ impl RoomScenario {
     }
 }
 
-/// Describes a stanza in a few words, for example `+romeo participant 110`, `-romeo 307`, `romeo
-/// said hi`, `result` or `not forbidden`.
+/// Describes a stanza in a few words. Examples:
+///
+/// - `+romeo participant 110`: available presence, with the role and a status code.
+/// - `-romeo 307`: unavailable presence, with a status code.
+/// - `romeo said hi`: a message.
+/// - `result`: an IQ result.
+/// - `not forbidden`: an error with the condition `forbidden`.
 fn summary(stanza: &Bytes) -> String {
     let stanza = Stanza::parse_bytes(stanza.clone()).expect("a stanza");
     let nick = stanza.from.as_ref().and_then(Jid::resource).unwrap_or("the room").to_owned();
