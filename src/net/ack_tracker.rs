@@ -16,7 +16,8 @@ use crate::net::ack_window::{AckTooHigh, AckWindow};
 use crate::net::answer_timer::AnswerTimer;
 use crate::net::outbox::OutboxItem;
 
-/// Whether an item of the outbox counts as a stanza. A peer acknowledges stanzas by their number.
+/// How an item of the outbox affects the peer's count of received stanzas. The peer reports this
+/// count in its acknowledgements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckRole {
     /// A stanza: the peer counts it.
@@ -58,8 +59,8 @@ pub struct AckSettings {
 
 /// Time after which an unanswered request for an acknowledgement is overdue.
 /// `StreamConnection::take_overdue` then returns the unacknowledged items, so that the caller can
-/// store copies of them. This is also the minimum interval between two such reports. A phone that
-/// is awake answers faster than this (not measured).
+/// store copies of them. Items are reported as overdue at most once in this time. The value is
+/// longer than an awake phone takes to answer (not measured).
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
 /// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from
@@ -197,8 +198,8 @@ impl<T> AckTracker<T> {
     }
 
     /// Appends a request for an acknowledgement to `next`, the items that are written next. Does
-    /// nothing if the previous request is still unanswered, or if there is nothing to acknowledge,
-    /// either already written or in `next`.
+    /// nothing if the previous request is still unanswered. Also does nothing if all written
+    /// stanzas are acknowledged and `next` contains no stanza that the peer will count.
     pub(super) fn request_ack(&mut self, next: &mut VecDeque<OutboxItem<T>>) {
         if self.pending_request.as_ref().is_some_and(|request| !request.is_answered) {
             return;

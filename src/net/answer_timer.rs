@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// If two answers arrive within this interval, the timer is left running and is reused for the next
-/// answer. That is faster, because setting or removing a timer takes a lock that all connections
-/// share. If answers are less frequent, the timer is removed after each answer, so that it does not
-/// wake an idle process. This is an unmeasured default.
+/// If two answers arrive within this interval, the Tokio timer in `AnswerTimer::sleep` is left
+/// running for the next answer. That is faster, because setting or removing a Tokio timer takes a
+/// lock that all connections share. If answers are less frequent, it is removed after each answer,
+/// so that it does not wake an idle process. This is an unmeasured default.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tells when the answer of a peer is overdue.
 #[derive(Debug, Default)]
 pub struct AnswerTimer {
-    /// The timer, if it is set. A timer that is left over from an earlier answer fires too early,
-    /// and `poll` then restarts it with the current deadline.
+    /// The underlying Tokio timer, or `None` if none is running. It may still have the deadline of
+    /// an earlier answer. It then fires too early, and `poll` restarts it with the current
+    /// deadline.
     sleep: Option<Pin<Box<Sleep>>>,
     /// When the last answer arrived.
     answered_at: Option<Instant>,
@@ -39,8 +40,8 @@ impl AnswerTimer {
         }
     }
 
-    /// To be called when the answer has arrived. Removes the timer, unless answers are so frequent
-    /// that it is cheaper to reuse it.
+    /// Records that the answer has arrived. Removes the Tokio timer, unless the previous answer
+    /// arrived within `BUSY_INTERVAL`.
     pub fn note_answer(&mut self) {
         let now = Instant::now();
         let last = self.answered_at.replace(now);

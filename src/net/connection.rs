@@ -42,7 +42,8 @@ const SLICES_MAX: usize = 16;
 /// Event on a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ConnectionEvent {
-    /// New bytes are in [`StreamConnection::buffer`], or acknowledgements are overdue: see
+    /// New bytes are in [`StreamConnection::buffer`]. This event is also returned, without new
+    /// bytes, when the peer's acknowledgement is overdue. The caller finds that out with
     /// [`StreamConnection::take_overdue`].
     Read,
     /// The peer has closed its sending direction: no more data will arrive.

@@ -36,7 +36,7 @@ const LISTEN_AGAIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// After this time without data, the kernel probes whether the peer still exists (TCP keepalive).
 /// RFC 6120 §4.6.4 advises against more frequent checks. If the peer does not answer, the
-/// connection ends two minutes later.
+/// connection ends two minutes later, after four probes 30 seconds apart.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_RETRIES: u32 = 4;

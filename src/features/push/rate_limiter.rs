@@ -38,8 +38,8 @@ pub(super) struct PushRateLimiter {
 }
 
 impl PushRateLimiter {
-    /// Records the number of new messages. Returns the delay after which the caller must send a
-    /// notification, or `None` if one is already scheduled.
+    /// Adds `messages` to the number of messages that wait for the client. Returns the delay after
+    /// which the caller must send a notification, or `None` if one is already scheduled.
     pub(super) fn add_messages(&mut self, now: Instant, messages: usize) -> Option<Duration> {
         self.messages = self.messages.saturating_add(messages);
         let wait = self

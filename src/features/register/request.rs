@@ -26,8 +26,8 @@ pub enum InvitationRequirement {
     /// Invitations are not supported.
     #[default]
     Off,
-    /// Clients may register without an invitation. An invitation may reserve a username, or make
-    /// the approval of an administrator unnecessary.
+    /// Clients may register without an invitation. An invitation is still useful: it can grant a
+    /// particular username, or spare the client an administrator's approval.
     Optional,
     /// Clients cannot register without an invitation.
     Required,
@@ -178,8 +178,8 @@ pub fn registered_fields(username: Option<&str>) -> Bytes {
     query_element(Element::new("registered", REGISTER), username, false)
 }
 
-/// Payload of the result that lists the required fields for a new account. If the invitation is for
-/// a certain username, the payload contains that name.
+/// Builds the payload that lists the fields required for a new account. If `invitation` is for a
+/// particular username, that name is filled in.
 pub fn new_account_fields(
     invitation: Option<&PresentedInvitation>,
     invitations: InvitationRequirement,

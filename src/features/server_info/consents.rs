@@ -21,9 +21,9 @@ const KNOWN_TIME: Duration = Duration::from_secs(86_400);
 /// Delay before a server that did not answer is queried again. This is an unmeasured default.
 const RETRY_TIME: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of servers in each of the two maps of [`KnownConsents`]. It is greater than the
-/// number of servers that are published (`LISTED_MAX` of the parent module), so that the answers of
-/// all these servers are remembered.
+/// Maximum number of servers in each of the two maps of [`KnownConsents`]. It is greater than
+/// `LISTED_MAX`, the limit for published server names, so that the answers of all published servers
+/// fit into the cache.
 const HALF_MAX: usize = 5_000;
 
 /// Maximum number of servers that wait to be queried. If the queue is full, a server is skipped

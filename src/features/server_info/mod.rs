@@ -136,8 +136,8 @@ impl Extension for ServerInfo {
 }
 
 /// Counts the streams of each pair of domains, and returns at most [`LISTED_MAX`] pairs with their
-/// counts. The pairs are sorted by remote domain, so that a truncated list omits the same remote
-/// servers for every local domain.
+/// counts. `streams` has one entry per stream. The pairs are sorted by remote domain. If the list
+/// is cut off, all local domains therefore lose the same remote servers.
 fn listed_pairs(streams: Vec<ConnectedPair>) -> impl Iterator<Item = (ConnectedPair, usize)> {
     let mut counts: BTreeMap<ConnectedPair, usize> = BTreeMap::new();
     for pair in streams {

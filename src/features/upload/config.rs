@@ -36,7 +36,7 @@ pub struct Config {
     pub profile_keep: Option<Span>,
 }
 
-/// An `https` URL at which clients reach the nodes, without a query.
+/// The `https` URL at which clients reach the nodes. It has no query string.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HttpsBaseUrl(String);

@@ -22,9 +22,9 @@ const PARTIAL_FOLDER: &str = "half";
 /// Maximum number of unfinished uploads of one slot; further ones are refused.
 const UPLOADS_PER_SLOT_MAX: u32 = 2;
 
-/// Determines the share of the storage that is guaranteed to profile files, such as avatars. They
-/// may always use `bytes_max / PROFILE_SHARE` bytes, even if files sent in messages need more
-/// space. `bytes_max` is the limit for all files together.
+/// Profile files, such as avatars, are guaranteed a quarter of the storage:
+/// `bytes_max / PROFILE_SHARE` bytes, where `bytes_max` is the limit for all files together. Files
+/// sent in messages cannot displace them from this share.
 const PROFILE_SHARE: u64 = 4;
 
 #[derive(Debug)]

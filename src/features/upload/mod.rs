@@ -42,9 +42,9 @@ use crate::store::{DurableTables, owner_of};
 use crate::units::Size;
 use crate::util::unix_time::now_seconds;
 
-/// Maximum number of uploads and downloads at a time; further ones are refused. Each has a few
-/// buffers of 32 KiB. One IP address may have only a few transfers (`[c2s.per_address]`), and a
-/// transfer that makes no progress is ended.
+/// Maximum number of uploads and downloads at a time; further ones are refused. Each transfer uses
+/// a few buffers of 32 KiB. A single client cannot occupy them all: `[c2s.per_address]` limits the
+/// transfers of each IP address, and a transfer that makes no progress is ended.
 const TRANSFERS_MAX: usize = 2_000;
 
 /// Maximum number of files that are fetched from other nodes at a time; further ones wait. This is
@@ -58,10 +58,12 @@ const PROFILE_BYTES_MAX: u64 = 16 << 20;
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Age range, in seconds, during which a slot is checked for being unused. If no node has a file
-/// for the slot, its record is removed. The range starts late enough for the slowest upload to have
-/// ended. [`Uploads::remove_expired_files`] repeats the check on every run within the range, in
-/// case a node did not answer.
+/// While a slot's age in seconds is in this range, the server checks whether the slot was used. If
+/// no node has the slot's file, the slot's record is removed.
+///
+/// The range starts an hour after the deadline for starting the upload, so that even the slowest
+/// upload has ended. It lasts half an hour, so that [`Uploads::remove_expired_files`] can repeat
+/// the check if a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
 

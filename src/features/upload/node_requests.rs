@@ -127,8 +127,9 @@ impl Uploads {
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Asks another node to store a copy. For a given file, all nodes ask the same node first, so
-    /// that node can detect if files for the same slot were uploaded to several nodes.
+    /// Asks another node to store a copy of the slot's file. All nodes ask the same node first for
+    /// a given file. If a client uses one slot for uploads to several nodes, the asked node can
+    /// therefore detect the duplicate.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));

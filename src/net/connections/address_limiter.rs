@@ -10,18 +10,18 @@ use crate::net::connections::address_rate_limiter::{AddressRateError, AddressRat
 use crate::net::connections::config::PerAddressLimits;
 use crate::net::network::{self, Network};
 
-/// Size of the burst of connection attempts that an address may make, in seconds' worth of its rate
-/// limit. Bursts are allowed because all clients in an office share one address, and may reconnect
-/// together when a node fails. This is an unmeasured default.
+/// An address may make a burst of as many connection attempts as its rate limit allows in this many
+/// seconds. Bursts are allowed because all clients in an office share one address, and may
+/// reconnect together when a node fails. This is an unmeasured default.
 const BURST_SECONDS: u32 = 10;
 
 /// Number of connection attempts that a wrong password counts as. This is an unmeasured default.
-/// With the default limits, it lets an address try five passwords per second.
+/// With the default limit of 50 attempts per second, an address can try five passwords per second.
 const WRONG_PASSWORD_ATTEMPTS: u32 = 10;
 
 /// Maximum number of large BOSH requests that an address may send at the same time; more are
-/// refused. `c2s::bosh` defines which requests are large. It also sets a limit for the whole node,
-/// which is eight times this number.
+/// refused. This is an eighth of the limit for the whole node. `c2s::bosh` sets that limit, and
+/// defines which requests are large.
 const LARGE_REQUESTS_MAX: u32 = 8;
 
 /// Number of failed registrations that count as much as one new account. Without a limit for

@@ -44,16 +44,17 @@ pub enum AddressRateError {
 }
 
 impl AddressRateLimiter {
-    /// Allows `uses_max` uses per interval for each address, and for each /64 network of IPv6.
+    /// Creates a limiter that allows each address `uses_max` uses per `interval`. For IPv6, a /64
+    /// network counts as one address.
     pub fn new(uses_max: u32, interval: Duration) -> Self {
         Self { limit: UseRateLimit::new(uses_max, interval), usage: Mutex::default() }
     }
 
     /// Takes one use from the address's quota.
     ///
-    /// The call succeeds as long as more than half a use is left. This lets an address with a quota
-    /// of one try again after a failure, although [`Self::refund`] gives back slightly less than a
-    /// whole use.
+    /// The call succeeds as long as more than half a use is left. This matters for a quota of one
+    /// use: after a failure, [`Self::refund`] gives back slightly less than a whole use, and the
+    /// address must still be able to try again.
     ///
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.
