@@ -26,15 +26,17 @@ const ITEMS_PER_WRITE_MAX: usize = 64;
 /// outbox's size limit, because items stop counting towards that limit once they are taken.
 const BYTES_PER_WRITE_MAX: usize = 64 << 10;
 
-/// Hard limit for the outbox of a resumable stream, as a multiple of its normal limit. When such an
-/// outbox exceeds the normal limit, the connection is ended, and the client gets the items after it
-/// has resumed the stream. Until the connection has ended, the outbox keeps accepting items up to
-/// the hard limit. If bursts are allowed, the hard limit is also multiplied by [`BURST_FACTOR`].
+/// Factor between the soft limit (`bytes_max`) and the hard limit of a resumable stream's outbox.
+/// If the outbox allows bursts, the hard limit is also multiplied by [`BURST_FACTOR`].
+///
+/// When the soft limit is exceeded, the connection is ended, and the client gets the items after it
+/// has resumed the stream. Until the connection has ended, the outbox accepts items up to the hard
+/// limit.
 const OVERRUN_FACTOR: usize = 2;
 
-/// An outbox from [`Outbox::with_bursts`] may contain this multiple of its limit for a short time,
-/// because bursts can be faster than the client reads. For example, 5,000 contacts may be online
-/// when a client logs in, with half a kilobyte of presence each.
+/// An outbox from [`Outbox::with_bursts`] may briefly hold this many times its limit, because a
+/// burst of items can arrive faster than the client reads. For example, a client that logs in may
+/// get half a kilobyte of presence from each of 5,000 contacts.
 const BURST_FACTOR: usize = 3;
 
 /// How long an outbox may stay above its limit while the peer reads nothing. After that, the outbox
@@ -113,8 +115,8 @@ struct OutboxQueue<T> {
     /// The part of `bytes` that was added by [`Outbox::put_back`] and [`Outbox::push_returned`]. It
     /// does not count towards the limit.
     returned_bytes: usize,
-    /// Time at which the outbox went above its limit, or `None` if it has not. Reset whenever the
-    /// connection takes items.
+    /// Time at which the outbox went above its limit, or `None` if it has not. Set back to `None`
+    /// whenever the connection takes items.
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
@@ -187,10 +189,10 @@ impl<T> Outbox<T> {
         self.counted_bytes.load(Ordering::Relaxed)
     }
 
-    /// Appends an item. If the outbox is full or closed, the item is returned in the error.
+    /// Appends an item. An empty outbox accepts an item of any size.
     ///
     /// # Errors
-    /// [`OutboxError`], with the item. An empty outbox accepts an item of any size.
+    /// [`OutboxError`] if the outbox is full or closed. The error contains the item.
     pub fn push(&self, bytes: Bytes, token: T) -> Result<(), OutboxError<T>> {
         self.push_or_hold(bytes, token, |_| true)
     }
@@ -321,8 +323,9 @@ impl<T> Outbox<T> {
     }
 
     /// Takes all waiting items when the connection has ended, and returns them in two lists: the
-    /// items that were ready to be written, and the items that were held back. After this call,
-    /// holding back is permanently on for [`Self::push_or_hold`].
+    /// items that were ready to be written, and the items that were held back. It also acts as a
+    /// call of `hold_back` that is never released, so [`Self::push_or_hold`] holds back items from
+    /// then on.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {

@@ -146,7 +146,8 @@ impl Roots {
     }
 }
 
-/// The domain and the host of a server. Its certificate must name one of them.
+/// The names by which a server can be identified: its XMPP domain and, optionally, its host name.
+/// The server's certificate must contain one of them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReferenceIdentity<'a> {
     pub(crate) domain: &'a Domain,
@@ -243,10 +244,12 @@ pub fn names_domain(leaf: &CertificateDer<'_>, domain: &Domain) -> bool {
     matches_identity(leaf, ReferenceIdentity { domain, host: None })
 }
 
-/// Whether the name constraints of all authorities on a path (RFC 5280 §4.2.1.10) permit SRV-IDs
-/// and XmppAddrs of `domain`. Constraints cannot be written for these forms, so the constraints for
-/// DNS names are applied to the domain. An authority that has constraints, but none for DNS names,
-/// permits no SRV-IDs and XmppAddrs.
+/// Whether all authorities on a certification path may issue SRV-IDs and XmppAddrs for `domain`,
+/// according to their name constraints (RFC 5280 §4.2.1.10).
+///
+/// The domain is checked against each authority's constraints for DNS names. An authority without
+/// any constraints permits every domain. An authority that constrains only other kinds of names
+/// permits none.
 pub fn permits_domain(path: &VerifiedPath<'_>, domain: &Domain) -> bool {
     let host = to_ascii(domain);
     let permits = |constraints: &NameConstraints<'_>| {

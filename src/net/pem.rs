@@ -14,8 +14,8 @@ use x509_parser::parse_x509_certificate;
 
 use crate::units::utf8;
 
-/// Strings that identify an encrypted key. One appears in the first line of the PEM block (RFC
-/// 7468 §11). The other appears in the second line of older files (RFC 1421 §4.6.1.1).
+/// Strings that identify an encrypted key. The first is the opening line of an encrypted PEM block
+/// (RFC 7468 §11). The second is a header line in the older format (RFC 1421 §4.6.1.1).
 const ENCRYPTED_MARKERS: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Type: 4,ENCRYPTED"];
 
 /// A certificate and the domains that it is used for.

@@ -50,9 +50,10 @@ pub enum ProxyHeaderError {
     TooLong,
 }
 
-/// Parses the header. `bytes` are all bytes that were read since the connection began. If the
-/// caller never reads more bytes than [`ProxyHeader::Incomplete`] states, no byte after the header
-/// is consumed.
+/// Parses the header. `bytes` are all bytes that were read since the connection began.
+///
+/// [`ProxyHeader::Incomplete`] says how many more bytes to read. A caller that reads only that many
+/// never reads past the end of the header.
 ///
 /// # Errors
 /// [`ProxyHeaderError`]: the connection has to be closed.

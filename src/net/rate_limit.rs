@@ -73,9 +73,8 @@ impl TrafficMeter {
         until.checked_sub(self.rate.burst.get()).filter(|until| *until > now)
     }
 
-    /// Whether earlier traffic no longer affects the meter, so that it can be replaced by a new
-    /// one. That is the case once enough time has elapsed for all counted traffic at the permitted
-    /// rate.
+    /// Whether the meter can be replaced by a new one without any effect. That is the case when the
+    /// permitted rate has caught up with all counted traffic.
     pub fn is_idle(&self, now: Instant) -> bool {
         self.bytes_until.max(self.stanzas_until).is_none_or(|until| until <= now)
     }
@@ -93,10 +92,11 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
     *until = start.checked_add(duration).or(Some(start));
 }
 
-/// Limits how often something may happen per interval, such as new connections. Each such event is
-/// a "use" and is taken from a quota. The whole quota can be spent at once, and refills gradually.
-/// The only state that the caller keeps for each user is the time at which the quota will be full
-/// again.
+/// Limits how often an event, such as a new connection, may happen per interval. Each event takes
+/// one "use" from a quota. The whole quota can be spent at once, and refills gradually.
+///
+/// The caller may keep many quotas, for example one per IP address. It stores a single value for
+/// each: the time at which that quota will be full again.
 #[derive(Debug, Clone, Copy)]
 pub struct UseRateLimit {
     /// Time that an empty quota takes to refill completely.
@@ -114,8 +114,8 @@ impl UseRateLimit {
         Self { interval, use_interval }
     }
 
-    /// Takes one use from a user's quota, or returns `false` if the quota is used up. `full_at` is
-    /// the time at which this user's quota will be full again, and is updated on success.
+    /// Takes one use from a quota, or returns `false` if the quota is used up. `full_at` is the
+    /// time at which the quota will be full again, and is updated on success.
     pub fn try_use(&self, full_at: &mut Instant, now: Instant) -> bool {
         // half a use is enough, because `use_interval` is rounded up
         let is_allowed = *full_at + self.use_interval / 2 < now + self.interval;

@@ -22,12 +22,12 @@ pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Maximum time for which a domain is slowed without a break. The domain is then read at full speed
-/// for an equally long time.
+/// Maximum time for which a domain is slowed without a break. The domain then needs an equally long
+/// time at full speed before it can be slowed for this long again.
 ///
-/// The limit is meant to be shorter than the time after which other servers give up a connection
-/// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive within the limit, which fits into half
-/// of a recipient's queue.
+/// The value is meant to be shorter than the time after which other servers give up a connection
+/// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a
+/// recipient's queue.
 const THROTTLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of tracked domains. Further ones are not slowed.
@@ -45,8 +45,8 @@ pub struct ThrottledDomains {
 struct DomainThrottle {
     since: Instant,
     until: Instant,
-    /// How much of [`THROTTLE_TIME_MAX`] the domain had used up when the current slowing began, at
-    /// `since`.
+    /// How much of [`THROTTLE_TIME_MAX`] the domain had already used up at `since`, the start of
+    /// the current period of slowing.
     time_before: Duration,
     meter: TrafficMeter,
     /// The last time that `ThrottledDomains::throttle` asked its caller to tell the other nodes
@@ -94,12 +94,12 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Slows a domain for the duration `time`, starting now, as far as `THROTTLE_TIME_MAX` allows.
-    /// Returns `true` if the caller must tell the other nodes that the domain is slowed.
+    /// Slows a domain for the duration `time` from now. `THROTTLE_TIME_MAX` may shorten the
+    /// duration. Returns `true` if the caller must tell the other nodes that the domain is slowed.
     ///
-    /// Returns `false` if the limits do not allow slowing the domain at present. Also returns
-    /// `false` if the domain is already slowed and an earlier call returned `true` less than
-    /// `interval` ago.
+    /// `interval` limits how often the nodes are told. If the domain is already slowed and a call
+    /// returned `true` less than `interval` ago, this call changes nothing and returns `false`. It
+    /// also returns `false` if `THROTTLE_TIME_MAX` is used up or `DOMAINS_MAX` is reached.
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {
         let (now, mut domains) = (Instant::now(), self.lock());
         if domains.len() >= DOMAINS_MAX {

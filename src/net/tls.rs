@@ -183,8 +183,10 @@ impl Certificates {
     }
 
     /// Like [`Self::replace`], but the previous certificates stay in use for domains that have no
-    /// certificate in `files`. This is needed when a new configuration turns ACME on, because the
-    /// node does not order certificates until it is restarted. Returns all files in use.
+    /// certificate in `files`. Returns all files in use.
+    ///
+    /// This is needed when a new configuration replaces certificate files with ACME. The node
+    /// orders no certificates until it is restarted, so it needs the previous ones until then.
     ///
     /// # Errors
     /// As [`Self::replace`]. It is no error if a previous file no longer exists.
@@ -427,8 +429,8 @@ impl LoadedCertificates {
         self.find_own(domain).or_else(|| self.fallback()).cloned()
     }
 
-    /// Returns the certificate that is configured for `domain`. If there is none, looks for a
-    /// certificate that is valid for the domain's name.
+    /// Returns the certificate whose configuration lists `domain`. If there is none, uses
+    /// `find_valid` to look for a default or ACME certificate that names the domain.
     fn find_own(&self, domain: &str) -> Option<&Arc<CertifiedKey>> {
         let name = dns_name(domain);
         self.by_domain.get(&name).or_else(|| self.find_valid(&name))
@@ -440,9 +442,9 @@ impl LoadedCertificates {
         self.fallbacks.first().or(self.acme.first()).map(|certificate| &certificate.key)
     }
 
-    /// Finds a certificate that is valid for `name`, and prefers one that has not expired.
-    /// Certificates that are configured for particular domains are not searched. `name` must be in
-    /// ASCII form, as [`dns_name`] returns it.
+    /// Finds a default or ACME certificate that names `name`, and prefers one that has not expired.
+    /// Returns `None` if there is only one such certificate, because `fallback` then supplies it
+    /// for every name. `name` must be in ASCII form, as [`dns_name`] returns it.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {

@@ -30,8 +30,8 @@ pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 const KEY_LIFETIME: Duration =
     KEY_ROTATION_INTERVAL.saturating_mul(2).saturating_add(TICKET_LIFETIME);
 
-/// Maximum number of keys that a node sends to others; a message with more is rejected. A node has
-/// five valid keys at most.
+/// Maximum number of keys in a message to other nodes; a message with more is rejected. The value
+/// leaves a margin: a node has at most five valid keys of its own.
 const SENT_KEYS_MAX: usize = 8;
 
 /// Maximum number of other nodes' keys that this node stores. It is enough for 256 nodes, even if

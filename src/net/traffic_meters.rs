@@ -83,8 +83,8 @@ impl SharedTrafficMeter {
 }
 
 impl StreamRateLimiter {
-    /// Counts traffic of `domain`, whose rate limit is `rate`. Looks up the domain's meter in
-    /// `rates` only once for each stream.
+    /// Counts traffic in the meter of `domain`, whose rate limit is `rate`. The first call for a
+    /// domain gets the meter from `rates`, and later calls reuse it.
     pub fn count(
         &mut self,
         rates: &TrafficMeters,

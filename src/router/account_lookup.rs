@@ -1,6 +1,6 @@
-//! Looks up recipients in domains whose accounts an external service manages. Stanzas for an
-//! account that this node does not know yet wait until the service has answered whether the account
-//! exists. If it exists, its row is created, and later stanzas do not wait.
+//! Looks up recipients in domains whose accounts are managed by an external service. If this node
+//! does not know an account yet, stanzas to it wait until the service has said whether it exists.
+//! If it does, a database row is created for the account, and later stanzas do not wait.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::xmpp::stanza::Stanza;
 /// service. This is an unmeasured default.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Name of the queue in which stanzas wait while their recipient's account is looked up. It is
-/// separate from the queue that runs the changes of the account, because the lookup itself needs
-/// that queue to create the account's row.
+/// Returns the name of the queue in which stanzas wait while `account` is looked up. They cannot
+/// wait in the queue for the account's changes, because the lookup must run a job there to create
+/// the account's row.
 fn lookup_queue(account: &BareJid) -> String {
     format!("directory {account}")
 }

@@ -29,7 +29,8 @@ pub struct AccountQueues {
     queues: DashMap<Box<str>, AccountQueue>,
 }
 
-/// The account's queue is full. Contains the value that was meant for the job.
+/// Error: the account's queue is full. Gives back the `value` that was passed to
+/// `AccountQueues::push_with`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AccountQueueFull<V = ()>(pub V);
 

@@ -41,21 +41,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// unavailable presence to the contacts, and to close the sessions itself.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Interval at which a node checks whether it has copied the durable rows of nodes that have
-/// joined.
+/// Interval at which this node checks whether it has received the database rows of newly joined
+/// nodes.
 const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum difference between the clocks of two nodes, in milliseconds. It matters only for
-/// accounts that were created by an older version of the server and therefore have no incarnation
-/// id. For their sessions, timestamps are compared to decide whether a session belongs to a former
-/// account with the same name.
+/// Assumed maximum difference between the clocks of two nodes, in milliseconds.
+/// `belongs_to_former_account` allows for it when it compares an account's creation time with the
+/// time at which a session was bound.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
 /// Whether a session belongs to a former account of the same name. `session_incarnation` is the
 /// account's incarnation when the session was bound; `account_incarnation` is the current one.
 ///
-/// Accounts that an older version has created have no incarnation. In this case `bound_millis`
-/// decides: the time when the session was bound, in milliseconds since 1970.
+/// Accounts that an older version has created have no incarnation. If the current account has none,
+/// the result is `false`. If only the session has none, the result is whether the current account
+/// was created after the session was bound. `bound_millis` is the time of binding, in milliseconds
+/// since 1970.
 fn belongs_to_former_account(
     session_incarnation: Option<AccountIncarnation>,
     bound_millis: u64,
@@ -173,9 +174,9 @@ impl Router {
         }
     }
 
-    /// Continues interrupted removals of accounts whose home node is this one. Called when this
+    /// Continues the interrupted removals of accounts whose home node is this one. Called when this
     /// node starts and whenever nodes join or leave. If the database rows of new nodes have not
-    /// arrived yet, the search for such accounts is repeated when they have.
+    /// arrived yet, searches for interrupted removals again after they have arrived.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {

@@ -66,8 +66,8 @@ impl Router {
         );
     }
 
-    /// Passes a request to the service that answers its namespace in place of the server
-    /// (XEP-0355). Returns the request if there is no such service.
+    /// Passes a request to the service to which its namespace is delegated (XEP-0355), and returns
+    /// `None`. If the namespace is not delegated, gives the request back.
     fn delegate(&self, request: Stanza) -> Option<Stanza> {
         self.privileged_hooks().try_fold(request, |request, hooks| hooks.delegate(request))
     }

@@ -33,9 +33,9 @@ const BUFFER_BYTES: usize = 1024;
 const READ_BYTES: usize = 8 * 1024;
 
 /// Maximum total size, in bytes, of the outgoing frames that wait to be written. Above this size,
-/// the server stops reading from the peer, because each ping from the peer would add another frame.
-/// It is also the size up to which frames are batched into one write. This is an
-/// unmeasured default, chosen to be the size of a few TLS records.
+/// the server stops reading from the peer, because each ping that it read would add a pong frame.
+/// Frames are also batched into one write up to this size. This is an unmeasured default, chosen to
+/// be the size of a few TLS records.
 const FRAMES_BYTES_MAX: usize = 64 * 1024;
 
 /// The server's side of a WebSocket.
@@ -69,8 +69,8 @@ enum WebSocketCloseState {
     ReadingEnded(CloseCode),
     /// The server has sent a closing frame, and the peer has not.
     Closing,
-    /// The closing handshake is complete, or the server has sent a closing frame and does not wait
-    /// for that of the peer. Further data is ignored.
+    /// The closing handshake is complete, or the server has sent its closing frame and does not
+    /// wait for the peer's closing frame. Further data is ignored.
     Closed,
 }
 
@@ -236,7 +236,7 @@ impl AsyncRead for WebSocket {
     }
 }
 
-/// The caller repeats a write with the same bytes until it succeeds. A write succeeds when the
+/// After `Pending`, the caller must repeat the write with the same bytes. A write succeeds when the
 /// underlying socket has accepted all frames that contain these bytes.
 impl AsyncWrite for WebSocket {
     fn poll_write(
@@ -313,8 +313,8 @@ impl AsyncWrite for WebSocket {
 }
 
 impl PingTimer {
-    /// Sends pings when they are due. Ready when the next ping is due and nothing was received
-    /// since the last one: the peer counts as lost.
+    /// Appends a ping to `frames` whenever one is due. Returns `Ready` if the peer has sent nothing
+    /// for a whole interval after a ping. The peer then counts as lost.
     fn poll_timeout(&mut self, cx: &mut Context<'_>, frames: &mut BytesMut) -> Poll<()> {
         while self.next.as_mut().poll(cx).is_ready() {
             if self.is_reply_awaited {

@@ -1,6 +1,6 @@
-//! The id of a message in an archive (XEP-0359): the time when the message was archived, and a
-//! random number. Ids cannot be guessed, are never used twice, and locate the message without an
-//! index.
+//! The id of a message in an archive (XEP-0359). It consists of the time when the message was
+//! archived and a random number, the message's deduplication id. Ids cannot be guessed, are never
+//! used twice, and locate the message without an index.
 
 use std::fmt;
 use std::str::FromStr;

@@ -34,7 +34,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     fn archive_room_message(&self, router: &Router, message: &Stanza);
 
     /// Archives and delivers a message on this node, which is the account's home node, or believes
-    /// so.
+    /// so. `party` says whose archive the message belongs in, such as the sender's or the
+    /// recipient's.
     fn archive_on_this_node(
         &self,
         router: &Router,
