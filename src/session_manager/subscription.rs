@@ -80,8 +80,9 @@ impl SubscriptionState {
         }
     }
 
-    /// Combines this state with the subscriptions in `other`, which come from shared roster groups.
-    /// A pending request is dropped if `other` already has the requested subscription.
+    /// Adds the subscriptions in `other` to this state. `other` is the state that shared roster
+    /// groups give to the same contact. A pending request is dropped if `other` already has the
+    /// requested subscription.
     pub fn merged_with(self, other: Self) -> Self {
         let is_pending_in = self.is_pending_in() && !other.has_from();
         let is_pending_out = self.is_pending_out() && !other.has_to();

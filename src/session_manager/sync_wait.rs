@@ -1,14 +1,15 @@
-//! Delays the delivery of offline messages until this node has fetched the stored rows that it is
-//! missing from other nodes. This keeps the messages in order: after a network split, each side has
-//! stored messages of its own, and a sender's last message may reach this node before the first
-//! one. The wait takes place on the account's home node, which makes all changes to the account and
+//! Delays the delivery of offline messages until this node has fetched the database rows that it
+//! lacks from other nodes. This keeps the messages in order. After a network split, each side has
+//! stored different messages, so a sender's last message may reach this node before the first one.
+//! The wait takes place on the account's home node, which makes all changes to the account and
 //! hands out its offline messages.
 //!
 //! If a request for offline messages would have to wait too long, it is answered with "not yet".
 //! The requesting node then knows that this node is alive, and asks again.
 //!
 //! The rows of another node may never arrive, for example if its disk cannot be read. So the total
-//! wait for each node is limited too. It starts again only when that node rejoins the cluster.
+//! wait for each node is limited too. Once that limit is reached, this node waits for the other
+//! node again only if it rejoins the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -19,8 +20,8 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::node::NodeId;
 
 /// Maximum time that one request for offline messages waits for the rows of other nodes. It is
-/// shorter than the requesting node's timeout. The rows usually arrive within 0.1 s. On a machine
-/// with two busy cores, 400 rows took 1.2 s.
+/// shorter than the requesting node's timeout, and longer than the rows normally need to arrive.
+/// Measured: usually under 0.1 s, and 1.2 s for 400 rows on a machine with two busy cores.
 const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 
 /// Maximum time to wait for the rows of one node, shared by all requests for offline messages. This
@@ -61,8 +62,8 @@ impl SyncWait {
         true
     }
 
-    /// Whether this node must keep waiting: `true` if it has waited less than [`NODE_TIME_MAX`] for
-    /// any of the nodes in `unsynced`.
+    /// Returns `true` if `unsynced` contains a node for which this node has waited less than
+    /// [`NODE_TIME_MAX`].
     fn must_wait(&self, unsynced: &UnsyncedNodes) -> bool {
         let now = Instant::now();
         let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);

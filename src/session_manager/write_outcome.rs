@@ -11,8 +11,9 @@ pub enum SessionWriteOutcome {
     /// The stanza is queued for the client. Presence and chat states may be held back from an
     /// inactive client (XEP-0352).
     Written,
-    /// The client has lost its connection. The message is queued until the client resumes the
-    /// session. The bytes are a copy of the message.
+    /// The stanza is a message, and the client has lost its connection. The message is queued until
+    /// the client resumes the session. Contains a copy of the message, so that the caller can
+    /// report it as unread.
     AwaitsResumption(Bytes),
     /// The session has received this message before. The new copy was dropped.
     Duplicate,

@@ -201,10 +201,11 @@ impl DurableCore {
         Some(ComparisonAction::FetchRows)
     }
 
-    /// Returns how up to date this node's rows are. Two nodes compare these values to find out
-    /// whether one of them was away for so long that the tombstones of removed rows have expired.
-    /// The calculation uses the node clock that is furthest ahead, so that it never underestimates
-    /// how long this node was away.
+    /// Returns how up to date this node's rows are. Two nodes compare their results to find out
+    /// whether one of them was away for longer than removed rows are remembered.
+    ///
+    /// The current time is taken from the node whose clock is furthest ahead, so that this node's
+    /// absence is never underestimated.
     fn freshness(&mut self, at: ClockReading) -> NodeFreshness {
         let (now, tombstones_kept) = (self.clock.latest(at), self.settings.tombstones_kept);
         self.history.judge_downtime(now.saturating_sub(at.steady), tombstones_kept);

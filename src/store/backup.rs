@@ -179,9 +179,9 @@ impl DurableTables {
     }
 }
 
-/// Creates or atomically replaces the file at `path`. `write` writes the content to a temporary
-/// file, which is then renamed to `path`. If `write` writes nothing, `path` is left untouched. Only
-/// the user of this process may read the new file.
+/// Creates or atomically replaces the file at `path`. The closure `write` fills a temporary file,
+/// which is then renamed to `path`. If the temporary file stays empty, `path` is left untouched.
+/// The new file has the mode 0600.
 ///
 /// # Errors
 /// Returns any error from `write`. I/O errors are converted with `failed`.

@@ -151,9 +151,8 @@ impl DurableChange {
         Self { fails_on_conflict: true, ..self }
     }
 
-    /// Determines which fields this change modifies, and appends that information to the new value.
-    /// The new value is compared with the one that was passed to [`Self::based_on`]. Does nothing
-    /// if `based_on` was not called.
+    /// Compares the new value with the old value that was passed to [`Self::based_on`], and appends
+    /// field times that mark the differing fields. Does nothing if `based_on` was not called.
     ///
     /// `now` is the time of the change, in the format of
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time).

@@ -158,8 +158,9 @@ impl BucketChecksums {
     /// Returns two writes for the commit that is being planned. One saves the checksums of `group`,
     /// and the other saves the total number of rows.
     ///
-    /// `last` is how that commit changes the checksums. It is included in the saved values, and
-    /// must not have been added to `self` yet. `as_of` is the number of that commit plus one.
+    /// `last` holds that commit's changes to the checksums. The saved values are the sum of `self`
+    /// and `last`, so `last` must not have been added to `self` yet. `as_of` is the number of the
+    /// following commit, the first one that the saved values do not include.
     pub fn encode_group(&self, group: u8, last: &ChecksumDelta, as_of: u64) -> [StoreWrite; 2] {
         let added = |bucket| last.buckets.get(&bucket).copied().unwrap_or(0);
         let buckets = (u16::from(group) << 8..=u16::MAX).zip(self.group(group));

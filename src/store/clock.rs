@@ -16,10 +16,9 @@ use crate::store::row::hlc_from_millis;
 /// because later changes could not replace them.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How far in the future a row's timestamp must be for the row to get a new one. When another node
-/// refuses a row because its timestamp is in the future, the sender checks this threshold. If the
-/// row is further ahead, the sender gives it a new timestamp. Otherwise the row keeps its
-/// timestamp, and is accepted once enough time has passed. This is an unmeasured default.
+/// When another node refuses a row whose timestamp is more than this far in the future, the sender
+/// gives the row a new timestamp. A refused row that is less far ahead keeps its timestamp, and is
+/// accepted once enough time has passed. This is an unmeasured default.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
 /// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the
@@ -55,8 +54,9 @@ impl ClusterClock {
         Self { deviation_millis_max, offsets_millis: BTreeMap::new(), last_reading: None }
     }
 
-    /// If the local system clock was set since the last call, corrects the recorded differences
-    /// between this clock and those of the other nodes. Must be called at every event.
+    /// Detects whether the local system clock has jumped since the last call. If it has, corrects
+    /// the recorded offsets of the other nodes' clocks. The caller must call this each time it
+    /// handles a `DurableEvent`.
     pub fn adjust_to_leap(&mut self, at: ClockReading) {
         if let Some(last) = self.last_reading {
             let leap = difference(at.wall, last.wall) - difference(at.steady, last.steady);

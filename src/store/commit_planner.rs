@@ -26,10 +26,9 @@ use crate::store::row::{DurableRow, RowTimestamp};
 use crate::store::row_owners::account_times;
 use crate::store::{Table, owner_of};
 
-/// The checksums of one group of buckets are saved once in this many commits. Saving all checksums
-/// (half a MiB) in a single commit would delay other changes. There are 256 groups, so each group
-/// is saved once in 1,024 commits, and a starting node reads at most about 1,024 journal entries.
-/// This is an unmeasured default.
+/// Every fourth commit saves the checksums of one group of buckets. Saving all checksums (half a
+/// MiB) in a single commit would delay other changes. Saving all 256 groups takes 1,024 commits, so
+/// a starting node reads at most about 1,024 journal entries. This is an unmeasured default.
 const COMMITS_PER_GROUP: u64 = 4;
 
 /// When another node sends outdated rows, this node answers with its newer versions. This constant
@@ -37,9 +36,9 @@ const COMMITS_PER_GROUP: u64 = 4;
 /// only. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
-/// Minimum size of a batch of received rows for which the planner uses range scans to find out
-/// which rows are new. For a large batch that is sorted by key, this is faster than looking up each
-/// key. This is an unmeasured default.
+/// Minimum number of rows in a received batch for which the planner uses range scans to find out
+/// which rows are new. For a large batch that is sorted by key, scans are faster than looking up
+/// each key. This is an unmeasured default.
 const RANGE_ROWS_MIN: usize = 16;
 
 /// Plans commits, and keeps the state that is needed from one commit to the next.
@@ -69,7 +68,7 @@ pub struct CommitPlan {
     pub writes: Vec<StoreWrite>,
     /// The outcome of each intent, in the order of the intents.
     pub outcomes: Vec<IntentOutcome>,
-    /// How the commit changes the checksums of the buckets, and the number of rows.
+    /// The commit's changes to the bucket checksums and to the number of rows.
     pub delta: ChecksumDelta,
     /// Which commits the stored checksums and the stored journal will include after this commit.
     journal_extent: JournalExtent,

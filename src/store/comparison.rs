@@ -20,8 +20,8 @@ const REQUESTED_BUCKETS_MAX: usize = 1_024;
 pub(super) struct Comparison {
     pub(super) node: NodeId,
     pub(super) serial: u64,
-    /// Whether this node has failed to store any rows since the comparison began. If so, it may
-    /// still lack rows even after the comparison has succeeded.
+    /// Whether this node has missed rows while the comparison was running, for example because a
+    /// write failed. If so, it may still lack rows even after the comparison has succeeded.
     pub(super) has_missed_rows: bool,
     pub(super) step: ComparisonStep,
     pub(super) peer_freshness: Option<NodeFreshness>,

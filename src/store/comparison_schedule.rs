@@ -38,8 +38,8 @@ pub(super) struct ComparisonSchedule {
     /// changes when the member leaves the cluster and returns.
     arrivals: BTreeMap<NodeId, u64>,
     /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
-    /// more often, because the rows become acceptable as time passes. The flag is reset when the
-    /// cluster membership changes.
+    /// more often, because the rows become acceptable as time passes. Becomes `false` again when
+    /// the cluster membership changes.
     pub(super) has_refused: bool,
     /// Whether this node has had the same rows as the other nodes at least once since it started.
     pub(super) has_been_in_sync: bool,

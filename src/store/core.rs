@@ -48,8 +48,8 @@ pub(super) const QUICK_ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// comparison runs at a time, so a lost request delays all other comparisons by this long.
 pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Determines how far a node's clock may be from cluster time. The limit is `tombstones_kept` (how
-/// long removed rows are remembered) divided by this number, which is 42 hours by default. A node
+/// A node's clock may differ from cluster time by at most `tombstones_kept` (how long removed rows
+/// are remembered) divided by this number. With the default settings, the limit is 42 hours. A node
 /// beyond the limit exchanges no rows with other nodes, because removed rows could be mistaken for
 /// new ones.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
@@ -271,9 +271,9 @@ impl DurableCore {
     }
 
     /// Returns the node that makes changes to `owner`'s rows. This is normally the owner's home
-    /// node. If that node's clock is too far from cluster time, other nodes would refuse its rows,
-    /// so the owner's backup node is chosen instead. If the backup node's clock is wrong too, this
-    /// node is chosen.
+    /// node. If the home node's clock is too far from cluster time, other nodes would refuse its
+    /// rows. In that case, returns the owner's backup node, which stands in for the home node. If
+    /// there is no backup node with a correct clock, returns this node.
     fn home_node(&self, owner: &[u8]) -> NodeId {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
@@ -497,8 +497,8 @@ impl DurableCore {
 }
 
 /// Returns the maximum number of retries for a change: [`TRIES_MAX`], plus one for each row after
-/// the first. The extra retries are needed if other nodes have newer versions of several rows.
-/// Their answers are limited in size, so each attempt may receive only one of those versions.
+/// the first. Other nodes may have newer versions of several of the rows. They send those versions
+/// in answers of limited size, so this node may need one attempt for each row to get them all.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
     TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))

@@ -89,8 +89,8 @@ impl DurableTables {
     }
 
     /// Answers another node's request for data on this node's disk. Pages of rows are read one at a
-    /// time, with a pause after each. This limits the work for nodes that fetch many rows to about
-    /// half of one CPU core.
+    /// time, with a pause after each. So this node spends at most about half a CPU core on these
+    /// reads, even if other nodes fetch many rows.
     async fn answer_read_request(self: Arc<Self>, request: NodeRequest) {
         let received = Instant::now();
         let permit = match request.topic {

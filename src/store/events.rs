@@ -168,8 +168,8 @@ pub enum DurableLogMessage {
         /// How many rows were fetched.
         rows: usize,
     },
-    /// This node has discarded rows that other nodes no longer have. This happens when this node
-    /// was away for so long that the tombstones of those rows have expired.
+    /// This node has discarded rows that other nodes removed while this node was away. It was away
+    /// for so long that the tombstones of those rows had expired.
     Discarded {
         /// The other node of the comparison, which no longer has the discarded rows.
         from: NodeId,

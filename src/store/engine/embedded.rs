@@ -20,8 +20,8 @@ use crate::store::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRow
 /// The only table in the file. Modules that use the store separate their rows by key prefixes.
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 
-/// Size of redb's page cache in bytes. This is an unmeasured default. A million accounts need 400
-/// MB on disk, and the cache is meant to hold the rows of the active accounts.
+/// Size of redb's page cache in bytes. The cache is meant to hold only the rows of the active
+/// accounts, not the whole store (400 MB for a million accounts). This is an unmeasured default.
 const CACHE_BYTES: usize = 64 << 20;
 
 /// Minimum number of consecutive new rows for which a redb cursor is used. Shorter runs are

@@ -4,12 +4,11 @@
 //! read, a write or a sync has failed, a `Database` refuses all further operations (`io_failed`),
 //! so no later commit of that handle reports success.
 //!
-//! This module does not rely on the page cache of the operating system. After a failed sync Linux
-//! marks the pages as clean, still returns them to readers, and reports the error only once: the
-//! next sync succeeds although the disk has none of the pages. So data that can be read after a
-//! failed sync may be missing on the disk, even if a new handle or process reads it. Therefore the
-//! whole file is written and synced again, and redb verifies its checksums, before any data counts
-//! as stored.
+//! The page cache of the operating system cannot be trusted after a failed sync. Linux marks the
+//! pages as clean, still returns them to readers, and reports the error only once. The next sync
+//! succeeds although the disk has none of the pages. So even a new process may read data that is
+//! missing on the disk. After a failed sync, this module therefore writes and syncs the whole file
+//! again, and redb verifies its checksums. Only then does any data count as stored.
 //!
 //! Until this rewrite has succeeded, redb must not change the file. Opening a file can repair it,
 //! and the repair would rely on pages that the disk never received. So if the rewrite fails, the
