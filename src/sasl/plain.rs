@@ -107,12 +107,12 @@ impl PlainPasswordCheck {
         self.credentials.matches(&self.password)
     }
 
-    /// Derives keys for SCRAM-SHA-512 from the password, and returns the account with its updated
-    /// credentials. Call this only after [`Self::run`] has returned `true`. It takes as long as
-    /// `run`.
+    /// Derives keys for SCRAM-SHA-512 from the password, and returns the account's address and its
+    /// updated credentials. Call this only after [`Self::run`] has returned `true`. This method is
+    /// as slow as `run`.
     ///
-    /// Returns `None` if no upgrade was requested, if the account already has such keys, or if the
-    /// account is disabled.
+    /// Returns `None` if `into_check` was given no `upgradable` address, if the account already has
+    /// such keys, or if the account is disabled.
     pub fn into_upgrade(mut self) -> Option<(BareJid, Credentials)> {
         let account = self.upgradable.take()?;
         if self.credentials.is_disabled || self.credentials.keys(HashFunction::Sha512).is_some() {

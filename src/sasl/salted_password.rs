@@ -144,7 +144,8 @@ impl<const WORDS: usize> SaltedPassword<WORDS> {
         self.hash_block(self.inner);
     }
 
-    /// The second half of an iteration: the outer hash of HMAC, which is combined with `result`.
+    /// Runs the second half of an iteration: computes the outer hash of HMAC, and XORs it into
+    /// `result`.
     fn hash_outer(&mut self) {
         let last = self.hash_block(self.outer);
         self.result.iter_mut().zip(last).for_each(|(word, last)| *word ^= last);

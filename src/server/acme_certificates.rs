@@ -40,9 +40,9 @@ fn is_federated(config: &Config) -> bool {
     config.s2s_manager.enabled && listeners.iter().any(|addresses| !addresses.is_empty())
 }
 
-/// Returns the domains whose certificates `CertificateWatch` monitors. These are the domains of the
-/// user accounts. If other servers can connect to this node, the chat room domains are included
-/// too.
+/// Returns the domains whose certificates are monitored for problems by `CertificateWatch`. These
+/// are the domains of the user accounts. If other servers can connect to this node, the chat room
+/// domains are included too.
 pub fn certificate_domains(config: &Config) -> Vec<Domain> {
     let mut domains = config.domains();
     if is_federated(config) {

@@ -50,7 +50,7 @@ pub(super) struct AdmittedStartup {
     pub(super) surveyor: Option<Surveyor>,
 }
 
-/// Asks the seeds (the nodes whose addresses are in the configuration) whether this node may start.
+/// Asks the seeds whether this node may start.
 struct SeedAdmission<'a> {
     context: &'a StartupContext<'a>,
     seeds: &'a [String],
@@ -60,8 +60,8 @@ struct SeedAdmission<'a> {
 
 /// The decision whether this node starts, after it has asked the cluster.
 enum StartupDecision {
-    /// The node starts. The address is that of the node that admitted it, or `None` if no other
-    /// node answered.
+    /// The node starts. The value is the address of the node that admitted it, or `None` if no
+    /// other node answered.
     Start(Option<SocketAddr>),
     /// The operator stopped the node while it waited.
     Stop,

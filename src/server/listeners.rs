@@ -24,8 +24,8 @@ use crate::store::readiness::wait_until_joined;
 use crate::util::drain::ShutdownWatch;
 use crate::util::supervision::spawn_critical;
 
-/// A tuple of a bound listener, the transport that its connections use, and the source of each
-/// client's IP address. The address comes either from the socket or from a load balancer.
+/// A bound listener, the transport that its connections use, and where a client's IP address is
+/// taken from: the socket, or a load balancer.
 pub(super) type BoundListener<P = ListenerTlsMode> = (Listener, P, ClientAddressSource);
 
 /// All bound listeners of this node, except those for other nodes and for operators.

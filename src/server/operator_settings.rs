@@ -49,9 +49,8 @@ pub fn operator_extensions(
     extensions
 }
 
-/// Returns all domains that the configuration mentions. Extensions that answer at a subdomain, such
-/// as `upload.DOMAIN`, avoid these names, because the names may belong to a component or another
-/// server.
+/// Returns the domains that the configuration assigns to accounts, chat rooms, components or other
+/// servers. An extension with its own subdomain, such as `upload.DOMAIN`, must not use any of them.
 pub(super) fn reserved_domains(config: &Config) -> BTreeSet<Box<str>> {
     let servers = config.s2s_manager.hosts.keys().chain(config.s2s_manager.domains.keys());
     let mut domains = config.domains();

@@ -14,9 +14,9 @@ use crate::router::UnfinishedWork;
 use crate::server::{RunningServer, saved_state, service_manager};
 use crate::util::drain::ShutdownResult;
 
-/// Time limit for the part of the shutdown that follows disconnecting the clients. It starts when
-/// the last client has disconnected, or at the latest after `[server] stop_time_max`. Stanzas that
-/// have not been stored or handed to another node or server within this limit are lost.
+/// Time limit for the rest of the shutdown once the clients are gone. The time starts when the last
+/// client has disconnected, or when `[server] stop_time_max` has passed, whichever is first. A
+/// stanza is lost unless it is stored, or handed to another node or server, within this limit.
 ///
 /// This limit plus the default `stop_time_max` of 10 s is less than the `TimeoutStopSec` in
 /// `config/jabiru.service`.

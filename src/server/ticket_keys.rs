@@ -19,13 +19,13 @@ use crate::net::tls::Certificates;
 /// The topic of the requests between nodes for ticket keys.
 const TOPIC: u8 = 30;
 
-/// How often the ticket keys of each other node are refreshed. This is an unmeasured default. It
-/// can be long because a node shares each key hours before it starts to use that key.
+/// How often this node fetches the ticket keys of the other nodes again. The interval can be long,
+/// because a node shares each key hours before it starts to use it. This is an unmeasured default.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How often a request for ticket keys is retried if the other node did not answer. Until that node
-/// answers, clients with tickets that it issued need a full handshake with this node. This is an
-/// unmeasured default.
+/// Interval between retries when another node does not answer a request for its ticket keys. Until
+/// the keys arrive, a client with a ticket from that node needs a full TLS handshake here. This is
+/// an unmeasured default.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a node may take to answer a request for its ticket keys. This is an unmeasured default.

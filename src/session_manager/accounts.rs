@@ -37,7 +37,8 @@ pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join 
 const PASSWORD: &[u8] = b"password";
 const BAN: &[u8] = b"ban";
 const REMOVAL: &[u8] = b"leaving";
-/// Name of the field with the bytes that a newer version of this server has appended to a row.
+/// Name of the field for unknown data at the end of a row, which a newer version of this server may
+/// have appended.
 const NEWER_FIELDS: &[u8] = b"more";
 
 /// Maximum number of rows that [`AccountStore::list`] and similar methods read for one page.

@@ -1,5 +1,5 @@
-//! Requests to several nodes at once. They close sessions, send an announcement, or look up the
-//! addresses from which clients connect.
+//! Requests to several nodes at once: to close sessions, to send an announcement, or to look up the
+//! IP addresses of clients.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub mod topic {
     pub const KICK: u8 = 13;
     /// Send an announcement to sessions of the node that gets the request.
     pub const ANNOUNCE: u8 = 14;
-    /// Look up the addresses from which the clients of the sessions in the request connect.
+    /// Look up the client's IP address and port for each session in the request.
     pub const ADDRESSES: u8 = 16;
 }
 

@@ -58,13 +58,13 @@ const LOOKUPS_MAX: usize = 2;
 /// running. After this time, the lookup fails. This is an unmeasured default.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Minimum time in seconds between two writes that record a successful login with the same
-/// password. A login within this time leaves the stored timestamp unchanged. This is an unmeasured
-/// default.
+/// How many seconds must pass before another login with the same password updates the stored time
+/// at which the service accepted that password. This is an unmeasured default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
-/// For an account with open sessions, the minimum time in seconds between two checks that its
-/// service still knows the account. This is an unmeasured default.
+/// While an account has open sessions, this server checks that the account still exists in its
+/// external service. This is the minimum interval between those checks, in seconds. It is an
+/// unmeasured default.
 const SESSION_CHECK_INTERVAL: u64 = 600;
 
 /// The external services, and this node's cache of the accounts that those services have reported

@@ -44,8 +44,8 @@ const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 /// an unmeasured default.
 const DEVICES_MAX: usize = 64;
 
-/// A token is replaced at the next login once its age exceeds its lifetime divided by this number.
-/// This ensures that a device in regular use always has a token that is far from expiring.
+/// A login replaces a token that is older than `lifetime / RENEWED_AFTER`. So a device in regular
+/// use always has a token that is far from expiring.
 const RENEWED_AFTER: u32 = 8;
 
 /// The tokens of one device (XEP-0484 §5.1). New fields may only be appended.

@@ -1,6 +1,6 @@
-//! Stores the accounts' keys for SCRAM-SHA-512. Older versions of this server could not decode a
-//! row of the table `accounts` that contained these keys. The keys are therefore stored in the
-//! table named `last`, like login tokens, in rows whose key starts with the account's address.
+//! Stores the accounts' keys for SCRAM-SHA-512. They are not in the table `accounts`, because older
+//! versions of this server could not decode its rows then. Like login tokens, they are in the table
+//! named `last`, in rows that are indexed by the account's address.
 //!
 //! If `[sasl]` enables SCRAM-SHA-512 ([`AccountStore::with_sha512_keys`]), the server derives the
 //! keys when it sees the password. That happens when the password is set, and when a client logs in
@@ -108,9 +108,9 @@ impl AccountStore {
 /// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// For a new account, apply this change after the change that creates the account. Stored keys are
-/// tied to the account that exists at that moment, and do not carry over to an account created
-/// later with the same name.
+/// For a new account, apply this change after the change that creates the account. The order
+/// matters because the store ties the row to the account that exists when the row is written. An
+/// account that is created later with the same name does not inherit the row.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))

@@ -17,8 +17,8 @@ pub struct Config {
     /// Domains whose accounts the service manages. If the list is empty, the service manages all
     /// domains of this server that no other section names.
     pub domains: Vec<String>,
-    /// User names in `domains` that the service does not manage. Their passwords are stored in this
-    /// server.
+    /// The user names of accounts that the service does not manage, although they belong to one of
+    /// `domains`. This server stores their passwords itself.
     pub own_accounts: Vec<String>,
     /// How long this server keeps accepting a password without asking the service again. The time
     /// counts from when the service last accepted the password.
@@ -203,8 +203,8 @@ impl Config {
     }
 }
 
-/// Returns the settings that must be the same on all nodes. Settings such as server addresses may
-/// differ: each node may use another server of the same service.
+/// Returns the settings that must be the same on all nodes. Other settings may differ. For example,
+/// each node may connect to a different LDAP server.
 pub fn shared(section: &Config) -> impl Serialize + use<> {
     let Config { ldap, http, jwt, program, .. } = section;
     let kind = [ldap.is_some(), http.is_some(), jwt.is_some(), program.is_some()];
