@@ -1,9 +1,11 @@
 //! Counts the stanzas that the server acknowledges to a client with stream management (XEP-0198
-//! §4). A message is acknowledged when it is safe: the recipient has it, as far as the server can
-//! know, or it is on disk, or two nodes have it in memory. So the client need not send the message
-//! again, whichever node is lost. A message that waits for a slow or disconnected client also
-//! counts as safe if no copy of it is to be stored. Presence and IQ stanzas are safe at once,
-//! because they have no purpose after the end of the session.
+//! §4). A stanza is acknowledged once it is "safe", which means that the client need not send it
+//! again. A message is safe in any of these cases:
+//! - The recipient has it, as far as the server can know.
+//! - It is on disk, or two nodes have it in memory, so it survives the loss of any one node.
+//! - It waits for a slow or disconnected recipient, and no copy of it is to be stored.
+//!
+//! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
 //!
 //! A client often requests an acknowledgement right after sending a message, before the message is
 //! safe. If no further stanza has become safe since the last acknowledgement, the answer is delayed
@@ -30,8 +32,7 @@ use crate::session_manager::recovery::{AbandonedMessage, RecoveryItem, RecoveryS
 use crate::util::metrics;
 use crate::xmpp::jid::FullJid;
 
-/// Counts the stanzas of one client. For each message, it creates a delivery token, which stands
-/// for the responsibility for the message until the message is safe.
+/// Counts the stanzas that one client sends, and creates a delivery token for each of its messages.
 #[derive(Debug)]
 pub struct ClientTokens {
     count: Mutex<StanzaCounts>,
@@ -59,11 +60,12 @@ pub struct CountedClient {
 
 #[derive(Debug, Default)]
 struct StanzaCounts {
-    /// Number of received stanzas, which is also the number of the latest one.
+    /// How many stanzas were received. Stanzas are numbered from 1, so this is also the latest
+    /// stanza's sequence number.
     received: u64,
     /// All stanzas up to this number are safe.
     safe: u64,
-    /// The numbers of safe stanzas that were received after a stanza that is not safe yet.
+    /// Sequence numbers of the stanzas that are safe while an earlier stanza is not.
     safe_out_of_order: BTreeSet<u64>,
     /// All stanzas up to this number have been acknowledged.
     acknowledged: u64,
@@ -154,7 +156,7 @@ impl ClientTokens {
     }
 
     /// Handles a client's request for an acknowledgement, and returns the count to send to the
-    /// client: the number of safe stanzas.
+    /// client. The count covers all stanzas before the first one that is not safe.
     ///
     /// Returns `None` if the answer is delayed. That happens if some stanzas are not safe yet, and
     /// the count has not increased since the last acknowledgement. The client then gets its answer
@@ -171,9 +173,9 @@ impl ClientTokens {
         self.lock().is_unanswered
     }
 
-    /// Called when the answer to a client's request for an acknowledgement has been delayed for too
-    /// long. Returns the count to send to the client now: the number of safe stanzas. Returns
-    /// `None` if no request is waiting for an answer.
+    /// Returns the count to send for a request whose acknowledgement has been delayed for too long.
+    /// The count covers all stanzas before the first one that is not safe. Returns `None` if no
+    /// request is waiting for an answer.
     pub fn overdue_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_unanswered.then(|| count.acknowledge())

@@ -22,8 +22,8 @@ use crate::store::value_cache::ValueCache;
 use crate::store::{DurableTables, Table, key_of};
 use crate::util::unix_time::now_millis;
 
-/// First part of the secret's key in the table `settings`. The time of writing and a random number
-/// follow.
+/// Prefix of the row key under which the secret is stored in the table `settings`. The rest of the
+/// row key is the time of writing and a random number.
 const NAME: &str = "made-up accounts";
 
 /// Size of the cluster secret, in bytes.
@@ -45,8 +45,8 @@ pub struct ClusterSecret {
 }
 
 impl ClusterSecret {
-    /// Creates the reader of the secret in `durable`. As long as `durable` has none, the secret is
-    /// derived from the current cookie, which is in `ring`.
+    /// Creates a reader for the secret that is stored in `durable`. Until a secret is stored, the
+    /// reader derives one from the current cookie in `ring`.
     pub fn new(durable: Arc<DurableTables>, ring: Arc<Keyring>) -> Self {
         Self { durable, ring, cache: ValueCache::default() }
     }
@@ -63,10 +63,10 @@ impl ClusterSecret {
         })
     }
 
-    /// Makes sure that the secret is stored, and returns once it is. Only the node whose name sorts
-    /// first writes a missing secret, and only after it has received the table rows of all other
-    /// nodes. The other nodes wait for the secret to arrive. They wait even if that node is still
-    /// joining the cluster, because all nodes may have started at the same time.
+    /// Makes sure that the secret is stored, and returns once it is. If the secret is missing, the
+    /// node whose name sorts first writes it, after receiving the table rows of all other nodes.
+    /// The other nodes wait for the secret. They wait even if the first node is still joining the
+    /// cluster, because all nodes may have started at the same time.
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {

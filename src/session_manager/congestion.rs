@@ -45,22 +45,22 @@ pub mod topic {
     pub const DOMAIN: u8 = 50;
 }
 
-/// Interval between checks of whether an outbox is still crowded. This is an unmeasured default. A
-/// client on a fast connection reads half of its outbox in this time, so the outbox is not empty
-/// for long before the senders continue.
+/// Interval between checks of whether an outbox is still crowded. It is short because a fast client
+/// can read half an outbox in this time, and then has to wait until the senders are released. This
+/// is an unmeasured default.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval between checks of a crowded outbox whose client has stopped reading.
 const STALLED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If a client reads nothing from its crowded outbox for this long, the senders are released, even
-/// though they may then overflow the outbox. This is an unmeasured default, chosen to be long
-/// enough to read a stanza of the maximum size at 17 kB/s.
+/// though they may then overflow the outbox. This is an unmeasured default. It gives even a slow
+/// client (17 kB/s) enough time to read a stanza of the maximum size.
 const STALL_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How long a sender must wait after a notice. As long as the sender should keep waiting, the
-/// recipient's node repeats the notice every [`NOTICE_INTERVAL`]. So the wait expires by itself if
-/// that node is lost. This time spans several intervals, because a notice may be late.
+/// How long one notice makes a sender wait. To extend the wait, the recipient's node repeats the
+/// notice every [`NOTICE_INTERVAL`]. If that node is lost, the wait expires by itself. The value is
+/// several times the interval, because a notice may be late.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How often the node of a waiting sender is notified again that the sender must wait.
@@ -81,11 +81,11 @@ const SENDERS_MAX: usize = 1_024;
 /// This is an unmeasured default.
 const SHARE: usize = 4;
 
-/// Number of bytes that a sender may always send after an outbox has become crowded, however little
-/// space is left. So a short message or a picture does not wait.
+/// Number of bytes that each sender may add to a crowded outbox without having to wait, however
+/// little space is left. So a short message or a picture does not slow its sender down.
 const FREE_BYTES: usize = 64 << 10;
 
-/// The crowded queues of this node, and the clients of this node that must wait.
+/// The crowded outboxes of this node, and the clients of this node that must wait.
 #[derive(Debug)]
 pub struct Congestion {
     /// Sends requests to the other nodes.
@@ -111,7 +111,7 @@ pub struct Congestion {
     notice_order: Mutex<()>,
 }
 
-/// A client from which the server reads slowly, because it has filled a crowded queue.
+/// A client from which the server reads slowly, because it has filled a crowded outbox.
 #[derive(Debug)]
 struct ThrottledClient {
     until: Instant,
@@ -248,9 +248,10 @@ impl Congestion {
         congestion
     }
 
-    /// Must be called for each stanza that is added to a crowded `queue` of this node. Slows down
-    /// the sender if it has filled a large part of the queue. The queue belongs to a session or to
-    /// a link to another server, and `number` is the number of that session or link.
+    /// Counts a stanza towards its sender's share of the crowded outbox `queue`, and slows the
+    /// sender down if the share is used up. Must be called for each stanza that is added to a
+    /// crowded outbox of this node. `number` identifies the session or server link that owns the
+    /// outbox.
     pub fn note_stanza(
         self: &Arc<Self>,
         (number, queue): (u64, Arc<impl OutboxLevel + 'static>),
@@ -274,9 +275,10 @@ impl Congestion {
     }
 
     /// Returns the client, server or component to slow down if `stanza` fills a crowded outbox. For
-    /// a carbon copy (XEP-0280), this is the sender of the original. Returns `None` for IQ
-    /// responses and error messages, so that other users cannot slow a client down by sending it
-    /// many requests.
+    /// a carbon copy (XEP-0280), this is the sender of the original.
+    ///
+    /// Returns `None` for IQ responses and error messages. Otherwise an attacker could get a client
+    /// slowed down by sending it many requests and making it fill an outbox with the answers.
     fn sender(&self, stanza: &Bytes) -> Option<StanzaSource> {
         let stanza = Stanza::parse_bytes(stanza.clone()).ok()?;
         let is_answer = matches!(

@@ -41,8 +41,8 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// An address that is not yet a contact of the account: without a roster item and
-    /// subscriptions.
+    /// Creates the record for an address that is not yet a contact of the account. It has no roster
+    /// item and no subscriptions.
     pub fn stranger(jid: BareJid) -> Self {
         Self { jid, item: None, subscription: ContactSubscription::default() }
     }

@@ -77,8 +77,8 @@ impl PresenceContacts {
         self.merge_shared_accounts(account, Contact::is_subscribed_to, shared, is_selected)
     }
 
-    /// Whether `jid` sees the account's presence by a subscription of its own, and not only because
-    /// of a shared group.
+    /// Whether `jid` has an explicit subscription to the account's presence. Shared groups are not
+    /// considered.
     pub fn has_own_subscriber(&self, jid: &BareJid) -> bool {
         self.has_own(jid, Contact::is_subscriber)
     }
@@ -237,7 +237,8 @@ impl ContactStore {
         Ok(self.merge_shared(account, self.own_contact(account, contact)?))
     }
 
-    /// The account's own contact merged with the same contact from its shared groups.
+    /// Merges `own`, one of the account's own contacts, with what the account's shared groups
+    /// define for the same address.
     pub fn merge_shared(&self, account: &BareJid, own: Contact) -> Contact {
         match self.shared_contact(account, &own.jid) {
             Some(shared) => own.merged_with(shared),
@@ -251,7 +252,8 @@ impl ContactStore {
         self.groups.view(account)?.contact(contact)
     }
 
-    /// Whether the account shows a contact its presence.
+    /// Whether `contact` may see the presence of `account`, through a subscription or a shared
+    /// group.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.

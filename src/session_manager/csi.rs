@@ -115,9 +115,10 @@ impl CsiBuffer {
 }
 
 /// Returns the key under which a message is held back, and whether the message contains only a chat
-/// state. The key is normally the author's address. For a carbon copy, the message inside the copy
-/// is examined. For a `sent` carbon copy, the key also includes the recipient's address, because
-/// the user may have a different chat state in each conversation.
+/// state. For a carbon copy, the message inside the copy is examined.
+///
+/// The key is the sender's address. For a `sent` carbon copy, it also includes the recipient's
+/// address, because the user may have a different chat state in each conversation.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

@@ -48,9 +48,9 @@ impl DedupWindow {
         true
     }
 
-    /// Forgets the id of a message, so that the message is accepted if it arrives again. This is
-    /// needed when the client has resumed its stream in a new session, and this session has
-    /// forwarded the message there. The new session may send the message back.
+    /// Forgets the id of a message, so that the message is accepted if it arrives again. A session
+    /// calls this when it forwards an undelivered message to the session in which its client has
+    /// resumed the stream. If the message comes back, it must not be dropped as a duplicate.
     pub fn remove(&mut self, dedup_id: DedupId) {
         if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
             found.remove();

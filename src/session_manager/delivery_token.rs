@@ -57,10 +57,11 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
-    /// Number of events that must still occur before the sender can be acknowledged early, without
-    /// waiting for the token to end. One event is the call of [`DeliveryToken::note_replicated`].
-    /// In addition, there is one event for each archive that the message goes to. It occurs once
-    /// that archive would get the message even if this node crashed.
+    /// Number of conditions that must still be met before the sender can be acknowledged early,
+    /// without waiting for the token to end. The conditions are:
+    /// - [`DeliveryToken::note_replicated`] was called.
+    /// - For each archive that the message goes to: the archive would get the message even if this
+    ///   node crashed.
     awaited_events: AtomicU8,
 }
 
@@ -85,20 +86,20 @@ pub enum Duty {
     /// The message waits in a queue of this node, and no client or other node would send it again.
     /// If the token is abandoned, this node itself routes the message again.
     Queue(QueueDuty),
-    /// The message is on its way to the recipient's archive. The guard keeps messages in order:
-    /// while it exists, later messages for that archive may have to wait. When the outer token
-    /// ends, the guard is dropped and the wrapped token ends.
+    /// The message is on its way to the recipient's archive. The `FlowGuard` keeps messages in
+    /// order: while it exists, later messages for that archive may have to wait. When the token
+    /// with this duty ends, the guard is dropped and the wrapped token ends.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// The message is on its way to the sender's archive. The guard keeps the messages for that
-    /// archive in order. When the outer token ends, the guard is dropped and the wrapped token
-    /// ends. Delivery to the recipient does not depend on the sender's archive.
+    /// The message is on its way to the sender's archive. The `FlowGuard` keeps the messages for
+    /// that archive in order. When the token with this duty ends, the guard is dropped and the
+    /// wrapped token ends. Delivery to the recipient does not depend on the sender's archive.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive. The wrapped token ends when that
     /// is done.
     LocalArchive(DeliveryToken),
-    /// The stanza is on its way to one of the connected instances of a component. The guard keeps
-    /// stanzas in order: while it exists, later stanzas for another instance wait. When the outer
-    /// token ends, the guard is dropped and the wrapped token ends.
+    /// The stanza is on its way to one of the connected instances of a component. The `FlowGuard`
+    /// keeps stanzas in order: while it exists, later stanzas for another instance wait. When the
+    /// token with this duty ends, the guard is dropped and the wrapped token ends.
     Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
 }
 
@@ -112,7 +113,7 @@ enum TokenEnd {
 }
 
 impl DeliveryToken {
-    /// A token with one holder. When the token ends, `duty` is notified.
+    /// Creates a token with one holder. When the token ends, `duty` is notified.
     pub fn new(duty: Duty) -> Self {
         Self(Some(Arc::new(SharedToken {
             duty,
@@ -255,9 +256,10 @@ impl DeliveryToken {
     }
 
     /// Shares the token with an archive on this node. The archive must end the returned token when
-    /// it has stored the message. The sender is not acknowledged before that, even if the message
-    /// has also reached a session on a second node, because the second node would not archive the
-    /// message.
+    /// it has stored the message.
+    ///
+    /// The sender is not acknowledged before that, even if a session on a second node has the
+    /// message too. If this node crashed, the second node would not archive the message.
     pub fn share_with_archive(&self) -> Self {
         match &self.0 {
             Some(token)
@@ -336,7 +338,7 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Records that one of the events counted in `awaited_events` has occurred. After the last one,
+    /// Records that one of the conditions counted in `awaited_events` is met. After the last one,
     /// the sender is acknowledged.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token

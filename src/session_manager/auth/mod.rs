@@ -30,8 +30,8 @@ use crate::units::read_text;
 use crate::util::metrics;
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Number of consecutive failed requests after which no requests are sent to a service for a while.
-/// It is greater than 1, so that one slow answer does not stop all logins.
+/// After this many consecutive failures, requests to a service are paused. The number is greater
+/// than 1, so that one slow answer does not stop all logins.
 const FAILURES_MAX: u32 = 3;
 
 /// Length of the first pause in the requests to a failing service. Each further pause is twice as
@@ -45,8 +45,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Minimum interval between two log lines about the same outage of a service.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum interval between the last log line about an outage and the first one about the next
-/// outage. Without it, a service that works only now and then would fill the log.
+/// A new outage is logged only if this much time has passed since the last log line about a
+/// failure. Otherwise a service that works only now and then would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The time limit for a directory search is the configured `timeout` multiplied by this factor,
@@ -502,8 +502,8 @@ fn no_answer_within(limit: Duration) -> ServiceError {
     ServiceError(format!("no answer within {limit:?}"))
 }
 
-/// Whether a text is an LDAP filter (RFC 4515). A program built without LDAP accepts any text that
-/// is not empty.
+/// Whether `text` is a valid LDAP filter (RFC 4515). If this server is built without the `ldap`
+/// feature, any non-empty text is accepted.
 pub fn is_ldap_filter(text: &str) -> bool {
     #[cfg(feature = "ldap")]
     let is_filter = ldap3::parse_filter(text).is_ok();

@@ -41,7 +41,7 @@ pub struct GroupUpdate {
 }
 
 impl GroupUpdate {
-    /// The change from one state to another.
+    /// Creates the update that leads from the state `old` to the state `new`.
     pub fn new(old: Arc<GroupSnapshot>, new: Arc<GroupSnapshot>) -> Self {
         Self { old, new, diffs: Mutex::default() }
     }
@@ -80,8 +80,8 @@ impl AnnouncedGroups {
         self.presence_snapshots.retain(|_, later| later.number() > number);
     }
 
-    /// The changes of `update` that are not in the roster of a session yet. `None` if there are
-    /// none.
+    /// Returns the changes in `update` that the session's client does not have in its roster yet,
+    /// or `None` if there are none.
     pub fn roster_diff(
         &self,
         update: &GroupUpdate,
@@ -90,8 +90,8 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns the changes in the groups since the recipients of a session's presence were last
-    /// chosen, up to the new state in `update`. Returns `None` if the session is up to date.
+    /// Returns the changes in `update` that were not yet taken into account when the session's
+    /// presence was sent. Returns `None` if there are none.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,

@@ -12,8 +12,8 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// and projects of a large company.
 pub const GROUPS_MAX: usize = 1_000;
 
-/// Maximum number of members of a group. A domain can be a member only if it has at most this many
-/// accounts. A roster with so many contacts is about 1 MiB.
+/// Maximum number of members of a group. A whole domain can be added to a group only if the domain
+/// has at most this many accounts. A roster with this many contacts takes about 1 MiB.
 pub const MEMBERS_MAX: usize = 10_000;
 
 /// Maximum length of the name of a group or of a member, in bytes.

@@ -32,14 +32,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// failure, up to the configured interval. This is an unmeasured default.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// Number of configured intervals without a successful read of the directory after which every node
-/// tries to read it, and not only the home node. The home node may be unable to reach the
-/// directory, or may run a version without this feature.
+/// If the directory has not been read successfully for this many configured intervals, every node
+/// tries to read it. The home node may be unable to reach the directory, or may run a version
+/// without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
-/// How long the stored groups are kept after the last read of the directory. After this time, a
-/// node that has no `[directory_groups]` in its configuration removes them. This is longer than
-/// [`TAKEOVER_INTERVALS`] times the longest interval that can be configured (one day).
+/// If no node has read the directory for this long, a node without `[directory_groups]` in its
+/// configuration removes the stored groups. The time is long enough for other nodes to take over
+/// the reading first: they wait [`TAKEOVER_INTERVALS`] intervals of at most one day each.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.

@@ -19,15 +19,15 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// There is a limit because every node stores a row for each member. This is an unmeasured default.
 const MEMBERSHIPS_MAX: usize = 100_000;
 
-/// Maximum number of requests to the directory to find nested groups. A member that is neither a
-/// known account nor a known group may be a nested group, and takes one request. Such members
-/// beyond this limit are left out. This is an unmeasured default: this many requests take a few
-/// seconds.
+/// Maximum number of requests for finding nested groups. A member that is neither a known account
+/// nor a known group takes one request, to find out whether it is a group. Once the limit is
+/// reached, further such members are left out. This is an unmeasured default: this many requests
+/// take a few seconds.
 const LOOKUPS_MAX: usize = 1_000;
 
-/// Maximum number of follow-up requests for the members of one group, if the directory returns a
-/// long attribute in ranges. Active Directory returns 1,500 values per range, so this is enough for
-/// the [`MEMBERS_MAX`] members that a shared group may have.
+/// Maximum number of follow-up requests for one group, if the directory returns the member list in
+/// parts ("ranges"). Active Directory returns 1,500 members per part, so this is enough for the
+/// [`MEMBERS_MAX`] members that a shared group may have.
 const VALUE_PARTS_MAX: usize = 20;
 
 /// Time limit for reading all groups. The timeout of each request is not enough, because reading
@@ -212,8 +212,8 @@ impl DirectoryReading {
         Ok(())
     }
 
-    /// Returns all members of a group. If the directory returns them in ranges, requests the
-    /// remaining ranges.
+    /// Returns all members of a group. If the directory returns the member list in parts, requests
+    /// the remaining parts.
     async fn all_members(
         &mut self,
         section: &DirectoryGroupsConfig,

@@ -41,18 +41,17 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table};
 use crate::xmpp::jid::BareJid;
 
-/// After an account search, the next one is delayed by the duration of the search multiplied by
-/// this factor. So searches take only 2 % of the time, even while an import keeps creating
-/// accounts.
+/// The pause after an account search is this many times as long as the search itself. So searches
+/// take only 2 % of the time, even while an import keeps creating accounts.
 const SEARCH_PAUSE_FACTOR: u32 = 50;
 
 /// Minimum pause after a search for accounts: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Time allowed for notifying all clients of a change of the groups. During this time, roster
-/// pushes for other changes contain no roster version, because a client that receives a version
-/// assumes that its roster is up to date. This is an unmeasured default, chosen to be longer than
-/// it takes to notify all clients of a node when a large group changes.
+/// Time allowed for notifying all clients after the groups have changed. During this time, other
+/// roster pushes carry no roster version. A version would tell the client that its roster is up to
+/// date, although it may still lack the change of the groups. This is an unmeasured default, chosen
+/// to be enough for a change of a large group.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -92,9 +91,9 @@ pub struct SharedGroups {
     /// How often the groups of the configuration have changed.
     configured_changes: AtomicU64,
     current: RwLock<CurrentGroups>,
-    /// The value of [`SharedGroups::version`] at which there were known to be no groups. While the
-    /// version is unchanged, lookups return at once, which helps the many servers that have no
-    /// groups. It is `u64::MAX` if there are groups, or if they have not been computed yet.
+    /// If the last computation found no groups, the value of [`SharedGroups::version`] at that
+    /// time. Otherwise, and before the first computation, `u64::MAX`. While the version equals this
+    /// value, lookups return at once, which helps the many servers that have no groups.
     empty_at: AtomicU64,
     /// The accounts of those domains that are members of groups. Locked while the groups are
     /// computed.
@@ -334,7 +333,8 @@ impl SharedGroups {
 
     /// A counter that tells [`Self::snapshot`] when to recompute the groups. It increases when the
     /// configuration or a command changes a group. It does not increase when the LDAP groups
-    /// change: there may be many of them, so only [`Self::snapshot_with_accounts`] reloads them.
+    /// change. Those can be numerous and slow to load, so only [`Self::snapshot_with_accounts`]
+    /// reloads them.
     fn version(&self) -> u64 {
         let configured = self.configured_changes.load(Ordering::Acquire);
         self.command_groups.changes().wrapping_add(configured)
