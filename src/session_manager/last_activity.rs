@@ -32,8 +32,8 @@ pub struct LastActivity {
 }
 
 impl LastActivity {
-    /// An activity at the current time, with this status text. A status text that is too long is
-    /// left out.
+    /// Creates a record with the current time and this status text. A status text that is too long
+    /// is left out.
     pub fn now(status: Option<String>) -> Self {
         let status = status.filter(|status| status.len() <= STATUS_BYTES_MAX).unwrap_or_default();
         Self { seconds: now_seconds(), status }

@@ -1,9 +1,9 @@
 //! Sessions and what belongs to their accounts: bound sessions, delivery rules, delivery tokens,
 //! accounts, contacts and the offline store.
 //!
-//! The home node of an account is the node that puts the changes of the account's data in order, in
-//! the account queue (`router::account_queues`). Every node computes it from the names of the live
-//! nodes (`cluster::home_node`).
+//! Each account has a "home node", which applies the changes to the account's data in order, from a
+//! queue (`router::account_queues`). Every node computes an account's home node from the names of
+//! the live nodes (`cluster::home_node`).
 
 pub mod access_model;
 pub mod account_commands;

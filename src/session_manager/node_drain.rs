@@ -27,13 +27,13 @@ use crate::xmpp::error::{StreamCondition, StreamError};
 pub const TOPIC: u8 = 15;
 
 /// The body of a [`TOPIC`] request that asks for a node's WebSocket URL. A request with an empty
-/// body asks for the node's address for other clients. Nodes of older versions ignore the body, and
-/// never answer with the URL.
+/// body asks for the address at which non-WebSocket clients connect. Nodes of older versions ignore
+/// the body, and never answer with the URL.
 pub(super) const WEBSOCKET: &[u8] = b"websocket";
 
 /// How long a node still accepts new clients after it has started to drain. This gives a load
-/// balancer time to stop sending clients here, if it checks the node every second and reacts after
-/// two failed checks.
+/// balancer time to stop sending clients here. The value is enough for a balancer that checks the
+/// node every second and reacts after two failed checks.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long new clients wait for this node to join the cluster, before they are sent to other
@@ -52,9 +52,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// This is an unmeasured default.
 const PEER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Number of clients that are asked to reconnect in each [`MOVE_INTERVAL`]. This results in 500
-/// logins a second on the other nodes. It is an unmeasured default, and less than a node with two
-/// cores can handle (`benches/storm.rs`).
+/// Number of clients that are asked to reconnect in each [`MOVE_INTERVAL`] of 100 ms. The other
+/// nodes then get 500 logins a second, fewer than a node with two cores can handle
+/// (`benches/storm.rs`). This is an unmeasured default.
 const MOVE_BATCH_MAX: usize = 50;
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -214,9 +214,8 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Completes if this node is slow to join the cluster: it waits until another node serves, and
-    /// then for a further `JOIN_WAIT_MAX`. The caller drops this future as soon as this node has
-    /// joined.
+    /// Detects that this node is slow to join the cluster. Completes `JOIN_WAIT_MAX` after another
+    /// node is seen to serve. If this node joins before that, the caller drops the future.
     ///
     /// Returns `true` if the address of another node is known, so that new clients can be
     /// redirected there. If it returns `false`, the caller should close the client port, because a

@@ -49,25 +49,29 @@ pub(super) const BATCH_MESSAGES_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// Tolerated difference between the clocks of two nodes, in microseconds. Two messages from one
-/// sender can be stored in the wrong order only if the sender switches to another node in between,
-/// and sends both within this time. This is an unmeasured default.
+/// sender can be stored in the wrong order only if they are sent through different nodes, less than
+/// this time apart. This is an unmeasured default.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// How late a repeated message may arrive and still keep its place in the order of the stored
-/// messages, in microseconds. If it is older than the latest stored message by this much or more,
-/// it is stored at the end. When a home node does not answer, the message reaches the next home
-/// node within 10 seconds (`unreachable_max` of the cluster core).
+/// How late a repeated message may be and still keep its place among the stored messages, in
+/// microseconds. If it was sent at least this long before the latest stored message, it is stored
+/// at the end instead.
+///
+/// The value is above the 10 seconds that a message may need to reach a new home node when the old
+/// one does not answer (`CoreSettings::unreachable_max`).
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. When both are full,
-/// the older entries are forgotten. An entry is needed only for [`RETURN_TIME_MAX`], because no
-/// message is repeated after that. Two full maps take about 2 MB (not measured).
+/// the older map is discarded. Old entries are not needed, because no message is repeated after
+/// [`RETURN_TIME_MAX`]. Two full maps take about 2 MB (not measured).
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
-/// Remembers the messages that the home node has stored under a later time than their sending time,
-/// so that it can find their rows if they are repeated. Both maps lead from the key that the
-/// message would normally have to the time in its actual key. New entries go into `recent`. When
-/// `recent` is full, it replaces `older`.
+/// The home node sometimes puts another time than the sending time into a message's key (see
+/// `time_for`). This type remembers those times, so that the row can be found if the message is
+/// repeated.
+///
+/// Both maps lead from the key with the sending time to the time that was used instead. New entries
+/// go into `recent`. When `recent` is full, it replaces `older`.
 #[derive(Debug, Default)]
 struct ReassignedTimes {
     recent: HashMap<Vec<u8>, u64>,
@@ -354,9 +358,9 @@ impl OfflineStore {
         self.reassigned_times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the sending time of a message that this node is about to send to an account's home
-    /// node, in microseconds since 1970. It is the current time, but always later than the previous
-    /// result, because stored messages are ordered by their sending time.
+    /// Returns the sending time for the next message to a home node, in microseconds since 1970.
+    /// This is the current time, increased if necessary so that each call returns a later time than
+    /// the previous one. Stored messages are ordered by this time.
     pub fn next_sent_time(&self) -> u64 {
         let now = micros(SystemTime::now());
         let later = |last: u64| Some(now.max(last.saturating_add(1)));
@@ -492,7 +496,7 @@ pub struct SenderQuotas<'a> {
 }
 
 impl<'a> SenderQuotas<'a> {
-    /// Creates the object for the offline store of `account`, with an empty cache.
+    /// Creates a quota lookup for the messages to `account`, with an empty cache.
     pub fn of(account: &'a BareJid) -> Self {
         Self { account, cache: HashMap::new() }
     }

@@ -277,11 +277,11 @@ impl OfflineCopy {
         token.stored();
     }
 
-    /// Stops tracking the copy, and returns what the caller needs to clean up:
-    /// - The rows of the message that the home node has handed out to this node.
+    /// Stops tracking the copy, and returns three things for the caller to clean up:
+    /// - The message's rows that the home node has handed out to this node.
     /// - The message's delivery token.
-    /// - The key under which the copy may be stored. It is `None` if rows are returned, if the copy
-    ///   was refused, or if the key is not known.
+    /// - The key under which the copy may be stored. It is `None` if the list of rows is not empty,
+    ///   if the copy was refused, or if the key is not known.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;

@@ -61,9 +61,9 @@ pub struct OfflineDelivery {
     offline: Arc<OfflineStore>,
     key: Vec<u8>,
     is_done: bool,
-    /// Signals that the message has been written to the client: this sender is dropped at that
-    /// moment. The task that delivers an [`OfflinePage`] waits until the senders of all its
-    /// messages are dropped.
+    /// A channel sender that is dropped when the message has been written to the client. All
+    /// messages of an [`OfflinePage`] share the channel, so it closes when the whole page is
+    /// written. The task that delivers the page waits for that.
     page: Mutex<Option<mpsc::Sender<()>>>,
 }
 

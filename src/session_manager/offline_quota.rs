@@ -21,8 +21,8 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Limits the space that one contact may use. A contact's next message is accepted only if the
-/// space that the contact already uses is at most the free space multiplied by this factor. So one
+/// A contact's next message is accepted only while `used <= CONTACT_SHARE * free`. Here `used` is
+/// the space that the contact's messages take, and `free` is the account's remaining space. So one
 /// contact can fill three quarters of an empty store. This is an unmeasured default.
 const CONTACT_SHARE: usize = 3;
 
@@ -82,9 +82,9 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The latest time in the keys of the stored messages, in microseconds since 1970.
     pub latest: u64,
-    /// The latest time that the home node has chosen itself for a message's key, in microseconds
-    /// since 1970. Normally a key contains the time at which the message was sent. The keys of all
-    /// later messages must have a time after this one.
+    /// A message's key normally contains the time at which the message was sent, but sometimes the
+    /// home node assigns another time. This is the latest such time, in microseconds since 1970.
+    /// Messages that are stored afterwards must get a later time in their keys.
     pub latest_assigned: u64,
     counted: Instant,
 }

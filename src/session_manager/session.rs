@@ -50,9 +50,9 @@ pub const DISCONNECTED: u8 = 8;
 /// be higher than the number of chat rooms that a user joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
-/// How long a client's queries are sent to its account's home node after the client has changed the
-/// account's data. The home node is the node that makes all changes to the account. It already has
-/// the new data, while the client's own node may not.
+/// After a client has changed its account's data, its queries go to the account's home node for
+/// this long. The home node makes all changes to the account, so it already has the new data, while
+/// the client's own node may not.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
@@ -86,8 +86,8 @@ pub struct BoundSession {
     /// Sessions of this server's domains that have sent directed presence to this session. No other
     /// lock is taken while this one is held.
     directed_from: Mutex<BTreeSet<FullJid>>,
-    /// Sessions on a lost cluster node for which the server has sent unavailable presence to this
-    /// session, and which have not come back since. No other lock is taken while this one is held.
+    /// Other sessions that were reported to this client as unavailable because their node was lost,
+    /// and that have not come back since. No other lock is taken while this one is held.
     lost_sessions: Mutex<BTreeSet<FullJid>>,
     /// Deduplication ids of the messages that this session has received. No other lock is taken
     /// while this one is held.
@@ -179,9 +179,8 @@ impl BoundSession {
         lock(&self.directed_from)
     }
 
-    /// Sessions on a lost cluster node for which the server has sent unavailable presence to this
-    /// session. The server does not send it again for such a session until that session has come
-    /// back.
+    /// Other sessions that were reported to this client as unavailable because their node was lost.
+    /// Such a session is not reported as unavailable again until it has come back.
     pub fn lost_sessions(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
         lock(&self.lost_sessions)
     }
@@ -197,9 +196,9 @@ impl BoundSession {
         lock(&self.pep_interests)
     }
 
-    /// Returns the `ClientTokens` for messages that the client sends without stream management
-    /// (XEP-0198). It creates the delivery tokens for those messages. The first call initialises it
-    /// by calling `new`.
+    /// Returns the `ClientTokens` that creates delivery tokens for the client's messages while
+    /// stream management (XEP-0198) is off. On the first call, the closure `new` creates that
+    /// object.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }

@@ -27,8 +27,8 @@ pub struct SessionHandover {
     pub directed_to: BTreeSet<Jid>,
     /// Sessions that have sent directed presence to this session.
     pub directed_from: BTreeSet<FullJid>,
-    /// Sessions on a lost cluster node for which the server has sent unavailable presence to this
-    /// session, and which have not come back since.
+    /// Other sessions that were reported to the client as unavailable because their node was lost,
+    /// and that have not come back since.
     pub lost_sessions: BTreeSet<FullJid>,
     /// Ids of the latest messages that the session has received, used to detect duplicates. The
     /// successor drops further copies of these messages.

@@ -289,8 +289,8 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Closes the sessions of this node that conflict with the sessions of other nodes in
-    /// `changes`. A session is closed if a newer session has the same full JID, or if its account
+    /// Checks for conflicts after other nodes have added or updated sessions in `changes`. A
+    /// session of this node is closed if a newer session has the same full JID, or if its account
     /// has too many sessions.
     pub fn check_changes(&self, changes: &[RowChange]) {
         for change in changes {

@@ -42,8 +42,8 @@ pub struct Sha1Accounts {
 }
 
 impl Sha1Accounts {
-    /// Creates the object for the domains of this server. The tables are read at the first call of
-    /// [`Self::domains`].
+    /// Creates the tracker. `domains` are all domains of this server. Nothing is read from the
+    /// store until [`Self::domains`] is called.
     pub fn new(
         durable: Arc<DurableTables>,
         accounts: Arc<AccountStore>,

@@ -38,8 +38,8 @@ pub struct GroupSnapshot {
     groups: Vec<IndexedGroup>,
     classes: Vec<Class>,
     positions: HashMap<BareJid, ClassPosition>,
-    /// A whole domain can be a member of a group. For each such domain, this has the index of the
-    /// class of an account that is in the domain's groups and in no others.
+    /// Maps each domain that is a member of a group to a class index. The class is for accounts
+    /// whose only memberships come from their domain.
     domains: BTreeMap<Box<str>, usize>,
     item_cache: Mutex<RosterItemCache>,
 }
@@ -61,8 +61,8 @@ struct Class {
     /// The accounts of this class, ordered by address.
     members: Vec<ClassMember>,
     /// Cached sum of the hashes of all roster items that this class gets from shared groups.
-    /// [`GroupView::version`] derives an account's roster version from this sum. The sum may
-    /// include the item for that account itself, which is then subtracted.
+    /// [`GroupView::version`] derives an account's roster version from this sum. An account is not
+    /// its own contact, so `version` subtracts the account's own item if the sum includes it.
     sum: OnceLock<u64>,
 }
 
@@ -72,8 +72,8 @@ struct ClassMember {
     name: Box<str>,
 }
 
-/// Where a snapshot contains an account: the index of its class, and its index in the members of
-/// that class.
+/// The position of an account in a snapshot: the index of its class, and its index among the
+/// members of that class.
 #[derive(Debug, Clone, Copy)]
 struct ClassPosition {
     class: usize,
@@ -103,8 +103,8 @@ struct ClassRosterItems {
     bytes: Vec<u8>,
     /// For each roster item, its end offset in `bytes`, which has the XML of all items.
     ends: Vec<usize>,
-    /// For each class whose accounts have items here, the index in `ends` of the first of those
-    /// items. The other items of that class follow directly, in the order of its members.
+    /// Maps a class index to the position in `ends` where the items for that class's members begin.
+    /// These items are consecutive, and in the same order as the members.
     first: HashMap<usize, usize>,
 }
 

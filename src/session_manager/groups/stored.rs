@@ -106,10 +106,10 @@ impl DirectoryWriteCounts {
     }
 }
 
-/// Decides when this node must reload the groups of the LDAP directory from the store, so that it
-/// avoids using a half-written update. The node that reads the directory writes the groups in many
-/// transactions, and writes the time of its read last. This node keeps using the old groups until
-/// that time arrives, but waits at most [`READ_TIME_DELAY_MAX`].
+/// Decides when this node reloads the LDAP groups from the store, so that it avoids using a
+/// half-written update. An update consists of many transactions, and ends with a `DirectoryReadRow`
+/// as its end marker. This node keeps using the old groups until the marker arrives, or until no
+/// further row has arrived for [`READ_TIME_DELAY_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct RowsInUse {
     /// The write counters when the groups were last read from the store. `None` if they were not
@@ -121,8 +121,8 @@ pub(super) struct RowsInUse {
 }
 
 impl RowsInUse {
-    /// Whether the groups must be read from the store again. `present` are the present write
-    /// counters.
+    /// Whether the groups must be read from the store again. `present` holds the current values of
+    /// the write counters.
     pub(super) fn are_outdated(&mut self, present: DirectoryWriteCounts, now: Instant) -> bool {
         let Some(counts) = &mut self.counts else { return true };
         if counts.groups == present.groups {
