@@ -22,9 +22,9 @@ const READ_ROWS: usize = 256;
 /// Discards the rows in `range` that other nodes removed while this node was away. Returns the
 /// number of discarded rows.
 ///
-/// `received_keys` lists the bucket and key of each row that another node has in `range`. A local
-/// row is discarded if it is not in that list and is so old that its tombstone could already have
-/// expired on that node.
+/// `received_keys` lists the bucket and key of each row that the other node has in `range`. A local
+/// row is discarded if it is missing from that list and is older than `range.horizon`. The other
+/// node may have removed such an old row without still having its tombstone.
 pub(super) fn discard_stale_rows(
     overlay: &mut CommitOverlay<'_>,
     received_keys: &BTreeSet<(u16, Vec<u8>)>,

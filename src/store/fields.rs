@@ -8,17 +8,15 @@
 //!
 //! - to change an existing row, use `DurableChange::put(..).based_on(base_value)`. `base_value` is
 //!   the value that [`DurableTables::get`](super::DurableTables::get) returned. Only fields that
-//!   differ from `base_value` are changed; concurrent changes of other fields stay. Without
-//!   `based_on`, the change replaces all fields that differ from the row at its home node, which is
-//!   right only for a new row.
+//!   differ from `base_value` are changed, so concurrent changes to other fields are kept. Omit
+//!   `based_on` only for a new row: without it, the change sets all fields.
 //! - read values with a parser that ignores what follows the value (as `postcard::take_from_bytes`
 //!   does), or extract them with [`without_field_times`].
 //! - if a writer keeps a copy in memory, it must read the row again when
 //!   `DurableTables::write_count_of_owner` has grown: a merge may have changed the row.
 //!
-//! Versions of the program that do not know field times treat them as a part of the value and keep
-//! them. When such a version writes a new value, all fields count as written at the time of the
-//! row.
+//! Older server versions do not know field times. They treat them as a part of the value, and keep
+//! them. When such a version writes a new value, every field gets the row's timestamp as its time.
 //!
 //! If the result of a merge differs from the later of the two rows, the result gets a timestamp
 //! that is later than both and depends only on the two rows. So all nodes that merge the same two
@@ -44,8 +42,9 @@ use crate::store::row::DurableRow;
 /// Minimum time for which a row remembers when each individual field was changed. If removed rows
 /// are remembered for longer (`tombstones_kept`), that period applies instead.
 ///
-/// All fields that were changed before this period share one time. So if a node was away for longer
-/// than the period, its change to a field may lose to an older value.
+/// All fields that were last changed before this period share one time, the latest of their times.
+/// So an old value can look newer than it is. In a merge, it may then win over a later change from
+/// a node that was away for longer than the period.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
 /// Maximum number of fields of one row whose times are kept individually. If more fields were
@@ -53,8 +52,8 @@ pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_40
 /// sides of a network split, the earlier change may win.
 ///
 /// The limit is higher than the number of fields that one stanza can change: a stanza of 512 KiB
-/// can set the affiliations of 14,500 accounts in a chat room. Each time takes 17 bytes, or 272 KiB
-/// in total. This fits into one request between nodes, even together with the largest row.
+/// can set 14,500 affiliations in a chat room. At 17 bytes per field, the times of a row take at
+/// most 272 KiB. They fit into one request between nodes, even together with the largest row.
 pub(super) const TIMES_MAX: usize = 16_384;
 
 /// Mixed into the checksum of the field times, so that the end of an ordinary value is not mistaken
@@ -100,9 +99,8 @@ pub(super) struct FieldTimes {
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// Identifies the changed fields in a change that is on its way to the node that will apply it.
-    /// This is the time of the change, and only the fields with this time in `fields` are changed.
-    /// Always 0 in a stored row.
+    /// The time of a change that has not been applied yet. It marks the fields to change: those
+    /// whose entry in `fields` equals this time. Always 0 in a stored row.
     pub(super) edit_time: u64,
     /// A time at which this row is known to have existed. In a merge, a removal from before this
     /// time does not remove this row, because it must refer to an earlier row with the same key.
@@ -124,9 +122,9 @@ pub fn without_field_times(value: &[u8]) -> &[u8] {
     split_field_times(value).0
 }
 
-/// Returns `content` followed by the field times of the stored value `stored`. Use this to build
-/// the argument of [`based_on`](super::change::DurableChange::based_on), which needs the field
-/// times, if you have kept a value without them.
+/// Returns `content` followed by the field times of the value `stored`.
+/// [`based_on`](super::change::DurableChange::based_on) needs a value with field times. Use this
+/// function to build one if you have kept only the content.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()
@@ -266,10 +264,10 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row, with the incarnation of `other` filled in where that is
-    /// justified. Older server versions write rows without field times, and so without an
-    /// incarnation. If such a row was written after `other` was created, it is treated as an update
-    /// of `other` and takes its incarnation. Any other row is copied unchanged.
+    /// Returns a copy of this row, which may take the incarnation of `other`. It does so if this
+    /// row has no field times and was written after `other` was created. Such a row comes from an
+    /// older server version, and is treated as an update of `other`. Any other row is copied
+    /// unchanged.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

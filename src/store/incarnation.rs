@@ -12,18 +12,19 @@
 use crate::cluster::hash::stable_hash;
 use crate::store::row::{hlc_from_millis, millis_from_hlc};
 
-/// Width of the random part of a change id, in bits. This part forms the low bits of the id, below
-/// the tag, and distinguishes two changes to the same row. Its top bit is always 0: the rows of one
-/// change get consecutive ids, and incrementing an id must not overflow into the tag.
+/// Width of the random part of a change id, in bits. This part lies below the tag, and
+/// distinguishes two changes to the same row. The top bit of the part is always 0. That leaves room
+/// to give consecutive ids to the rows of one change without overflowing into the tag.
 const RANDOM_BITS: u32 = 40;
 
-/// Width in bits of the checksum at the low end of the id of a change that removes an account. A
-/// valid checksum identifies the change as a removal.
+/// Width of the checksum in a **removal id**, in bits. A removal id is the id of a change that
+/// removes an account. It consists of the account's creation time, followed by a checksum of that
+/// time. The checksum distinguishes removal ids from other change ids.
 const CHECK_BITS: u32 = 16;
 
-/// The latest supported creation time of an account, in milliseconds since 1970 (in the year 2109).
-/// The id of a change that removes an account contains this creation time. Limiting it ensures that
-/// only one in 4 million of the random ids chosen by older versions looks like the id of a removal.
+/// The latest creation time that a removal id can contain, in milliseconds since 1970 (in the year
+/// 2109). Older versions choose random ids, which must not be mistaken for removal ids. Only one
+/// random id in 4 million has both a time within this limit and a valid checksum.
 const CREATED_MILLIS_MAX: u64 = (1 << 42) - 1;
 
 /// Returns the tag of an incarnation: a hash of the time when the account was created. The id of

@@ -103,8 +103,8 @@ impl DurableCore {
     }
 
     /// Prepares rows from another node for the commit thread, with the default rules for which rows
-    /// to accept. If either node was away for longer than tombstones are kept, the caller must set
-    /// `is_sender_stale` or `discard` in the result.
+    /// to accept. The caller must adjust the result if a node was away for longer than tombstones
+    /// are kept: set `is_sender_stale` if that was the sender, or `discard` if it was this node.
     pub(super) fn incoming_rows(&self, at: ClockReading, rows: StoredRows) -> IncomingRows {
         IncomingRows {
             rows,

@@ -91,8 +91,8 @@ fn survivor(
     Some(survives.then_some(live))
 }
 
-/// Returns the cutoff time of the tombstone `removed`: it applies to rows that were created at or
-/// before this time. When two tombstones are merged, the later cutoff wins.
+/// Returns the cutoff time of the tombstone `removed`. The tombstone removes only rows that were
+/// created at or before this time. When two tombstones are merged, the later cutoff wins.
 fn removal_covers_until(removed: &DurableRow) -> u64 {
     removed_incarnation(removed.change_id).unwrap_or_else(|| removed_at(removed))
 }
@@ -108,16 +108,18 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Builds the pseudo node id for the timestamp of a tombstone that results from a merge. A row's
-/// timestamp consists of a time and a node id. The merge has to advance the time, so `time`, the
-/// original time of the removal, is preserved in the node id.
+/// Builds a synthetic node id that encodes `time`, the original time of a removal. A row's
+/// timestamp consists of a time and a node id. When a merge gives a tombstone a later timestamp,
+/// this node id preserves the original time for `removed_at`.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
 }
 
-/// Merges two versions of a row that belongs to an account. The later version wins, but a row of
-/// the present account always wins over one of an earlier account of the same name.
+/// Merges two versions of a row that belongs to an account. `account` holds the field times of the
+/// current account's own row. If only one version belongs to the current account, and the other to
+/// a removed account of the same name, the current account's version wins. Otherwise the later
+/// version wins.
 pub(super) fn merge_owned(
     account: &FieldTimes,
     one: &DurableRow,
@@ -149,10 +151,10 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
     DurableRow { stamp, change_id, value: Some(value) }
 }
 
-/// Maximum number of existing field times that are copied into a change for the home node. If the
-/// row has more, only the times of the changed fields are sent, to keep the change small. The times
-/// of unchanged fields matter only if the home node runs the first release of this server, which
-/// stores the received value unmodified.
+/// A change for the home node normally includes the row's existing field times. If the row has more
+/// than this many, only the times of the changed fields are sent, to keep the change small. The
+/// other times matter only if the home node runs the first release of this server, which stores the
+/// received value unmodified.
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value

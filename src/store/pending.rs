@@ -84,9 +84,9 @@ pub(super) enum PendingIntent {
         request: u64,
         from: NodeId,
     },
-    /// Stores newer versions of rows that other nodes have returned in answer to changes made at
-    /// this node. Contains the origins of the superseded changes. Once the newer rows are stored,
-    /// each of these changes is retried or fails.
+    /// Stores rows that other nodes have sent back, because their versions were newer than changes
+    /// made at this node. Contains who requested each of those changes. Once the newer rows are
+    /// stored, each change is retried or fails.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

@@ -36,8 +36,8 @@ impl DurableTables {
         self.scan_prefix(table, b"", from, limit)
     }
 
-    /// Reads all rows of `owner` in a table whose keys have a suffix after the owner's name. Each
-    /// row is returned as its key suffix and its value.
+    /// Reads all rows of `owner` in `table`, and returns the key suffix and the value of each. A
+    /// row whose key is only the owner's name, without a suffix, is not included.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -12,12 +12,12 @@ use crate::store::requests::{
 };
 use crate::store::row::DurableRow;
 
-/// Target size in bytes of an answer to a request for rows by bucket. Rows are added until this
-/// size is reached, so the last row may exceed it. The request can set a lower target with a
-/// [`PageLimit`].
+/// Target size in bytes of an answer that returns the rows of buckets. Rows are added until this
+/// size is reached, so the last row may take the answer above it. The request can set a lower
+/// target with a [`PageLimit`].
 const PART_BYTES: usize = 256 << 10;
 
-/// Target size in bytes of an answer to a request for rows by key range. Rows are added until this
+/// Target size in bytes of an answer that returns the rows of key ranges. Rows are added until this
 /// size is reached. The request can set a lower target with a [`PageLimit`].
 const RANGES_PART_BYTES: usize = 512 << 10;
 

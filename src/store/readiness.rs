@@ -34,9 +34,9 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Other nodes may report a connected node that this starting node has not accepted as a member
-/// yet. This is how long the starting node waits for that node to become a member. It is an
-/// unmeasured default, far longer than a node needs to connect to the whole cluster.
+/// How long a starting node waits to accept further nodes as members, if other nodes report being
+/// connected to them. This is an unmeasured default, far longer than a node needs to connect to the
+/// whole cluster.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Time between two checks whether this node may serve clients.

@@ -5,10 +5,10 @@
 //! two disks have it. If no second disk acknowledges it within `SECOND_DISK_TIME_MAX`, one disk is
 //! enough. [`ChangeConfirmation`] says how many disks have the change.
 //!
-//! So that the change can be read everywhere, the answer also waits for the remaining nodes, for at
-//! most `ACKNOWLEDGE_TIME_MAX`. It does not wait for nodes that were late recently or are joining,
-//! unless only a single disk has the change. If only the local disk fails, the other nodes have the
-//! rows, and this node fetches them when its disk works again.
+//! The answer to the caller also waits for the remaining nodes, so that the change can then be read
+//! everywhere. This wait lasts at most `ACKNOWLEDGE_TIME_MAX`. Once two disks have the change, it
+//! is skipped for nodes that were recently late or are still joining. If only the local disk fails,
+//! the other nodes have the rows, and this node fetches them when its disk works again.
 //!
 //! Each change is handed to the local disk as a numbered operation, called an intent. A commit
 //! writes several intents at once. Their rows are sent in batches, one request per batch and node.
@@ -37,14 +37,14 @@ use crate::store::row::DurableRow;
 const REQUEST_ROWS_BYTES: usize = 256 << 10;
 
 /// Maximum size in bytes of the changed rows in one request to another node. A change that would
-/// exceed this size is sent in the next request. The rest of
-/// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX) is for the
-/// lengths of keys and rows.
+/// exceed this size is sent in the next request. The size is below
+/// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX), to leave room
+/// for the length prefixes of keys and rows.
 const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 
-/// How long a change waits for a second disk. Must be less than `HOME_TIME_MAX` in `core`, the time
-/// for which a node that has forwarded a change to this node waits for the answer. Otherwise that
-/// node would give up and make the change a second time.
+/// How long a change waits for a second disk. Must be less than `HOME_TIME_MAX` in `core`: a node
+/// that has forwarded a change to this node waits only that long for the answer, and then makes the
+/// change a second time.
 const SECOND_DISK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
 /// After a node has acknowledged a change late, changes do not wait for that node for this many

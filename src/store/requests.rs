@@ -51,8 +51,8 @@ pub mod topic {
 /// sent to the owner's home node, which makes all changes of the owner's rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeRequest {
-    /// The number of the change, which is stored in the rows that it writes. It stays the same when
-    /// the change is tried again.
+    /// The id of the change, which is stored in the rows that it writes. It stays the same when the
+    /// change is retried.
     pub change_id: u64,
     /// When the change was requested, in the format of [`RowTimestamp::time`]. The timestamps of
     /// the new rows are based on this time, not on when the receiver makes the change. So if the
@@ -93,8 +93,8 @@ pub struct MergeAnswer {
     pub wall: u64,
     /// The refused rows: their keys in the store and their timestamps.
     pub refused_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// The answering node's versions of those rows in the request for which it has a later version.
-    /// Once a size limit is reached, the remaining entries contain only the key and an empty row.
+    /// If the answering node has a later version of a row in the request, that version is listed
+    /// here. Once the list reaches a size limit, further entries have only a key and an empty row.
     #[serde(with = "encoded_rows")]
     pub later_rows: StoredRows,
 }

@@ -49,12 +49,12 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Decides whether the rows of `table` are left out by default, so that messages already read,
-/// lifted blocks and deleted entries do not come back. If they are left out, returns their label
-/// for [`RestoreSummary::left_out`]. Returns `None` if they are restored.
+/// Decides whether the rows of `table` are left out by default. Rows are left out if they could
+/// bring back what users have since read or deleted, such as offline messages or blocked addresses.
+/// Returns their label for [`RestoreSummary::left_out`], or `None` if they are restored.
 ///
-/// `missing_were_removed` is false if the cluster has lost its data since the backup. In that case,
-/// only offline messages are left out.
+/// `missing_were_removed` is `false` if the cluster has lost its data since the backup. In that
+/// case, only offline messages are left out.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts

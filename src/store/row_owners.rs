@@ -29,8 +29,8 @@ impl AccountIncarnation {
         incarnation_tag(self.0)
     }
 
-    /// When the account was created, in milliseconds since 1970. The clocks may have been wrong at
-    /// that time.
+    /// When the account was created, in milliseconds since 1970. The value is only as accurate as
+    /// the cluster's clocks were at that time.
     pub fn created_millis(self) -> u64 {
         millis_from_hlc(self.0)
     }
@@ -43,8 +43,8 @@ pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
     split_field_times(&DurableRow::decode(&stored?)?.value?).1
 }
 
-/// Caches the most recently looked-up account, with the times when the fields of its row were
-/// written. One entry is enough, because the rows of an account are read consecutively.
+/// Caches the field times (`fields`) of the account that was looked up last. They show which rows
+/// belong to the account. One entry is enough, because an account's rows are read consecutively.
 #[derive(Debug, Default)]
 pub(super) struct RowOwnerCache {
     last_account: Option<(Vec<u8>, Option<FieldTimes>)>,

@@ -37,7 +37,7 @@ struct State {
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
     /// When the store began to work again after a failure. While this is set, this node cannot be a
-    /// home node. It is reset to `None` once the store has worked for long enough.
+    /// home node. The field becomes `None` again once the store has worked for long enough.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
     is_reported_down: bool,
