@@ -19,8 +19,9 @@ use crate::store::row::hlc_from_millis;
 /// one time. When the maximum is reached, a new name replaces the oldest one.
 const KNOWN_MAX: usize = 1_024;
 
-/// Tombstones expire in steps, not continuously. This is the number of steps per retention period.
-/// As a result, nodes whose clocks differ slightly still remove the same tombstones.
+/// Number of steps per retention period in which tombstones expire: one step per hour if the period
+/// is a week. Because expiry is not continuous, nodes whose clocks differ slightly still remove the
+/// same tombstones.
 const EXPIRY_STEPS: u64 = 168;
 
 /// A node that is cut off from all other nodes keeps its tombstones beyond the retention period,
@@ -35,9 +36,9 @@ pub struct SyncHistory {
     pub last_running: u64,
     /// When this node was last in sync with other nodes, or `None` if it has always been alone.
     pub last_in_sync: Option<u64>,
-    /// The last period in which this node was stopped, if it was longer than the retention period.
-    /// Reset to `None` when this node has adopted the rows of a more up-to-date node, or has been
-    /// running for a full retention period.
+    /// When this node was last stopped for longer than the retention period. Becomes `None` again
+    /// when this node has adopted the rows of a more up-to-date node, or has been running for a
+    /// full retention period.
     pub downtime: Option<Downtime>,
     /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
@@ -113,10 +114,10 @@ impl SyncHistory {
         history
     }
 
-    /// Sets `downtime` if this node had been stopped for longer than the retention period when it
-    /// started. `started` is the time of that start. This method is called repeatedly, because a
-    /// correction of the clock can still change `started`. [`Self::record_sync`] makes the result
-    /// final.
+    /// Sets `downtime` if this node was stopped for longer than the retention period before the
+    /// current process started. `started` is when the process started. A correction of the clock
+    /// can still change that time, so this method is called repeatedly. After
+    /// [`Self::record_sync`], it does nothing.
     pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
         if let Some(last_running) = self.last_running_before_start {
             let is_down = has_elapsed(last_running, started, tombstones_kept);
@@ -124,8 +125,8 @@ impl SyncHistory {
         }
     }
 
-    /// Records that this node last had the same rows as other nodes at `synced_at`. After this, the
-    /// decision whether the node was down for too long is final.
+    /// Records `synced_at` as the time when this node last had the same rows as other nodes. After
+    /// this call, `judge_downtime` no longer changes `downtime`.
     pub fn record_sync(&mut self, synced_at: Option<u64>) {
         self.last_in_sync = synced_at;
         self.last_running_before_start = None;
@@ -164,8 +165,9 @@ impl SyncHistory {
     /// `now` is the cluster's time in milliseconds.
     ///
     /// To allow for clock differences, tombstones are kept one eighth longer than
-    /// `tombstones_kept`. They do not age while this node is stopped or alone, because the other
-    /// nodes may not know of the removals yet.
+    /// `tombstones_kept`. The cutoff stands still while `downtime` is set, or once this node has
+    /// been alone for a retention period, because other nodes may not know of the removals yet.
+    /// `ISOLATED_KEPT_FACTOR` limits this delay.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);

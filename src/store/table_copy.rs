@@ -10,9 +10,9 @@ use crate::store::Table;
 use crate::store::layout::BUCKETS;
 use crate::store::requests::{KeyRange, StoreSummary};
 
-/// The tables are copied only if at least one in this many non-empty buckets differs between the
-/// two nodes. This is an unmeasured default, which assumes that fetching a row by bucket costs
-/// several times as much as copying it.
+/// The tables are copied only if at least a quarter (1 divided by this number) of the non-empty
+/// buckets differ between the two nodes. This is an unmeasured default, which assumes that fetching
+/// a row by bucket costs several times as much as copying it.
 const DIFFERING_SHARE_DIVISOR: u64 = 4;
 
 /// Progress of copying whole tables from other nodes. Each range of keys is copied at most once

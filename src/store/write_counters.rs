@@ -13,8 +13,8 @@ use crate::store::{Table, owner_of};
 /// so this number must be greater than every prefix.
 const PREFIXES_MAX: usize = 16;
 
-/// Number of per-owner counters for each table (8 KiB in total). Owners are assigned to counters by
-/// hash, so several owners share a counter.
+/// Number of per-owner counters for each table. They take 8 KiB per table. Owners are assigned to
+/// counters by hash, so several owners share a counter.
 const OWNER_COUNTERS: usize = 1_024;
 
 /// Counters of writes to the local disk since this process started.

@@ -12,8 +12,9 @@ use dashmap::mapref::one::RefMut;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// How often a waiting stanza checks whether its route has changed back to that of the earlier
-/// stanzas. This is an unmeasured default, short enough that users hardly notice it.
+/// How often a waiting stanza recomputes its route. If the route equals that of the stanzas in
+/// transit again, the wait ends. This is an unmeasured default, short enough that users hardly
+/// notice the delay.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tracks the current route of each flow. `K` identifies a flow, and `R` is a route. A flow uses

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 /// Gossip datagrams that were discarded, by reason.
 pub const GOSSIP_REFUSED: &str = "jabiru_cluster_gossip_refused_total";
-/// Connections between nodes that were refused, for example because the peer did not prove that it
-/// knows the cluster's cookie, or has another version.
+/// Connections between nodes that were refused, for example because the peer has another version,
+/// or did not prove that it knows the cluster's shared secret (the cookie).
 pub const MESH_REFUSED: &str = "jabiru_cluster_mesh_refused_total";
 /// Bytes of gossip datagrams that were sent, after encryption.
 pub const GOSSIP_BYTES: &str = "jabiru_cluster_gossip_bytes_total";
@@ -39,7 +39,7 @@ pub const CLOCKS_OFF: &str = "jabiru_cluster_clocks_off";
 pub const SEEDS_SILENT: &str = "jabiru_cluster_seeds_silent";
 /// Stanzas that this node has received from clients.
 pub const STANZAS_IN: &str = "jabiru_c2s_stanzas_in_total";
-/// Stanzas that were written to the outboxes of sessions on this node.
+/// Stanzas that this node has queued for sending to its clients.
 pub const STANZAS_OUT: &str = "jabiru_session_manager_stanzas_out_total";
 /// Client connections that were refused, by reason.
 pub const CLIENTS_REFUSED: &str = "jabiru_c2s_refused_total";
@@ -86,7 +86,8 @@ pub const OFFLINE_STORED: &str = "jabiru_session_manager_offline_stored_total";
 pub const OFFLINE_REFUSED: &str = "jabiru_session_manager_offline_refused_total";
 
 /// Messages and requests whose handling was abandoned, for example because of a panic. The label
-/// `reason` says where they came from. An abandoned message is retried a few times at most.
+/// `reason` names the kind of message or request, not the cause. An abandoned message is retried a
+/// few times at most.
 pub const DELIVERIES_ABANDONED: &str = "jabiru_delivery_abandoned_total";
 /// Seconds until the certificate in a file expires. Negative after that.
 pub const CERTIFICATE_SECONDS_LEFT: &str = "jabiru_certificate_seconds_left";

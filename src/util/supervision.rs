@@ -19,9 +19,9 @@ use crate::util::metrics;
 static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
     LazyLock::new(|| watch::Sender::new(None));
 
-/// Reports the panic of a critical task or thread, whose name it contains. The task owns the guard,
-/// so a panic drops the guard during unwinding. Cancelling the task also drops the guard, but is
-/// not reported, because cancellation is normal when the runtime or the parent task ends.
+/// A guard that reports the panic of a critical task or thread. Contains the task's name. The task
+/// owns the guard, so a panic drops the guard during unwinding. Cancelling the task also drops the
+/// guard, but is not reported: cancellation is normal when the runtime or the parent task ends.
 struct CriticalTaskGuard(&'static str);
 
 impl Drop for CriticalTaskGuard {

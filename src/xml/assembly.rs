@@ -13,10 +13,11 @@ use crate::xml::limits::Limits;
 use crate::xml::namespaces::Scope;
 use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
-/// If two prefixed attributes of a tag have the same local name, their namespaces are compared,
-/// because they must differ. If either namespace is longer than this many bytes, the tag is
-/// rejected instead. Comparing long namespaces in every tag could take seconds for one stanza. This
-/// is an unmeasured default, well above the length of any known namespace.
+/// Maximum length in bytes of the namespaces that are compared to detect duplicate attributes. Two
+/// attributes such as `a:x` and `b:x` are duplicates if their prefixes have the same namespace. If
+/// either namespace exceeds this length, the tag is rejected without a comparison. Comparing long
+/// namespaces in every tag could take seconds for one stanza. This is an unmeasured default, well
+/// above the length of any known namespace.
 const COMPARED_NS_BYTES_MAX: usize = 256;
 
 /// State of a first-level element that is not complete yet.

@@ -31,9 +31,9 @@ pub fn run_until(bytes: &[u8], stops: impl Fn(u8) -> bool) -> usize {
     before + here.iter().position(|byte| stops(*byte)).unwrap_or(here.len())
 }
 
-/// Returns the last [`CHUNK_BYTES`] bytes of a text. If the text is shorter than a chunk, the chunk
-/// is filled with all bytes of the text, some of them repeated. Returns `None` if the text has
-/// fewer than 8 bytes; the caller then checks the bytes one by one.
+/// Returns the last [`CHUNK_BYTES`] bytes of a text, so that they can be checked together. A
+/// shorter text is padded to that length by repeating some of its bytes. Returns `None` if the text
+/// has fewer than 8 bytes; the caller then checks the bytes one by one.
 #[inline]
 fn last_chunk(bytes: &[u8]) -> Option<[u8; CHUNK_BYTES]> {
     const HALF: usize = CHUNK_BYTES / 2;

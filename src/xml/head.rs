@@ -18,8 +18,8 @@ pub struct Span {
 }
 
 impl Span {
-    /// Stores a range in 32-bit positions, which suffice: elements are limited to far less than 4
-    /// GiB.
+    /// Creates a span from a range of byte positions. They are stored in 32 bits, which is enough
+    /// because elements are limited to far less than 4 GiB.
     pub fn new(range: Range<usize>) -> Self {
         let small = |at: usize| u32::try_from(at).unwrap_or(u32::MAX);
         Self { start: small(range.start), end: small(range.end) }

@@ -54,8 +54,9 @@ impl Root {
         &self.name
     }
 
-    /// [`Ns::Stream`] or [`Ns::Dialback`] if the header declares `prefix` for that namespace (RFC
-    /// 6120 §4.8.5), otherwise `None`. First-level elements may use these prefixes.
+    /// Returns [`Ns::Stream`] or [`Ns::Dialback`] if the header binds `prefix` to the stream or
+    /// dialback namespace, and `None` otherwise. The name of a child of the root, such as
+    /// `stream:features`, may use these prefixes without declaring them (RFC 6120 §4.8.5).
     pub fn meaning(&self, prefix: &str) -> Option<Ns> {
         if self.stream_prefix.as_deref() == Some(prefix) {
             Some(Ns::Stream)
@@ -76,8 +77,8 @@ impl Root {
     /// without declaring it. `own` lists the prefixes that the element declares itself.
     ///
     /// The result always declares `used`. It also declares the header's other prefixes, in case the
-    /// element uses them too, except for those in `own` and those of the stream and dialback
-    /// namespaces.
+    /// element uses them too. Of those other prefixes, it omits the ones in `own`, the stream
+    /// prefix and the dialback prefix.
     pub(super) fn declarations(&self, used: &str, own: &[&str]) -> String {
         let is_wanted = |prefix: &str| {
             prefix == used || (self.meaning(prefix).is_none() && !own.contains(&prefix))

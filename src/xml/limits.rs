@@ -38,9 +38,9 @@ impl Limits {
     /// Limits for the first parsing pass over input from WebSocket and BOSH clients. A second pass
     /// applies the configured limits.
     ///
-    /// The first pass limits only the number of attributes and namespace declarations in a tag,
-    /// because the time to parse a tag grows with the cube of that number. For these clients,
-    /// configuring either limit higher than it is here has no effect.
+    /// The first pass limits only the number of attributes and of namespace declarations in a tag,
+    /// because the time to parse a tag grows with the cube of their number. So these clients can
+    /// never have more than 256 of either, even if the configured limits are higher.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

@@ -9,10 +9,10 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// [`children`] copies a parent's namespace declarations into its children only if there are at
-/// most this many children. Each child that gets the declarations costs up to 1 KiB and one copy of
-/// the payload. If there are more children, and one of them uses a prefix that only the parent
-/// declares, [`children`] fails. This is an unmeasured default: stanzas have few children.
+/// Maximum number of children for which [`children`] copies the parent's namespace declarations
+/// into the children. Each child that gets the declarations grows by up to 1 KiB, and causes the
+/// payload to be copied once. With more children, [`children`] fails if one of them needs a
+/// declaration from the parent. This is an unmeasured default: stanzas have few children.
 const INHERITING_MAX: u32 = 16;
 
 /// Splits a payload into its elements, and leaves out the white space between them. The payload

@@ -116,7 +116,7 @@ pub const FASTENING: &str = "urn:xmpp:fasten:0";
 pub const STANZA_ID: &str = "urn:xmpp:sid:0";
 /// Profiles, vcard-temp (XEP-0054).
 pub const VCARD: &str = "vcard-temp";
-/// vCard4 (RFC 6351), by IQ and in an item of [`VCARD4_NODE`] (XEP-0292).
+/// vCard4 (RFC 6351, XEP-0292), which is sent in an IQ or as an item of [`VCARD4_NODE`].
 pub const VCARD4: &str = "urn:ietf:params:xml:ns:vcard-4.0";
 /// PEP node of a vCard4 (XEP-0292).
 pub const VCARD4_NODE: &str = "urn:xmpp:vcard4";

@@ -183,7 +183,8 @@ impl Stanza {
         Ok(Element::parse(&whole, namespaces::CLIENT)?.into_elements().collect())
     }
 
-    /// The stanza as it is sent, valid in the default namespace of any stream.
+    /// Serialises the stanza. The result does not declare a default namespace in its outer tag, so
+    /// it can be sent on any stream.
     pub fn write(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.written_bytes());
         self.write_before_to(&mut out);
@@ -352,8 +353,8 @@ pub(super) fn attribute(opening: &str, value: Option<&str>, out: &mut Vec<u8>) {
     out.push(b'\'');
 }
 
-/// Whether the XML in `piece` is a stanza, judging by its name. `piece` must be a first-level
-/// element, and its name must have no prefix.
+/// Whether the XML in `piece` is a stanza, judging by its name. `piece` must be a direct child of a
+/// stream's root, and its name must have no prefix.
 pub fn is_stanza(piece: &[u8]) -> bool {
     [&b"<message"[..], b"<presence", b"<iq"].iter().any(|name| piece.starts_with(name))
 }
