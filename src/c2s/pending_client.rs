@@ -79,9 +79,9 @@ pub struct PendingClient<'a> {
     /// The future that serves the connection, if the connection carries a file transfer or BOSH
     /// requests instead of an XMPP stream.
     pub(super) transfer: Option<Transfer<'a>>,
-    /// The state of stream management, if the client has enabled it. The number says how many
-    /// stanzas the client has already received from the server, and is 0 unless the client resumes
-    /// a session.
+    /// The state of stream management, if the client has enabled it, and the client's `h` value:
+    /// the number of stanzas that it has received from the server. `h` is 0 unless the client
+    /// resumes a session.
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
@@ -519,9 +519,10 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Closes a connection whose negotiation did not lead to a session. If the connection turned
-    /// out to carry an HTTP file transfer or BOSH requests, these are served to the end first. In
-    /// that case, or if the socket is already closed, `connection` is `None`.
+    /// Closes a connection whose negotiation did not lead to a session. If the connection carries
+    /// an HTTP file transfer or BOSH requests, first serves them to the end.
+    ///
+    /// `connection` is `None` for such an HTTP connection, and for a socket that is already closed.
     pub(super) async fn close(
         &mut self,
         connection: Option<StreamConnection<DeliveryToken>>,

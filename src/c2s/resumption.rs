@@ -247,8 +247,8 @@ impl C2sListener {
         true
     }
 
-    /// Answers a request from another node if it is about the resumption of a stream, and returns
-    /// `None`. Returns any other request to the caller unanswered.
+    /// Handles a request from another node. If the request is about the resumption of a stream,
+    /// answers it and returns `None`. Otherwise returns the request unanswered.
     pub fn answer_resumption(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
         let listener = Arc::clone(self);
         match request.topic {

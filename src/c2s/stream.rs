@@ -66,7 +66,7 @@ enum C2sStreamEnd {
     Overrun,
     /// The server ends the stream with an error.
     Failed(StreamError),
-    /// The server has ended the stream, and the last bytes are written.
+    /// The server has ended the stream, and has finished writing the outbox to the client.
     Written,
     /// This node shuts down, and has asked the client to reconnect.
     Redirected,
@@ -74,8 +74,8 @@ enum C2sStreamEnd {
     Lost(io::Error),
 }
 
-/// The result of a successful negotiation: a session and its connection. It is boxed to save
-/// memory, because the future of an `async fn` stores its arguments twice.
+/// The result of a successful negotiation: a session and its connection. The pair is boxed to save
+/// memory: it is passed to an `async fn`, whose future stores each argument twice.
 pub type BoundClient<'a> = Box<(C2sStream<'a>, StreamConnection<DeliveryToken>)>;
 
 /// Guard that owns a session while the session is served. If the task panics, dropping the guard

@@ -18,14 +18,14 @@ use crate::session_manager::sessions::SessionRegistry;
 use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::stanza::Stanza;
 
-/// How long a node remembers where a stream has moved. Other nodes may still ask the old node for
-/// the stream until they learn of the move. This is an unmeasured default, chosen to be far longer
-/// than that takes.
+/// How long a node remembers where a stream has moved. Until other nodes learn of the move, they
+/// may still ask the old node for the stream. This is an unmeasured default, chosen to be far
+/// longer than they need to learn of it.
 const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
-/// Minimum number of entries in [`MovedStreams`] before expired ones are removed. The table must
-/// also have doubled in size since the last removal, which keeps the average cost of an insertion
-/// constant. This is an unmeasured default.
+/// Minimum number of entries in [`MovedStreams`] before a sweep removes the expired ones. The table
+/// must also have doubled in size since the last sweep, which keeps the average cost of an
+/// insertion constant. This is an unmeasured default.
 const SWEEP_COUNT_MIN: usize = 1_024;
 
 /// Streams that were recently resumed at other nodes.
@@ -56,8 +56,8 @@ impl MovedStreams {
         all.insert(id.into(), (to, now));
     }
 
-    /// Forgets that a stream was resumed at another node, because it is resumed at this node again.
-    /// Otherwise, two nodes could redirect requests for the stream to each other.
+    /// Forgets that a stream has moved to another node. Call this when the stream returns to this
+    /// node. A stale entry could make the two nodes redirect requests for the stream to each other.
     pub(super) fn remove(&self, id: &str) {
         self.lock().all.remove(id);
     }

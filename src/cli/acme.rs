@@ -1,4 +1,4 @@
-//! `jabiru acme`: certificates that the cluster orders itself.
+//! `jabiru acme`: manages the TLS certificates that the cluster obtains by ACME.
 
 use clap::{Args, Subcommand};
 

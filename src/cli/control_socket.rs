@@ -118,7 +118,8 @@ fn advice(error: io::ErrorKind) -> &'static str {
     }
 }
 
-/// Sends the beginning of `line` together with an open file. Returns how many bytes were sent.
+/// Sends as much of `line` as the socket accepts in one call, and passes the descriptor `file`
+/// along with it. Returns the number of bytes sent; the caller must send the rest.
 fn send_with_file(stream: &UnixStream, line: &[u8], file: BorrowedFd<'_>) -> io::Result<usize> {
     let files = [file];
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];

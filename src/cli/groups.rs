@@ -28,7 +28,8 @@ enum GroupCommand {
         group: String,
         #[command(flatten)]
         rules: RulesArgs,
-        /// The members: user@domain, "Name <user@domain>", or a domain with all its accounts.
+        /// The members, each as user@domain or "Name <user@domain>". A domain alone stands for all
+        /// its accounts.
         members: Vec<String>,
     },
     /// Change the name that rosters show for a group, or which groups its members see.
@@ -47,7 +48,8 @@ enum GroupCommand {
     Join {
         /// The name of the group.
         group: String,
-        /// user@domain, "Name <user@domain>", or a domain with all its accounts.
+        /// The members, each as user@domain or "Name <user@domain>". A domain alone stands for all
+        /// its accounts.
         #[arg(required = true)]
         members: Vec<String>,
     },
@@ -74,8 +76,9 @@ struct RulesArgs {
     /// The name that rosters show for the group. Default: the name of the group.
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
-    /// A group that this group's members see in their rosters. Repeat the option for several
-    /// groups. By default, members see only their own group. An empty name restores the default.
+    /// A group whose members appear in the rosters of this group's members. Repeat the option for
+    /// several groups. By default, members see only their own group. An empty value restores the
+    /// default.
     #[arg(long = "sees", value_name = "GROUP")]
     sees: Vec<String>,
 }

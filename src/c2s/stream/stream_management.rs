@@ -32,8 +32,8 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::is_stanza;
 
-/// Maximum delay of the answer to a client's `<r/>`. The answer is delayed if there is nothing new
-/// to acknowledge because the client's latest messages are still being delivered.
+/// Maximum delay of the answer to a client's `<r/>`. While the client's latest messages are still
+/// being delivered, the server may have nothing new to acknowledge. It then delays the answer.
 ///
 /// This is an unmeasured default. Most messages are delivered within this time, and clients wait
 /// ten seconds or more before they give up on a connection.
@@ -121,7 +121,8 @@ impl C2sStream<'_> {
         client_tokens.unacknowledged_message(message)
     }
 
-    /// Sends an overdue acknowledgement, even if there is nothing new to acknowledge.
+    /// Answers the client's `<r/>` once the answer is overdue, even if there is nothing new to
+    /// acknowledge.
     pub(in crate::c2s) fn send_overdue_ack(&mut self) {
         let Some(state) = &mut self.stream_management else { return };
         state.ack_due = None;

@@ -52,8 +52,8 @@ mod topic {
     pub(super) const BEGIN: u8 = 35;
     /// Reports that a client has disconnected before its forwarded request was answered.
     pub(super) const LOST: u8 = 36;
-    /// Carries one part of an answer that is too long for a single response between nodes. The last
-    /// part does not use this topic: it is sent as the normal response to the forwarded request.
+    /// Carries one part of a long HTTP answer back to the node that forwarded the client's request.
+    /// The last part does not use this topic: it is sent as the normal response to that node.
     pub(super) const PART: u8 = 37;
 }
 
@@ -73,12 +73,12 @@ const PART_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time limit for receiving the body of an HTTP request. This is an unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// How long another node may take to answer a forwarded request. It may hold the request for up to
-/// a minute, until there is data for the client.
+/// Time limit for another node to answer a forwarded request. That node may hold the request for up
+/// to a minute while it waits for data for the client, so the limit must be longer than a minute.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(75);
 
-/// Time limit for another node to start a session and to send its first answer. Nodes that run an
-/// older version never answer such a request.
+/// Time limit for another node to start a session and to send its first answer. A node of an older
+/// version cannot start a session for another node, so the request always times out there.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time limit for informing another node that a client has disconnected.

@@ -109,9 +109,9 @@ fn show(
     }
 }
 
-/// Looks up an invitation, and returns it with a flag that says whether it can still be used. A
-/// used invitation is not an error, because the browser that used it may submit the form again. If
-/// the invitation is unknown, expired or unreadable, returns the error page to show.
+/// Looks up an invitation, and returns it with a flag that is true if it can still be used. An
+/// invitation that is already used is not an error, because a browser may submit the same form
+/// twice. If the invitation is unknown, expired or unreadable, returns the error page to show.
 fn find_invitation(
     listener: &C2sListener,
     token: Option<&InvitationToken>,
@@ -185,8 +185,8 @@ async fn register(
     }
 }
 
-/// Reads the request for an account from the form. Returns the text of an error if the name or the
-/// password is not allowed.
+/// Builds the request for a new account from the submitted form. Returns an error text if the two
+/// passwords differ, or if the username or the password is not allowed.
 fn read_registration(
     listener: &C2sListener,
     form: &InvitationForm,

@@ -49,9 +49,8 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// What a connection is used for, according to its requests.
 #[derive(Default)]
 struct HttpConnectionUse {
-    /// If the client is behind a proxy, the permit that counts this connection against the limit of
-    /// the client's own IP address. `None` for other clients, whose connections are counted when
-    /// they are accepted.
+    /// Counts this connection against the connection limit of the client's own IP address. Set only
+    /// if the client is behind a proxy: other connections are counted when they are accepted.
     address_permit: Mutex<Option<AddressPermit>>,
     /// The client's address, if a WebSocket was started.
     websocket_client: OnceLock<IpAddr>,
@@ -72,8 +71,8 @@ impl HttpConnectionUse {
         self.transfer.notify_one();
     }
 
-    /// Completes when the time limit for a file transfer, [`TRANSFER_TIME_MAX`], has passed. BOSH
-    /// has no such limit, so this never completes if the connection is serving BOSH at that moment.
+    /// Waits for [`TRANSFER_TIME_MAX`], the time limit of a file transfer. If the connection is
+    /// serving BOSH when that time is up, waits forever, because BOSH has no such limit.
     async fn transfer_timeout(&self) {
         sleep(TRANSFER_TIME_MAX).await;
         if self.is_bosh.load(Ordering::Relaxed) {
@@ -81,9 +80,9 @@ impl HttpConnectionUse {
         }
     }
 
-    /// Completes when this node shuts down, provided that the connection is then an idle BOSH
-    /// connection (one with no unanswered request). The caller then closes the connection. For any
-    /// other connection, this never completes.
+    /// Waits until this node shuts down. If the connection is then an idle BOSH connection (one
+    /// with no unanswered request), returns so that the caller can close it. Otherwise waits
+    /// forever.
     async fn stopped_while_idle(&self, bosh: &BoshSessions) {
         bosh.stopped().await;
         if !self.is_bosh.load(Ordering::Relaxed) || self.progress.waits_for_server() {

@@ -151,7 +151,7 @@ pub(super) fn client_address<B>(request: &Request<B>, peer: IpAddr, trusted: &[N
     client
 }
 
-/// Parses an address with an optional port, which some proxies add.
+/// Parses an IP address. Some proxies append a port, which is accepted and ignored.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let address = text.parse::<IpAddr>().ok();
     let address = address.or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))?;

@@ -19,9 +19,9 @@ const DELIMITERS: [u8; 4] = [b'\t', b';', b',', b' '];
 
 /// Detects the column separator from the first line of the file.
 ///
-/// If the line begins with an account, the separator is the character after the account. Otherwise
-/// the line is a header, whose column names may contain spaces. The entries of [`DELIMITERS`] are
-/// then tried in order, and the first one that occurs in the line is used.
+/// If the line begins with a JID, the separator is the character after the JID. Otherwise the line
+/// is a header, whose column names may contain spaces. For a header, the separator is the first
+/// entry of [`DELIMITERS`] that occurs in the line.
 fn delimiter(line: &[u8]) -> u8 {
     let line = line.trim_ascii();
     let first = line.iter().position(|byte| DELIMITERS.contains(byte));
@@ -31,7 +31,7 @@ fn delimiter(line: &[u8]) -> u8 {
     }
 }
 
-/// Reads a list of accounts. If the first line has no address, it is skipped as a header.
+/// Reads a list of accounts. If the first line has no JID, it is skipped as a header.
 pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
     let mut text = open_text(path).map_err(ImportFileError::file(path))?;
     let mut first = Vec::new();

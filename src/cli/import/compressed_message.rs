@@ -16,10 +16,10 @@ use AttributeValue::{Fixed, Owner, OwnerAndText, Peer, PeerAndText, Text};
 /// First character of a compressed message.
 const COMPRESSED: char = '\u{1}';
 
-/// Maximum nesting depth of elements. It is higher than any server accepts from a client.
+/// Maximum nesting depth of elements. No server accepts such deep nesting from a client.
 const DEPTH_MAX: usize = 256;
 
-/// Maximum size in bytes of the XML of a message. It is larger than any server accepts from a
+/// Maximum size in bytes of the XML of a message. No server accepts so large a message from a
 /// client.
 const XML_BYTES_MAX: usize = 8 << 20;
 

@@ -6,8 +6,8 @@ use miniz_oxide::inflate::decompress_to_vec_zlib_with_limit;
 /// Maximum depth of nested lists and tuples.
 const DEPTH_MAX: usize = 64;
 
-/// Maximum size in bytes of a term in the external format. It is larger than any server accepts
-/// from a client.
+/// Maximum size in bytes of a term in the external format. Such a term holds one message, and no
+/// server accepts so large a message from a client.
 const BINARY_BYTES_MAX: usize = 8 << 20;
 
 /// First byte of every term in the external format.

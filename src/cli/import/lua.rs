@@ -227,7 +227,7 @@ impl<'a> LuaParser<'a> {
         }
     }
 
-    /// Reads a word such as `true`, or a number. It consists of letters, digits and the characters
+    /// Reads a number, or a word such as `true`: any run of letters, digits and the characters
     /// `_.+-`.
     fn word(&mut self) -> &'a [u8] {
         let rest = self.text.get(self.at..).unwrap_or_default();

@@ -42,12 +42,12 @@ use crate::cluster::hash::stable_hash;
 use crate::config::Config;
 use crate::xml::element::Element;
 
-/// Number of requests that are sent to the node in parallel. The node writes changes that arrive
-/// together to its disk in one step, so parallel requests are faster.
+/// Number of requests that are sent to the node in parallel. Parallel requests speed up the import,
+/// because the node combines their changes into one write to disk.
 const WORKERS: usize = 8;
 
-/// Approximate maximum size of the accounts' data in one request, in bytes. The JSON of the request
-/// may be twice as long, and must not exceed [`LINE_BYTES_MAX`].
+/// Approximate maximum size in bytes of the account data in one request. Encoding as JSON may
+/// double the size, so a third of the request limit [`LINE_BYTES_MAX`] leaves a margin.
 const REQUEST_BYTES: usize = LINE_BYTES_MAX / 3;
 
 /// Maximum size in bytes of the JSON that holds a chat room's configuration and affiliations, which
@@ -55,14 +55,14 @@ const REQUEST_BYTES: usize = LINE_BYTES_MAX / 3;
 /// the other fields of the request.
 const ROOM_JSON_BYTES_MAX: usize = LINE_BYTES_MAX - (16 << 10);
 
-/// Maximum number of bytes of an account's data that are held back until its SCRAM keys have been
-/// read, because the first request for an account must contain the keys. If more data precedes the
-/// keys in the file, the node refuses the account. This is an unmeasured default, chosen to exceed
+/// Maximum number of bytes of an account's data that may precede its SCRAM keys in the file. This
+/// data is held in memory, because the first request for an account must contain the keys. If the
+/// limit is exceeded, the node refuses the account. This is an unmeasured default, chosen to exceed
 /// the size of an account without its archive.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum number of accounts in one request. It is small so that each request is answered in time,
-/// because the node must hash the password of each account.
+/// Maximum number of accounts in one request. The node must hash the password of each account, so a
+/// request with many accounts could time out.
 const REQUEST_ACCOUNTS_MAX: usize = 64;
 
 /// Maximum time that the node may take to answer one request.
@@ -80,8 +80,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ImportArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// Files of XEP-0227 (ejabberdctl export_piefxis), SQL dumps of ejabberd, Prosody and
-    /// MongooseIM, SQLite databases of ejabberd and Prosody, or the data folder of Prosody.
+    /// What to import: XEP-0227 files (from ejabberdctl export_piefxis); SQL dumps of ejabberd,
+    /// Prosody or MongooseIM; SQLite databases of ejabberd or Prosody; or Prosody's data folder.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The domain of the accounts, for a SQL dump that does not contain it.
@@ -90,15 +90,16 @@ pub struct ImportArgs {
     /// Change nothing; show what would be imported.
     #[arg(long)]
     dry_run: bool,
-    /// Write a list of all skipped data into this file, with file, line and reason.
+    /// Write a list of all skipped data into this file. Each entry gives the input file, the line
+    /// and the reason.
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }
 
 /// The contents of one request: parts of the data of one or more accounts.
 ///
-/// `origins[i]` lists the file positions for `parts[i]`. The first is the position of the account,
-/// and the rest are the positions of the part's elements.
+/// `origins[i]` says where the data of `parts[i]` was found in the input files. Its first entry
+/// locates the account, and each further entry locates one element of the part.
 #[derive(Debug, Default)]
 struct ImportBatch {
     parts: Vec<ImportPart>,
@@ -116,13 +117,11 @@ struct ImportRunReport {
     /// Accounts that are not imported, because the node refuses them or their entry in the file is
     /// invalid. If an account has no address, its position in the file is stored instead.
     refused_accounts: HashSet<String>,
-    /// Accounts that are skipped because they have data in the files but no way to log in: the
-    /// files have no password for them, and the node has no external authentication service for
-    /// them.
+    /// Accounts that are skipped because they could not log in: the files have data but no password
+    /// for them, and the node has no external authentication service for them.
     unclaimed_accounts: HashSet<String>,
-    /// Domains that are exempt from the final warning that the files contain no passwords for a
-    /// domain. A domain is exempt if the files have a password for one of its accounts, or if the
-    /// node does not serve it.
+    /// Domains that need no warning about missing passwords at the end of the import. Either the
+    /// files have a password for an account of the domain, or the node does not serve the domain.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -331,14 +330,14 @@ fn send_batches(
     Exit::Done
 }
 
-/// Maps each account to the values that the node returned for the account's latest part. These are
-/// a ticket, which allows the import of the account to continue, and the times of the last imported
-/// messages. Both must be sent back with the account's next part.
+/// Maps each account to two values from the node's latest answer, which must be sent back with the
+/// account's next part. The first is a ticket that allows the import of the account to continue.
+/// The second holds the times of the last imported messages.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending. If the node has refused an account, its later parts
-/// are dropped. Each part that is sent gets its account's entry from `tickets`, which holds the
-/// values that the node returned for the previous part.
+/// Prepares the parts of a batch for sending. Drops the later parts of accounts that the node has
+/// refused (`is_left_out`). Copies into each remaining part the ticket and the message times that
+/// `tickets` holds for its account.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,

@@ -27,10 +27,10 @@ const INCLUDE: &str = "http://www.w3.org/2001/XInclude";
 /// Maximum depth of files that include other files.
 const INCLUDES_MAX: usize = 4;
 
-/// Maximum nesting depth of elements. It is higher than any server accepts from a client.
+/// Maximum nesting depth of elements. No server accepts such deep nesting from a client.
 const DEPTH_MAX: usize = 256;
 
-/// Maximum number of bytes of text in one element. It is larger than any server accepts from a
+/// Maximum number of bytes of text in one element. No server accepts so large a stanza from a
 /// client.
 const ELEMENT_BYTES_MAX: usize = 8 << 20;
 

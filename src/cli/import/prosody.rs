@@ -1,7 +1,7 @@
-//! Reads the data folder of Prosody (`data_path`, `/var/lib/prosody` on Debian). It has a folder
-//! for each host. The folder of a host has a folder for each store (a kind of data), with a file
-//! for each account. Files of `mod_storage_xep0227` are beside the folders of the hosts, and are
-//! read by `pie`.
+//! Reads the data folder of Prosody (`data_path`, `/var/lib/prosody` on Debian). Its layout is
+//! `HOST/STORE/FILE`, with one file per account. A store is Prosody's word for a kind of data, such
+//! as rosters. The files of `mod_storage_xep0227` lie directly in the data folder, and are read by
+//! the module `pie`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -162,8 +162,8 @@ fn read_host(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileErr
 }
 
 /// Finds the accounts of a host by listing the files in its stores. An account's files have the
-/// same name in every store. The result maps this name, without the extension, to the path of one
-/// of the account's files.
+/// same stem (name without extension) in every store. Returns a map from each stem to the first
+/// file found with that stem.
 fn account_files(host_folder: &Path) -> BTreeMap<String, PathBuf> {
     let mut accounts = BTreeMap::new();
     let stores = ACCOUNT_VALUES.iter().chain(&ACCOUNT_LISTS);
@@ -519,8 +519,8 @@ fn active_privacy_list(table: &LuaTable) -> Option<Element> {
     Some(Element::new("query", PRIVACY).child(default).child(list))
 }
 
-/// Converts the archive preferences of an account. In `table`, the value `true` means that messages
-/// are archived.
+/// Converts the archive preferences of an account. `table` maps addresses to `true` (always
+/// archive) or `false` (never archive). The default policy is under the key `false`.
 fn archive_preferences(table: &LuaTable) -> Element {
     let default = match table.common_value() {
         Some(LuaValue::Boolean(true)) => ArchivePolicy::Always,
