@@ -14,8 +14,8 @@ use rcgen::{
 use crate::cli::Exit;
 use crate::cluster::cookie::Cookie;
 
-/// How many days a test certificate is valid. Some clients refuse certificates of private
-/// authorities that are valid for more than 825 days.
+/// How many days a test certificate is valid. The value must not exceed 825: some clients refuse a
+/// certificate from a private authority if it is valid for longer.
 const CERTIFICATE_DAYS: i64 = 397;
 
 /// Arguments of `jabiru cookie`.

@@ -121,9 +121,9 @@ impl NodeProcess {
 /// Whether a process has ended. `stat` is the content of `/proc/PID/stat`, or `None` if that file
 /// does not exist. `threads` is the number of threads that the process has.
 ///
-/// A zombie (a process whose parent has not read its exit code) counts as ended if it has only one
-/// thread. Any additional thread is still waiting for disk I/O and keeps the files of the process
-/// open.
+/// A zombie (an exited process that its parent has not reaped) counts as ended only if at most one
+/// thread is left. If there are more, a thread is still waiting for disk I/O and keeps the files of
+/// the process open.
 fn has_ended(stat: Option<&str>, threads: usize) -> bool {
     let state = stat.and_then(|stat| stat.rsplit_once(") ")).map(|(_, state)| state);
     state.is_none_or(|state| state.starts_with(['Z', 'X']) && threads <= 1)

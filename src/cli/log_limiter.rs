@@ -1,6 +1,6 @@
-//! Limits how often one line of the source code can write to the log. If a disk or another node
-//! fails, each stanza may cause a warning. Without a limit, the lines with the cause would be hard
-//! to find, and the journal would drop lines at random.
+//! Limits how often each log statement in the source code can write to the log. If a disk or
+//! another node fails, each stanza may cause a warning. Without a limit, these warnings would bury
+//! the messages that name the cause, and the systemd journal would drop messages at random.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -17,8 +17,8 @@ use tracing_subscriber::layer::Context;
 /// This is an unmeasured default, chosen to be more lines than an operator would read.
 const LINES_MAX: u64 = 50;
 
-/// How long repeated lines are counted. After this time, the log reports how many were left out,
-/// and the counts start again at 0.
+/// Length of the period over which the messages of each log statement are counted. At the end of a
+/// period, the log reports how many were left out, and the counts start again at 0.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// A place in the source: file and line.

@@ -1,6 +1,6 @@
-//! Replacements for the printing macros of the standard library, which panic if the reader closes
-//! the pipe early, as in `jabiru user list | head`. In that case, these macros end the command
-//! instead.
+//! Replacements for the printing macros of the standard library. The standard macros panic if the
+//! reader closes the pipe early, as in `jabiru user list | head`. If standard output is closed, the
+//! replacements end the command without a panic. On standard error, they ignore failures.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};

@@ -72,8 +72,8 @@ fn certificate_fault(fault: &ClusterCertificateFault) -> String {
     format!("{}: the certificate {}", fault.nodes.join(", "), fault.fault.words)
 }
 
-/// Describes the certificates that are ordered by ACME. All certificates without a fault share one
-/// line.
+/// Describes the certificates that the cluster obtains by ACME, one per line. The certificates that
+/// have no fault are summarized in a single line.
 fn acme_certificates(certificates: &[AcmeCertificateInfo]) -> Vec<String> {
     let (fine, others): (Vec<_>, Vec<_>) =
         certificates.iter().partition(|certificate| certificate.is_fine());
@@ -231,8 +231,8 @@ pub fn bans(bans: &[BannedAccount]) -> String {
     counted_table(&["ACCOUNT", "SINCE", "REASON"], bans.iter().map(row), "banned account")
 }
 
-/// Table of the contacts in a roster. People who have only sent a subscription request are in
-/// brackets.
+/// Formats a roster as a table. A JID in parentheses is not in the roster, but has sent a
+/// subscription request.
 pub fn roster(contacts: &[RosterContact]) -> String {
     let row = |contact: &RosterContact| {
         let jid = match contact.is_in_roster {

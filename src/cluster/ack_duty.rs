@@ -31,9 +31,8 @@ pub struct AckDuty {
     body: Bytes,
     tries: u8,
     /// Sequence number of the event in which [`ClusterEvents`] passed this delivery to upper
-    /// modules, or 0 while the delivery is still queued. `acknowledge` uses the number to find out
-    /// whether upper modules have moved on to a later event. If they have not, the acknowledgement
-    /// is sent at once.
+    /// modules, or 0 while the delivery is still queued. If upper modules call `acknowledge` while
+    /// they are still handling that event, the acknowledgement is sent at once.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,
@@ -60,10 +59,12 @@ impl AckDuty {
 
     /// Acknowledges the delivery after it was processed, so that the sending node may forget it.
     ///
-    /// If upper modules have not yet moved on to the next cluster event, the acknowledgement is
-    /// sent at once, because the sending node may be waiting for it. For example, a chat room waits
-    /// until its backup node has a copy of each change. Otherwise the acknowledgement may be
-    /// delayed by a few milliseconds and batched with other acknowledgements.
+    /// If this is called while the event that brought the delivery is still being handled, the
+    /// acknowledgement is sent at once, because the sending node may be waiting for it. For
+    /// example, a chat room waits until its backup node has a copy of each change.
+    ///
+    /// If this is called later, the acknowledgement may wait a few milliseconds to be sent with
+    /// others.
     pub fn acknowledge(mut self) {
         self.is_done = true;
         self.queue_ack(self.event == self.cluster.events.current());

@@ -19,19 +19,19 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::seeds;
 
-/// Interval at which this node checks that its host still has the announced address. It applies
-/// while any other node is silent or lost. This is an unmeasured default, chosen to be about the
-/// time that other nodes need to notice a lost connection.
+/// Minimum time between two checks that this host still has the announced address. The checks run
+/// at this rate while another node is silent or lost. This is an unmeasured default, chosen to be
+/// about the time that other nodes need to notice a lost connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval at which this node checks that its host still has the announced address. It applies
-/// while all other nodes are responding. This is an unmeasured default, chosen to be long because
-/// each check costs several system calls.
+/// Additional pause between two checks of the announced address while all other nodes are
+/// responding. This is an unmeasured default, chosen to be long because each check costs several
+/// system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Dummy destination for finding the local address of the default route. A node that knows no other
-/// node announces that local address. The destination is reserved for documentation (RFC 5737), so
-/// the kernel selects the default route for it. No packet is sent there.
+/// Dummy destination, used to ask the kernel for the local address of the default route. That local
+/// address is announced if this node knows no other node. The destination is reserved for
+/// documentation (RFC 5737), so only the default route matches it. No packet is sent there.
 const ANYWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// Returns the address to announce to other nodes if none is configured. `bound` is the address of

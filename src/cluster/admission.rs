@@ -107,8 +107,8 @@ async fn ask_seeds(
     admission
 }
 
-/// Combines the answers of several seeds. Returns whichever takes precedence: `current`, or the new
-/// `verdict` from the node at `by`.
+/// Combines the answers of several seeds. `current` is the result so far, and `verdict` is a new
+/// answer from the seed at the address `by`. Returns the one that takes precedence.
 ///
 /// `NameTaken` (another node has this node's name) has the highest precedence, because the node
 /// that uses the name may be connected to only one of the seeds. `Admitted` takes precedence over

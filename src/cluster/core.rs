@@ -191,10 +191,9 @@ impl ClusterCore {
         self.tick_next
     }
 
-    /// Deadline by which the driver must call the core again. At the deadline, the driver passes a
-    /// [`CoreEvent::Tick`] if [`Self::next_tick`] has been reached. Otherwise it passes a
-    /// [`CoreEvent::Flush`], so that a pending acknowledgement is sent. Any event may change the
-    /// deadline.
+    /// Deadline by which the driver must call the core again: the next tick ([`Self::next_tick`]),
+    /// or earlier if an acknowledgement is due first. The driver then passes [`CoreEvent::Tick`] in
+    /// the first case, and [`CoreEvent::Flush`] in the second. Any event may change the deadline.
     pub fn next_wakeup(&self) -> Moment {
         if self.has_left {
             return Moment::START.after(Duration::MAX);
@@ -209,8 +208,8 @@ impl ClusterCore {
         self.next_wakeup() <= now.after(ACK_INTERVAL) && self.reliable_delivery.was_just_acked(now)
     }
 
-    /// Whether the core knows the node `id`: as a member, a possible member, or a former member
-    /// that it still remembers.
+    /// Whether the core has any record of the node `id`. The node may be a member, a new node that
+    /// is not a member yet, or a former member that the core still remembers.
     pub fn knows(&self, id: NodeId) -> bool {
         self.membership.peers.contains_key(&id)
     }
@@ -250,11 +249,11 @@ impl ClusterCore {
         self.membership.has_pending_members()
     }
 
-    /// Returns the nodes that gossip must probe to find out whether they are alive. These nodes may
-    /// have failed, or may be new. Returns `None` if no probing is needed.
+    /// Returns the nodes that gossip must probe because they may have failed or may be new. Returns
+    /// `None` if no probing is needed.
     ///
-    /// An empty set means that gossip must probe some nodes but may choose them freely. This
-    /// happens when some members have no link with each other.
+    /// The set may be empty, which happens when some members have no link with each other. Gossip
+    /// must then still probe some nodes, but may choose which.
     pub fn needs_gossip(&self, now: Moment) -> Option<BTreeSet<NodeId>> {
         self.membership.needs_gossip(now).then(|| self.membership.doubtful(now))
     }
@@ -305,8 +304,9 @@ impl ClusterCore {
         }
     }
 
-    /// When the next [`CoreEvent::Tick`] is due. While all other nodes are responding, the tick is
-    /// due at this node's next heartbeat, so that an idle node wakes only for heartbeats.
+    /// Computes when the next [`CoreEvent::Tick`] is due. While all other nodes are responding, the
+    /// tick coincides with this node's next heartbeat, so that an idle node wakes only for
+    /// heartbeats.
     fn time_of_next_tick(&self, now: Moment) -> Moment {
         let CoreSettings { tick_interval, heartbeat_interval, .. } = self.settings;
         if self.membership.needs_gossip(now) {
@@ -365,9 +365,9 @@ impl ClusterCore {
         has_path
     }
 
-    /// Sends any pending acknowledgement to the node `to`. Called when other frames are being sent
-    /// to that node anyway, because sending the acknowledgement separately would cost both nodes
-    /// more.
+    /// Sends any pending acknowledgement to the node `to`. Call this when other frames are being
+    /// sent to that node anyway: an acknowledgement that travels with them costs less than a
+    /// separate one.
     fn send_shared_ack(&mut self, now: Moment, to: NodeId, out: &mut Vec<CoreAction>) {
         if let Some(ack) = self.reliable_delivery.take_shared_ack(now, to) {
             let _ = self.send(to, FramePayload::Ack(ack), out);
@@ -512,12 +512,12 @@ impl ClusterCore {
         }
     }
 
-    /// Synchronizes this node's heartbeats with those of the member with the lowest id. All nodes
-    /// do this, so that an idle node wakes only once for several heartbeats.
+    /// Handles the arrival of a heartbeat from the node `from`. If `from` is the member with the
+    /// lowest id, sends this node's own heartbeats now, unless they were sent less than half a
+    /// heartbeat interval ago.
     ///
-    /// Called when a heartbeat from the node `from` arrives. If `from` is the member with the
-    /// lowest id, this node sends its own heartbeats now, unless it has sent them within the last
-    /// half interval.
+    /// All nodes follow that same member, so their heartbeats arrive at about the same time. An
+    /// idle node then wakes only once for several heartbeats.
     pub(super) fn follow_heartbeat(
         &mut self,
         now: Moment,

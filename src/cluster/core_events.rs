@@ -46,9 +46,9 @@ pub enum CoreEvent {
     /// The driver has no more events at the moment: the core sends the collected row changes and
     /// envelopes.
     Flush,
-    /// The other nodes that the gossip protocol reports alive. The driver must send this event at
-    /// least once per gossip interval, because the core watches whether each node's gossip
-    /// heartbeat counter keeps increasing. The driver may omit the event while
+    /// Lists the other nodes that gossip (the UDP protocol for failure detection) reports alive.
+    /// The driver must send this event at least once per gossip interval, so that the core sees
+    /// whether each node's heartbeat counter keeps increasing. The driver may omit the event while
     /// [`needs_gossip`](super::core::ClusterCore::needs_gossip) returns `None`.
     Gossip(Vec<GossipPeer>),
     /// A connection is established, and both sides have proved that they know the cookie.
@@ -278,7 +278,7 @@ pub enum CoreAction {
     QueueBlocked {
         /// The node for which the envelopes in the queue are meant.
         node: ClusterNode,
-        /// Number of envelopes in the blocked queue that have not been received yet.
+        /// Number of envelopes in the blocked queue whose receipt `node` has not confirmed.
         waiting: usize,
         /// Number of blocked queues to other nodes, including the one that this action reports.
         blocked: usize,

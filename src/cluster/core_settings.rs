@@ -16,31 +16,37 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreSettings {
     /// Interval at which the core checks its timeouts while it is unsure whether some node is
-    /// alive. At other times the core checks them less often: at each heartbeat if it is waiting
-    /// for another node, and otherwise once per `digest_interval`. This is an unmeasured default.
+    /// alive. This is an unmeasured default.
+    ///
+    /// While all nodes are responding, the checks are less frequent. They run at each heartbeat if
+    /// the core is waiting for a reply from another node, and otherwise once per `digest_interval`.
     pub tick_interval: Duration,
-    /// Interval at which heartbeats are sent on each link. In measurements with both CPU cores
-    /// busy, 100 ms never made a live node look dead.
+    /// Interval at which heartbeats are sent on each link. The default of 100 ms never made a live
+    /// node look dead in measurements on a fully loaded two-core machine.
     pub heartbeat_interval: Duration,
-    /// If nothing is received on a link for this long, this node no longer reports the link to its
-    /// neighbours as working. The same value is the maximum age at which a received envelope is
-    /// accepted, although slow links raise that age limit (see `envelope_age_max`). The default is
-    /// three heartbeat intervals.
+    /// How long a link counts as working after data was last received on it. This node reports only
+    /// working links to its neighbours. The default is three heartbeat intervals.
+    ///
+    /// The value has a second use: while all links are fast, received envelopes that are older than
+    /// this are refused.
     pub fresh_max: Duration,
     /// After this time without data on a link, this node asks in gossip whether the other node is
     /// alive. Default: two heartbeat intervals.
     pub doubt_after: Duration,
-    /// Upper bound of the age limit above which received envelopes are refused. While all links are
-    /// fast, the age limit is `fresh_max`. Slow links raise the age limit, up to this bound. The
-    /// default allows for a very slow round trip between continents (not measured).
+    /// Highest possible age limit for received envelopes. An envelope that is older than the
+    /// current limit is refused. That limit is `fresh_max` while all links are fast, and slow links
+    /// raise it up to this value. The default allows for a very slow round trip between continents
+    /// (not measured).
     pub envelope_age_max: Duration,
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// How long gossip must have heard nothing from a node whose host refuses connections, before
-    /// this node declares it dead. The wait applies only if this node has no other neighbours.
-    /// Otherwise it is unnecessary, because those neighbours would report any link that they still
-    /// have with the node. The default is one and a half gossip intervals (not measured).
+    /// If a node's host refuses connections, this node declares the node dead once gossip has heard
+    /// nothing from it for this long. The default is one and a half gossip intervals (not
+    /// measured).
+    ///
+    /// If this node has other neighbours, it does not wait: they would report a link with the node
+    /// if it were still alive.
     pub death_confirmation: Duration,
     /// If at least this much time passes between two events, the core concludes that this process
     /// was stalled.
@@ -75,7 +81,7 @@ pub struct CoreSettings {
     /// link.
     pub probe_after: Duration,
     /// Maximum number of other nodes; further ones are refused and counted in
-    /// [`CoreCounts::nodes_refused`]. The gossip library supports about 1,180.
+    /// [`CoreCounts::nodes_refused`]. The gossip library has its own limit of about 1,180 nodes.
     pub nodes_max: usize,
     /// If another node has not confirmed receipt of the first queued envelope within this time, the
     /// queue to that node is reported as blocked. This is an unmeasured default, chosen to be far

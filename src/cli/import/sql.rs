@@ -1,6 +1,7 @@
-//! Reads the rows of a SQL dump: what `mysqldump`, `pg_dump`, `sqlite3 .dump` and
-//! `ejabberdctl export2sql` write. Nothing is executed, and statements other than `CREATE TABLE`,
-//! `INSERT` and `COPY` are skipped. For an SQLite database, `sqlite3` writes the dump.
+//! Reads the rows of a SQL dump, as written by `mysqldump`, `pg_dump`, `sqlite3 .dump` or
+//! `ejabberdctl export2sql`. Nothing is executed, and statements other than `CREATE TABLE`,
+//! `INSERT` and `COPY` are skipped. An SQLite database file can be read too: this module runs
+//! `sqlite3` to dump it.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -14,11 +15,12 @@ use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, decode_hex, open_text,
 };
 
-/// Maximum size of a statement in bytes; a longer one ends the import. MySQL's own limit is at most
-/// 1 GiB, and 64 MiB by default.
+/// Maximum size of a statement in bytes; a longer one ends the import. For comparison, MySQL's own
+/// limit is 64 MiB by default, and can be raised to 1 GiB.
 const STATEMENT_BYTES_MAX: usize = 256 << 20;
 
-/// Maximum depth of nested function calls in a value. Dumps of SQLite need three.
+/// Maximum depth of nested function calls in a value. Dumps of SQLite need a depth of three, so the
+/// limit leaves one level to spare.
 const CALL_DEPTH_MAX: usize = 4;
 
 /// One row, with the names of its columns.
@@ -717,7 +719,8 @@ impl<'a> SqlTokenizer<'a> {
         self.take(')').then_some(result)
     }
 
-    /// Skips the rest of a column definition; `false` if no other column follows.
+    /// Skips the rest of a column definition, including the comma after it. Returns whether another
+    /// column follows.
     fn skip_to_comma(&mut self) -> bool {
         let mut depth = 0;
         loop {

@@ -106,8 +106,8 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Present log targets that took over only debug messages from a former module. Their other
-/// messages have a different origin.
+/// Present log targets whose debug messages come from a former module, but whose other messages do
+/// not.
 ///
 /// A directive that names the former module is applied to these targets only if it enables debug
 /// messages. Otherwise, `FORMER=error` would hide warnings that never came from the former module.
