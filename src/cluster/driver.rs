@@ -150,12 +150,12 @@ fn bind(address: SocketAddr) -> Result<(UdpSocket, StdListener), ClusterStartErr
 }
 
 impl ClusterThread {
-    /// Tells the other nodes that this node is stopping, and waits at most two seconds for these
-    /// goodbye frames to be sent.
+    /// Sends goodbye frames to tell the other nodes that this node is stopping. Waits at most two
+    /// seconds for the frames to be written.
     ///
-    /// If `keeps_port` is true, the listening port stays open until the process ends. Otherwise the
-    /// port is closed now. Other nodes then get "connection refused" and conclude that the process
-    /// has ended.
+    /// If `keeps_port` is true, the listening port stays open until the process ends. If it is
+    /// false, the port is closed now, so other nodes get "connection refused" and conclude that the
+    /// process has ended.
     pub async fn leave(mut self, keeps_port: bool) {
         match keeps_port {
             true => std::mem::forget(self.listener),

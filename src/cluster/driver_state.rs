@@ -115,11 +115,12 @@ impl Driver {
         })
     }
 
-    /// Called when another node has refused a connection from this node. Sends
-    /// [`ClusterEvent::Removed`], which ends the process, if `verdict` says that this node was
-    /// removed from the cluster and this node sees no other member. The verdict alone is not
-    /// enough, because the refusing node may not know yet that the removal was revoked. If this
-    /// node is already leaving, no event is sent.
+    /// Handles the `verdict` of a node that has refused a connection from this node.
+    ///
+    /// If the verdict says that this node was removed from the cluster, sends
+    /// [`ClusterEvent::Removed`], which ends the process. The event is not sent if this node is
+    /// already leaving. Nor is it sent while this node sees another live member, because the
+    /// removal may have been revoked without the refusing node knowing yet.
     pub(super) fn handle_refusal(&self, verdict: AdmissionVerdict) {
         let members = self.cluster.members();
         let is_leaving = members.get(members.me()).map(|me| me.state) == Some(NodeState::Leaving);

@@ -68,10 +68,10 @@ pub(super) async fn run_tasks(
     }
 }
 
-/// Whenever a task of the server requests a flush, writes the frames that are queued for other
-/// nodes ([`Cluster::flush_now`]). This task runs in the server's runtime, because waking the
-/// cluster thread would cost more than the write. If that runtime is too busy, the cluster thread
-/// writes the frames at the next heartbeat.
+/// Writes the frames that are queued for other nodes ([`Cluster::flush_now`]) whenever another task
+/// requests a flush. This task runs in the server's main runtime, because waking the cluster thread
+/// would cost more than the write. If the main runtime is too busy, the cluster thread writes the
+/// frames at the next heartbeat.
 pub(super) async fn flush_on_request(cluster: Arc<Cluster>) {
     let mut last = Instant::now();
     loop {

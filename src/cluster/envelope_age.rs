@@ -12,21 +12,23 @@ use std::time::Duration;
 use super::core_settings::CoreSettings;
 use super::moment::Moment;
 
-/// A link counts as fast if its round-trip time is not longer than this. Even on a fast link, the
-/// answer takes some time, because the peer answers a heartbeat only with its own next heartbeat.
+/// A link counts as fast if its round-trip time is at most this long. The time is measured with
+/// heartbeats, and the peer answers one only with its own next heartbeat. The value must therefore
+/// allow for one heartbeat interval in addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// If any link is slow, the age limit of envelopes is raised by this factor times the longest
-/// round-trip time. The margin allows for the retransmission of lost packets. It also allows for
-/// envelopes relayed by a third node, which get only half of the limit for each of their two hops.
+/// If any link is slow, a margin is added to the age limit of envelopes: the longest round-trip
+/// time multiplied by this factor. The margin allows for the retransmission of lost packets. It
+/// also allows for envelopes relayed by a third node, which get only half of the limit for each of
+/// their two hops.
 const AGE_LIMIT_FACTOR: u32 = 4;
 
 /// Length of the time window over which [`RoundTrip`] takes the minimum of the measured round-trip
 /// times. This is an unmeasured default.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Round-trip time to a neighbour: the fastest answer to a heartbeat in the current and the
-/// previous `WINDOW`.
+/// Round-trip time of a link: the shortest time in which the other node has answered a heartbeat
+/// during the current or the previous `WINDOW`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RoundTrip {
     window_start: Option<Moment>,
@@ -113,19 +115,20 @@ impl EnvelopeAgeLimit {
 
     /// Whether a received envelope is recent enough to be accepted.
     ///
-    /// The envelope's age is measured from `echo`, the stamp of the latest heartbeat that the other
-    /// end of the link had received from this node. `hops` is 1 if the envelope came directly from
-    /// its sender, and 2 if a third node relayed it. A relayed envelope is allowed half of the age
-    /// limit on each hop.
+    /// `echo` came with the envelope. It is the stamp of this node's latest heartbeat that had
+    /// reached the other end of the link. The envelope's age is the time since that stamp.
+    ///
+    /// `hops` is 1 if the envelope came directly from its sender, and 2 if a third node relayed it.
+    /// A relayed envelope is allowed half of the age limit on each hop.
     pub(super) fn accepts(&self, now: Moment, echo: u64, hops: u32) -> bool {
         let limit = if echo >= self.since { self.announced } else { self.announced_before };
         now.millis().saturating_sub(echo) <= limit / u64::from(hops.max(1))
     }
 }
 
-/// The age limit for envelopes that another node has announced. If that node lowers its limit, this
-/// node keeps using the higher value for the duration of `envelope_age_max`, because the other node
-/// still accepts envelopes that were sent under the higher limit.
+/// The age limit that a peer has announced for the envelopes it receives. After the peer lowers its
+/// limit, it still accepts envelopes that were sent under the higher one. This type therefore keeps
+/// the higher value for the time set by `CoreSettings::envelope_age_max`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,

@@ -19,8 +19,8 @@ pub trait EnvelopeObserver: Any + Debug + Send + Sync {
     /// would otherwise overtake the returned one.
     fn on_returned(&self) {}
 
-    /// The receiver has the delivery in memory, and this node keeps a copy too. So the delivery is
-    /// not lost if one of the two nodes fails.
+    /// Called when the receiving node has the delivery in memory. This node still keeps its own
+    /// copy, so from now on the delivery survives the failure of either node.
     fn on_copied(&self) {}
 
     /// The receiver has processed the delivery.

@@ -275,8 +275,8 @@ impl PackedRow {
         self.key_and_rest().0
     }
 
-    /// Hash of the row. The sum of these hashes is the checksum of all rows of one owner
-    /// ([`super::frame::EphemeralChecksum`]).
+    /// Returns the hash of the row. Adding up the hashes of all rows that a node owns gives that
+    /// node's checksum ([`super::frame::EphemeralChecksum`]).
     pub fn hash(&self, kind: EphemeralTableKind, number: u64) -> u64 {
         let mut sip = SipHasher::default();
         sip.write(&number.to_le_bytes());

@@ -40,7 +40,8 @@ pub struct TableEntry<R> {
 /// position is computed from the hash of the row's key, and is different in each process.
 pub(super) type RowPosition = u64;
 
-/// A removed or replaced row, and its contribution to the owner's checksum.
+/// A row that was removed or replaced. `hash` is what the row contributed to the checksum over all
+/// rows of its owner.
 pub(super) struct RemovedTableRow {
     pub(super) number: u64,
     pub(super) packed: PackedRow,
@@ -125,9 +126,9 @@ impl<R: PackableRow> EphemeralTable<R> {
         counts
     }
 
-    /// The current version of the table. Callers must read the version before they read the rows.
-    /// Then a later call returns a different version even if a row changed while the rows were
-    /// being read.
+    /// Returns the current version of the table. Read the version before you read the rows. Only in
+    /// this order does a later comparison of versions also detect changes that happened while you
+    /// were reading.
     pub fn version(&self) -> TableVersion {
         (self.changes.load(Ordering::Acquire), self.owners.visibility_changes())
     }
@@ -176,9 +177,10 @@ impl<R: PackableRow> EphemeralTable<R> {
         old.map(removed_row::<R>)
     }
 
-    /// Removes the obsolete rows of the owner `slot` from a range of shards, and passes them to
-    /// `out`. `is_obsolete` is called with each row's snapshot mark: a tag that tells the rows of
-    /// the owner's latest snapshot from older rows (see `replica`).
+    /// Removes one owner's obsolete rows from a range of shards, and passes them to `out`. `slot`
+    /// identifies the owner. A row is obsolete if `is_obsolete` returns true for its snapshot mark.
+    /// The mark distinguishes the rows of the owner's latest snapshot from older rows (see
+    /// `replica`).
     pub(super) fn sweep(
         &self,
         shards: Range<usize>,

@@ -20,9 +20,10 @@ use crate::cluster::node_request::NodeRequest;
 /// When this many events are queued, this node stops reading from its connections to other nodes.
 /// This is an unmeasured default.
 ///
-/// Events that originate on this node are still queued, but they are bounded in other ways. Failed
-/// deliveries come from send queues of limited length. The modules that change this node's rows in
-/// the ephemeral tables limit their own rate.
+/// Events that originate on this node are queued even beyond the limit, but their number is bounded
+/// too. Events for failed deliveries are bounded by the length of the send queues. Events for
+/// changes to this node's ephemeral rows are bounded by the rate limits of the modules that make
+/// the changes.
 const WAITING_MAX: usize = 8_192;
 
 /// Event for upper modules.

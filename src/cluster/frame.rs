@@ -37,7 +37,8 @@ pub const ENVELOPE_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 const _: () = assert!(STANZA_BYTES_MAX * 3 < ENVELOPE_BYTES_MAX);
 
 /// Maximum size of a frame in bytes before compression; a larger one is neither sent nor accepted.
-/// The limit is four times [`FRAME_BYTES_MAX`], because rows compress to about a third.
+/// Rows compress to about a third of their size, so a limit of four times [`FRAME_BYTES_MAX`] is
+/// enough for rows that fill a frame after compression.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 
 /// Frames with rows are compressed if they are larger than this. For smaller frames, compression
@@ -45,8 +46,8 @@ const UNPACKED_BYTES_MAX: usize = 8 << 20;
 /// third of their size).
 const PACK_BYTES_MIN: usize = 4 << 10;
 
-/// Compression level: the fastest regular one of zstd. Measured: each row of a session shrinks to
-/// 12 bytes.
+/// Compression level: the fastest regular level of zstd. In measurements, it reduced the ephemeral
+/// row of a client session to 12 bytes.
 const PACK_LEVEL: i32 = 1;
 
 /// A frame from a node to another one with which it has a link.
@@ -168,9 +169,9 @@ pub struct Envelope {
     /// Lowest number of an envelope that the sender still keeps. All earlier envelopes were
     /// acknowledged or returned.
     pub base: u64,
-    /// The delivered message. If the message was too large for a frame and was returned to its
-    /// sender, the body is empty. The envelope is still sent as a placeholder, because the receiver
-    /// accepts no gap in the envelope numbers.
+    /// The delivered message, or empty if the envelope is a placeholder. A placeholder replaces a
+    /// message that was too large for a frame and was returned to its module. It must be sent
+    /// because the receiver accepts no gap in the envelope numbers.
     pub body: Bytes,
 }
 
@@ -309,7 +310,8 @@ impl MeshFrame {
         Ok(())
     }
 
-    /// Decodes one complete frame. For any input, memory use stays below a small multiple of 8 MiB.
+    /// Decodes one complete frame. For any input, memory use stays below a small multiple of
+    /// `UNPACKED_BYTES_MAX` (8 MiB).
     pub fn decode(protocol: Protocol, bytes: &[u8]) -> Result<MeshFrame, FrameError> {
         if bytes.len() > FRAME_BYTES_MAX {
             return Err(FrameError::TooLong);

@@ -36,13 +36,13 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// if an unknown node sends a message, or if this node's state changes.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Value that this node announces for [`key::RELEASE`]. Other nodes check only whether the key
-/// exists.
+/// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
+/// other nodes check only whether the key exists.
 const RELEASE: u32 = 2;
 
-/// Maximum number of possibly lost or new nodes that this node contacts in one gossip interval. The
-/// remaining nodes are contacted in a later interval, or other nodes report on them. This is an
-/// unmeasured default.
+/// Maximum number of nodes that this node contacts in one gossip interval because they seem to be
+/// lost or new. If there are more, the rest are contacted in a later interval, or other nodes
+/// report on them. This is an unmeasured default.
 const DOUBTFUL_ASKED_MAX: usize = 32;
 
 /// Number of live nodes that this node contacts in each gossip interval in addition to the nodes
@@ -122,9 +122,8 @@ impl Gossip {
 
     /// Returns all other nodes that gossip reports alive.
     ///
-    /// `asked_for` is the time that this node has spent asking other nodes whether they are alive
-    /// since the last call. Only this time counts towards the limit after which a silent node is
-    /// considered dead.
+    /// `asked_for` says for how long, since the last call, this node has been actively contacting
+    /// other nodes (`ask`). A node's silence counts against it only during such time.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -218,8 +217,8 @@ impl Gossip {
     }
 }
 
-/// Id of a node in gossip: the random part of its [`NodeId`], and its name. chitchat has a separate
-/// field for the generation.
+/// Formats a node's id for chitchat as `RANDOM.NAME`: the random part of its [`NodeId`], and its
+/// name. The other part of the `NodeId`, the generation, goes into a separate field of chitchat.
 pub(super) fn write_id(node: &ClusterNode) -> String {
     format!("{:016x}.{}", node.id.random, node.name)
 }

@@ -1,9 +1,10 @@
-//! Decides which nodes are alive from their heartbeat counters in gossip.
+//! Decides which nodes are alive. Each node publishes a heartbeat counter through gossip, and a
+//! growing counter shows that the node is alive.
 //!
 //! While all nodes are connected to each other, the connections show that they are alive, and a
 //! counter that does not grow means nothing. As soon as a connection falls silent, the nodes ask
-//! each other for their counters in every gossip interval. A node therefore counts as silent only
-//! during the time in which this node is asking.
+//! each other for their counters in every gossip interval. Only the time during which this node is
+//! asking counts as another node's silence.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,8 +36,8 @@ impl GossipLiveness {
         Self { silence_max, nodes: BTreeMap::new() }
     }
 
-    /// Records the counters of all nodes that gossip knows. `asked_for` is the time that this node
-    /// has spent asking other nodes whether they are alive since the last call.
+    /// Records the counters of all nodes that gossip knows. `asked_for` says for how long, since
+    /// the last call, this node has been asking other nodes for their counters.
     pub fn update(
         &mut self,
         asked_for: Duration,

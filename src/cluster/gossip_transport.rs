@@ -34,7 +34,7 @@ const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// Gossip is compressed only if at least this many other nodes are alive. With fewer nodes,
 /// chitchat's uncompressed list of nodes (about 60 bytes per node) fits into one Ethernet frame.
-/// Compression is avoided where possible: together with decompression, it was measured to take two
+/// Compression is avoided where possible: in measurements, compressing and decompressing took two
 /// thirds of the CPU time of an idle node.
 const PLAIN_NODES_MAX: usize = 20;
 
@@ -133,7 +133,7 @@ struct SealedSocket {
 }
 
 impl SealedTransport {
-    /// A transport for the node `me`. The socket must be bound and non-blocking.
+    /// Creates a transport for the node `me`. `socket` must be bound and non-blocking.
     pub fn new(
         socket: std::net::UdpSocket,
         ring: &Arc<Keyring>,
@@ -250,8 +250,8 @@ impl SealedSocket {
     /// message turns up later, it belongs to the old socket, so it cannot be mistaken for the next
     /// message.
     ///
-    /// If no new socket can be opened, the old one stays in use. Returning an error would end
-    /// gossip, and with it this process.
+    /// If no new socket can be opened, the old one stays in use. No error is returned, because an
+    /// error would end gossip and thereby this process.
     fn replace_loopback(&mut self) {
         if let Ok(connected) = connect_to(&self.codec) {
             (self.loopback, self.loopback_address) = connected;

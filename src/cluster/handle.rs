@@ -72,7 +72,8 @@ pub struct Cluster {
     pub(super) flush_due: Notify,
     /// Whether `flush_due` was notified, and the flush has not begun yet.
     is_flush_requested: AtomicBool,
-    /// Notified when the cluster thread must send frames earlier than planned.
+    /// Notified to wake the cluster thread when frames become due before its next scheduled
+    /// wake-up.
     pub(super) plan_changed: Notify,
     /// Notified when gossip must ask other nodes whether they are alive.
     pub(super) gossip_due: Notify,
@@ -333,9 +334,11 @@ impl Cluster {
         self.gossip_due.notify_one();
     }
 
-    /// Records whether the named store of this node accepts writes, and tells the other nodes.
-    /// While any of its stores refuses writes, this node becomes a home node only if there is no
-    /// better candidate. (The home node of an account or a room makes all changes to it.)
+    /// Records whether `store`, one of this node's databases, accepts writes, and tells the other
+    /// nodes.
+    ///
+    /// Each account or room has a home node, which makes all changes to it. While any store refuses
+    /// writes, this node is chosen as a home node only if there is no better candidate.
     pub fn set_store_writable(self: &Arc<Self>, store: &'static str, is_writable: bool) {
         {
             // locked until the core knows the state, so that an older one cannot come later
@@ -400,8 +403,8 @@ impl Cluster {
         state
     }
 
-    /// Wakes the cluster thread if it must send frames earlier than planned, for example to
-    /// acknowledge an envelope that has arrived.
+    /// Wakes the cluster thread if frames have become due before its next scheduled wake-up, for
+    /// example the acknowledgement of an envelope that has just arrived.
     fn check_plan(&self, state: &State) {
         if state.core.next_wakeup() < state.next_flush {
             self.plan_changed.notify_one();
@@ -523,8 +526,8 @@ impl Cluster {
         lock(&self.state).core.is_name_in_use(self.now(), name, except)
     }
 
-    /// Whether another node reports a link with the node `id`, but this node has not accepted it as
-    /// a member yet. Such a node has just joined, and is not lost.
+    /// Whether the node `id` has just joined: another node reports a link with it, but this node
+    /// has not accepted it as a member yet. Callers must not treat such a node as lost.
     pub fn is_pending_member(&self, id: NodeId) -> bool {
         lock(&self.state).core.is_pending_member(id)
     }

@@ -35,12 +35,12 @@ pub(super) const ACK_INTERVAL: Duration = Duration::from_millis(20);
 const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Maximum time before the peer is told that an envelope has been received, even if the envelope is
-/// still unprocessed. The peer needs this receipt to acknowledge the stanza to the client that sent
-/// it.
+/// still unprocessed. If the envelope holds a client's stanza, the peer needs this receipt before
+/// it can acknowledge the stanza to that client.
 ///
-/// The value was not measured. Clients wait for seconds, and most envelopes are processed within
-/// this time. It is longer than [`ACK_INTERVAL`], so that one acknowledgement can report both
-/// received and processed envelopes.
+/// The value was not measured. Most envelopes are processed within it, and clients wait seconds for
+/// their acknowledgements. The value is longer than [`ACK_INTERVAL`], so that one acknowledgement
+/// can report both received and processed envelopes.
 const ACK_DELAY: Duration = Duration::from_millis(25);
 
 /// Records which envelopes have arrived from a peer, and which must be acknowledged. The state
@@ -115,8 +115,8 @@ impl InboundEnvelopes {
         }
     }
 
-    /// Makes an acknowledgement due after a change of the path: the peer does not know which
-    /// envelopes arrived by the old path.
+    /// Makes an acknowledgement due at once. Call this when the path to the peer has changed,
+    /// because the peer does not know which envelopes arrived by the old path.
     pub(super) fn path_changed(&mut self, now: Moment) {
         self.ack_by(now);
     }

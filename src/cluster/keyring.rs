@@ -79,7 +79,7 @@ impl Keyring {
         Arc::new(Self(RwLock::new(Arc::new(CookieKeys::of(std::slice::from_ref(cookie))))))
     }
 
-    /// Keyring with the cookies in `text`, one per line.
+    /// Creates a keyring from the cookies in `text`, one per line.
     ///
     /// # Errors
     /// [`CookieError`].
@@ -87,7 +87,7 @@ impl Keyring {
         Ok(Arc::new(Self(RwLock::new(Arc::new(CookieKeys::of(&parse_cookies(text)?))))))
     }
 
-    /// Keyring with the cookies in the file at `path`, which other users must not be able to read.
+    /// Reads a keyring from the cookie file at `path`. Only the file's owner may have read access.
     ///
     /// # Errors
     /// [`CookieError`].

@@ -93,8 +93,9 @@ impl NodeLinks {
     }
 
     /// Returns the links that must be closed because nothing has been received on them for too
-    /// long. For a link in use, the limit depends on its round-trip time. A link that is still
-    /// being set up carries no heartbeats, so its limit is the maximum time allowed for the setup.
+    /// long. For a link in use, the time limit depends on its round-trip time. A link that is still
+    /// being set up carries no heartbeats yet, so it gets the same limit as the slowest possible
+    /// link.
     pub(super) fn silent(&self, now: Moment, settings: &CoreSettings) -> Vec<LinkId> {
         let limit = |link: &NodeLink| match link.stage {
             NodeLinkStage::Open { .. } => link.round_trip.silence_max(settings),
