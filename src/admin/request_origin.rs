@@ -11,8 +11,9 @@ pub(super) struct ClientIp(pub(super) IpAddr);
 pub(super) struct IsLocalClient(pub(super) bool);
 
 impl IsLocalClient {
-    /// Determines whether the client is on this machine. That is the case if `client` is a loopback
-    /// address or equals `own_address`, the server's address on this connection.
+    /// Determines whether the client is on this machine. That is the case if `client` is
+    /// `127.0.0.1`, `::1` or `own_address`, the server's address on this connection. The rest of
+    /// `127.0.0.0/8` gets no special treatment.
     pub(super) fn new(client: IpAddr, own_address: Option<IpAddr>) -> Self {
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         Self(loopback.contains(&client) || own_address == Some(client))

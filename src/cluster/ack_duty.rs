@@ -30,9 +30,12 @@ pub struct AckDuty {
     number: u64,
     body: Bytes,
     tries: u8,
-    /// Sequence number of the event in which [`ClusterEvents`] passed this delivery to upper
-    /// modules, or 0 while the delivery is still queued. If upper modules call `acknowledge` while
-    /// they are still handling that event, the acknowledgement is sent at once.
+    /// Lets `acknowledge` tell whether upper modules are still handling this delivery. If they are,
+    /// the acknowledgement is sent at once.
+    ///
+    /// [`ClusterEvents`] passes each delivery to upper modules as a `ClusterEvent`, and numbers the
+    /// events from 1. This field is the number of this delivery's event, or 0 while the delivery is
+    /// still queued.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,

@@ -66,8 +66,9 @@ pub struct Config {
     pub tombstones_kept: Span,
 }
 
-/// Parses the listen address of the cluster. Here `*:4369`, `:4369` and `4369` mean all IPv4
-/// addresses, like the default of `listen`. For other listeners they mean `[::]`.
+/// Parses the setting `listen` of `[cluster]`. An address without an IP (`*:4369`, `:4369` or
+/// `4369`) means `0.0.0.0`, that is, all IPv4 addresses. The default of the setting uses `0.0.0.0`
+/// too. This differs from the server's other listeners, where such an address means `[::]`.
 fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
     let address = listen_address::parse(&text).map_err(de::Error::custom)?;

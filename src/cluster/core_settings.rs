@@ -48,12 +48,12 @@ pub struct CoreSettings {
     /// If this node has other neighbours, it does not wait: they would report a link with the node
     /// if it were still alive.
     pub death_confirmation: Duration,
-    /// If at least this much time passes between two events, the core concludes that this process
-    /// was stalled.
+    /// Threshold for detecting that this process was stalled (did not run for a while). The core
+    /// assumes a stall if it gets no event, not even from a timer, for at least this long.
     ///
-    /// The longest normal gap between events is 1.25 heartbeat intervals. The sum of that gap and
-    /// `stall_min` must be less than `fresh_max`, so that a stall too short to be detected cannot
-    /// make a link look silent.
+    /// A shorter stall goes unnoticed, so it must not make a working link look silent. For that,
+    /// `stall_min` plus 1.25 heartbeat intervals must be less than `fresh_max`. The 1.25 intervals
+    /// are the longest normal gap between two events.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
     /// node dead. The default is three heartbeat intervals.

@@ -115,12 +115,13 @@ impl Driver {
         })
     }
 
-    /// Handles the `verdict` of a node that has refused a connection from this node.
+    /// Ends this process if another node reports that this node was removed from the cluster.
+    /// `verdict` is the reason why the other node has refused a connection. The process is ended by
+    /// sending [`ClusterEvent::Removed`].
     ///
-    /// If the verdict says that this node was removed from the cluster, sends
-    /// [`ClusterEvent::Removed`], which ends the process. The event is not sent if this node is
-    /// already leaving. Nor is it sent while this node sees another live member, because the
-    /// removal may have been revoked without the refusing node knowing yet.
+    /// Does nothing for other verdicts, or if this node is already leaving. Also does nothing while
+    /// this node sees another live member: the removal may have been revoked, and the refusing node
+    /// may not know that yet.
     pub(super) fn handle_refusal(&self, verdict: AdmissionVerdict) {
         let members = self.cluster.members();
         let is_leaving = members.get(members.me()).map(|me| me.state) == Some(NodeState::Leaving);

@@ -44,7 +44,9 @@ const STALL_MIN: Duration = Duration::from_millis(100);
 /// unmeasured default; for comparison, a write takes about 10 µs.
 const BUSY_INTERVAL: Duration = Duration::from_micros(100);
 
-/// Runs the tasks of the cluster thread until gossip ends.
+/// Runs the tasks that accept and open connections, poll gossip, follow address changes and contact
+/// other nodes. Returns when the gossip library's background task has ended, and reports that as
+/// `ClusterEvent::GossipEnded`.
 pub(super) async fn run_tasks(
     driver: Arc<Driver>,
     gossip: Gossip,

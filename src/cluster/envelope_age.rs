@@ -126,9 +126,11 @@ impl EnvelopeAgeLimit {
     }
 }
 
-/// The age limit that a peer has announced for the envelopes it receives. After the peer lowers its
-/// limit, it still accepts envelopes that were sent under the higher one. This type therefore keeps
-/// the higher value for the time set by `CoreSettings::envelope_age_max`.
+/// Tracks the maximum age at which a peer accepts envelopes, as the peer has announced it.
+///
+/// A higher limit is adopted at once, but a lower one is not: the peer still accepts envelopes that
+/// were sent under its earlier, higher limit. The higher limit is therefore kept for
+/// `CoreSettings::envelope_age_max` after the peer last announced it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,

@@ -40,8 +40,8 @@ pub struct ComponentRow {
     pub domain: Box<str>,
     /// Name that distinguishes the component's stream from other streams of the same domain.
     pub instance: Box<str>,
-    /// Weight in load balancing: a stream with weight 2 gets twice as much traffic as one of the
-    /// same domain with weight 1. Never 0.
+    /// The stream's weight in load balancing, never 0. The streams of a domain share its traffic in
+    /// proportion to their weights.
     pub weight: u8,
     /// Whether an operator is draining the component's stream. A draining stream gets only the
     /// stanzas that no other stream of the same domain can take.

@@ -177,10 +177,12 @@ impl<R: PackableRow> EphemeralTable<R> {
         old.map(removed_row::<R>)
     }
 
-    /// Removes one owner's obsolete rows from a range of shards, and passes them to `out`. `slot`
-    /// identifies the owner. A row is obsolete if `is_obsolete` returns true for its snapshot mark.
-    /// The mark distinguishes the rows of the owner's latest snapshot from older rows (see
-    /// `replica`).
+    /// Removes the obsolete rows of the owner `slot` from the given `shards`, and passes each
+    /// removed row to `out`.
+    ///
+    /// Each row carries a mark, a number that tells the rows of the owner's latest snapshot from
+    /// older rows (see `replica`). `is_obsolete` gets a row's mark, and returns true if the row
+    /// must be removed.
     pub(super) fn sweep(
         &self,
         shards: Range<usize>,

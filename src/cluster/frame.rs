@@ -310,8 +310,9 @@ impl MeshFrame {
         Ok(())
     }
 
-    /// Decodes one complete frame. For any input, memory use stays below a small multiple of
-    /// `UNPACKED_BYTES_MAX` (8 MiB).
+    /// Decodes one complete frame. A compressed frame is rejected if it would expand to more than
+    /// `UNPACKED_BYTES_MAX`, which is 8 MiB. Even for malicious input, decoding therefore needs at
+    /// most a few times that much memory.
     pub fn decode(protocol: Protocol, bytes: &[u8]) -> Result<MeshFrame, FrameError> {
         if bytes.len() > FRAME_BYTES_MAX {
             return Err(FrameError::TooLong);

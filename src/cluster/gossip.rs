@@ -122,8 +122,9 @@ impl Gossip {
 
     /// Returns all other nodes that gossip reports alive.
     ///
-    /// `asked_for` says for how long, since the last call, this node has been actively contacting
-    /// other nodes (`ask`). A node's silence counts against it only during such time.
+    /// A node counts as dead if it stays silent for too long while this node is asking for
+    /// heartbeats (see `ask`). `asked_for` is the time that this node has spent asking since the
+    /// previous call of `peers`.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;

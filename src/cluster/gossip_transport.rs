@@ -63,7 +63,8 @@ pub struct GossipAddresses {
     alive: Mutex<BTreeSet<NodeId>>,
     /// Notified when a node that is not in `alive` has sent a message.
     contacted: Notify,
-    /// Maps the address in a node's gossip id to the node's current address, if the two differ.
+    /// The nodes whose address has changed. The key is the address that a node had when it started,
+    /// and the value is its current address.
     moved: Mutex<HashMap<SocketAddr, SocketAddr>>,
 }
 

@@ -359,9 +359,12 @@ impl Cluster {
         lock(&self.state).core.announced_state()
     }
 
-    /// Tells the other nodes that this node is leaving. They then stop treating it as a member, and
-    /// return the envelopes that it has not acknowledged to the modules that sent them. Each
-    /// connection closes once its send queue has been written.
+    /// Tells the other nodes that this node is leaving, and closes each connection once its send
+    /// queue has been written.
+    ///
+    /// The other nodes then stop treating this node as a member. They may have sent envelopes that
+    /// this node has not acknowledged. Each node returns those envelopes to its own modules as
+    /// undeliverable.
     pub(super) fn say_goodbye(self: &Arc<Self>) {
         // first acknowledge what upper modules have just processed
         self.flush_now();

@@ -48,7 +48,8 @@ pub(super) struct PeerNode {
     /// link has been established since.
     pub(super) reset: Option<LinkReset>,
     pub(super) dial: DialState,
-    /// Nodes with which this peer reports links. Empty while this node has no link with the peer.
+    /// The nodes to which the peer has links, according to the peer's latest report. Empty while
+    /// this node has no link with the peer.
     pub(super) reported_links: BTreeSet<NodeId>,
     /// Current path to the node.
     pub(super) path: LinkPath,

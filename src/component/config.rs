@@ -151,7 +151,8 @@ impl Config {
         !self.domains.is_empty()
     }
 
-    /// The domains of all components, including those in `also`, each with the component's section.
+    /// Returns every domain that a component serves, together with the component's settings. This
+    /// includes a component's further domains, which its setting `also` lists.
     pub fn all_domains(&self) -> impl Iterator<Item = (&Domain, &Component)> {
         self.domains.iter().flat_map(|(domain, component)| {
             std::iter::once(domain).chain(&component.also).map(move |domain| (domain, component))

@@ -458,8 +458,11 @@ impl ComponentService {
         }
     }
 
-    /// Starts a task that reroutes each queued stanza of a domain when the stanza's waiting time
-    /// expires. If the domain still has no instance then, the stanza is returned to its sender.
+    /// Starts a task that limits how long stanzas wait in the queue of `domain`. This queue holds
+    /// the stanzas that wait for an instance to connect.
+    ///
+    /// When a stanza's waiting time expires, the task routes the stanza again. If the domain still
+    /// has no instance, the stanza is returned to its sender.
     fn expire_component_queue(&self, domain: &str) {
         let (Some(service), domain) = (self.this.upgrade(), Box::<str>::from(domain)) else {
             return warn!("stanzas for a component are not returned: the router is shutting down");

@@ -95,13 +95,13 @@ impl ComponentService {
         }
     }
 
-    /// Sends each instance on `node` the presence of the local sessions for which it is
-    /// responsible.
+    /// Sends the presence of this node's sessions to the observer instances on `node`. Each
+    /// instance gets the presence of the sessions for which it is responsible.
     ///
-    /// Called when this node and `node` come into contact, for the first time or after an
-    /// interruption. The instances on `node` then lack this presence. Either other instances were
-    /// responsible for the sessions until now, or the sessions were reported as unavailable when
-    /// the contact was lost.
+    /// Called when this node comes into contact with `node`, for the first time or after an
+    /// interruption. The instances on `node` lack the presence at that point, for one of two
+    /// reasons. Either other instances were responsible for the sessions until now, or the sessions
+    /// were reported as unavailable when the contact was lost.
     pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;

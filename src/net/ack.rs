@@ -6,16 +6,16 @@ use bytes::Bytes;
 use crate::xml::escape::write_attribute;
 use crate::xmpp::namespaces::STREAM_MANAGEMENT;
 
-/// Whether another server acknowledges our stanzas.
+/// Whether a remote server acknowledges the stanzas that we send on our stream to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckSupport {
-    /// The server offers stream management. It will acknowledge our stanzas once we have enabled
-    /// stream management.
+    /// The remote server offers stream management. It will acknowledge our stanzas once we have
+    /// enabled stream management.
     Offered,
-    /// The server does not support stream management.
+    /// Stream management is not available on this stream.
     None,
-    /// The stream was resumed, and the server has acknowledged this many stanzas since the stream
-    /// began.
+    /// We have resumed an earlier stream to the remote server. The number says how many of our
+    /// stanzas the remote server has acknowledged since that stream first began.
     Resumed(u32),
 }
 

@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// If two answers arrive within this interval, the Tokio timer in `AnswerTimer::sleep` is left
-/// running for the next answer. That is faster, because setting or removing a Tokio timer takes a
-/// lock that all connections share. If answers are less frequent, it is removed after each answer,
-/// so that it does not wake an idle process. This is an unmeasured default.
+/// A connection counts as busy if its last two answers arrived at most this far apart. This is an
+/// unmeasured default.
+///
+/// On a busy connection, the Tokio timer (`AnswerTimer::sleep`) keeps running after an answer and
+/// is reused. That is faster, because setting or removing a Tokio timer takes a lock that all
+/// connections share. On other connections, the Tokio timer is removed after each answer, so that
+/// it does not wake an idle process.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tells when the answer of a peer is overdue.
@@ -40,8 +43,9 @@ impl AnswerTimer {
         }
     }
 
-    /// Records that the answer has arrived. Removes the Tokio timer, unless the previous answer
-    /// arrived within `BUSY_INTERVAL`.
+    /// Records that the peer has answered. If the previous answer arrived at most `BUSY_INTERVAL`
+    /// ago, the underlying Tokio timer keeps running for reuse. Otherwise the Tokio timer is
+    /// removed.
     pub fn note_answer(&mut self) {
         let now = Instant::now();
         let last = self.answered_at.replace(now);

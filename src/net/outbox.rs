@@ -107,13 +107,14 @@ struct OutboxQueue<T> {
     held_back: VecDeque<OutboxItem<T>>,
     hold_count: usize,
     /// Whether [`Outbox::take_separately`] has been called, which happens when the connection ends.
-    /// From then on, held-back items are never released for writing, and can only be taken out of
-    /// the outbox.
+    /// From then on, held-back items are never written to the connection. They stay in `held_back`
+    /// until a caller removes them, for example by calling `take_separately` again.
     is_detached: bool,
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
-    /// The part of `bytes` that was added by [`Outbox::put_back`] and [`Outbox::push_returned`]. It
-    /// does not count towards the limit.
+    /// Total size in bytes of the items that [`Outbox::put_back`] and [`Outbox::push_returned`]
+    /// have added. This amount is included in the counter `bytes`, but does not count towards the
+    /// soft limit.
     returned_bytes: usize,
     /// Time at which the outbox went above its limit, or `None` if it has not. Set back to `None`
     /// whenever the connection takes items.

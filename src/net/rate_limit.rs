@@ -92,11 +92,13 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
     *until = start.checked_add(duration).or(Some(start));
 }
 
-/// Limits how often an event, such as a new connection, may happen per interval. Each event takes
-/// one "use" from a quota. The whole quota can be spent at once, and refills gradually.
+/// Limits how often an action, such as opening a connection, is allowed. This is a token bucket:
+/// each action takes one token (a "use") from the bucket (the "quota"). A full quota can be spent
+/// at once, and refills gradually.
 ///
-/// The caller may keep many quotas, for example one per IP address. It stores a single value for
-/// each: the time at which that quota will be full again.
+/// This type holds only the settings, so one limit can serve many quotas, for example one per IP
+/// address. For each quota, the caller stores the time at which it will be full again, and passes
+/// that time to `try_use`.
 #[derive(Debug, Clone, Copy)]
 pub struct UseRateLimit {
     /// Time that an empty quota takes to refill completely.

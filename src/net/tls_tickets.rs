@@ -30,8 +30,9 @@ pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 const KEY_LIFETIME: Duration =
     KEY_ROTATION_INTERVAL.saturating_mul(2).saturating_add(TICKET_LIFETIME);
 
-/// Maximum number of keys in a message to other nodes; a message with more is rejected. The value
-/// leaves a margin: a node has at most five valid keys of its own.
+/// Maximum number of keys that a node sends to another node in one message. A message with more
+/// keys is rejected. A node has at most five valid keys of its own at a time, so the limit of 8
+/// leaves a margin of three.
 const SENT_KEYS_MAX: usize = 8;
 
 /// Maximum number of other nodes' keys that this node stores. It is enough for 256 nodes, even if

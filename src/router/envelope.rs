@@ -120,15 +120,15 @@ impl EnvelopeCommand {
     }
 }
 
-/// The account on whose behalf a message is archived.
+/// Says in whose archive a message is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ArchiveParty {
-    /// The sender's account.
+    /// The archive of the sender.
     Sender,
-    /// The recipient's account.
+    /// The archive of the recipient.
     Recipient,
-    /// The account of an occupant who has received the message from a chat room. The room has
-    /// already delivered the message, so it is only archived.
+    /// The personal archive of an occupant who has received the message from a chat room. The room
+    /// has already delivered the message, so the message is only archived.
     RoomReader,
 }
 

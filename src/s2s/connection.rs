@@ -388,9 +388,11 @@ impl<'a> S2sConnection<'a> {
         Ok(())
     }
 
-    /// Performs the TLS handshake, which must finish by `deadline`. This server presents the
-    /// certificate for `domain`. If `domain` is `None`, the certificate is chosen by SNI. Any data
-    /// received before the handshake is discarded (RFC 6120 §5.4.3.1).
+    /// Performs the TLS handshake, which must finish by `deadline`. Any data received before the
+    /// handshake is discarded (RFC 6120 §5.4.3.1).
+    ///
+    /// This server first looks for a certificate for the name in the peer's SNI. If that finds
+    /// none, it tries `domain`, and then the default certificate.
     async fn start_tls(
         &mut self,
         connection: &mut Option<StreamConnection<TransitToken<DeliveryToken>>>,

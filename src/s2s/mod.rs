@@ -124,8 +124,11 @@ impl S2sListener {
         self.addresses.count_failed_authentication(address.ip(), Instant::now());
     }
 
-    /// TLS configuration for `domain`. If it is `None` or unknown, the certificate is chosen by
-    /// SNI.
+    /// Returns the TLS configuration for a stream to the local `domain`. The configuration chooses
+    /// the certificate by the peer's SNI first, and then by `domain`.
+    ///
+    /// If `domain` is `None` or unknown, returns the configuration for direct TLS, which has no
+    /// domain to try after the SNI.
     pub(super) fn tls_config(&self, domain: Option<&str>) -> Arc<ServerConfig> {
         let starttls = domain.and_then(|domain| self.starttls.get(domain));
         Arc::clone(starttls.unwrap_or(&self.direct_tls))

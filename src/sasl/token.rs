@@ -86,11 +86,13 @@ impl TokenMechanism {
 }
 
 impl TokenProof {
-    /// Parses `name NUL hash`.
+    /// Parses the client's authentication message. The message consists of the username, a zero
+    /// byte, and a hash that proves that the client has the token.
     ///
     /// # Errors
-    /// [`SaslFailure::MalformedRequest`]; [`SaslFailure::InvalidMechanism`] if the connection does
-    /// not support this type of channel binding.
+    /// [`SaslFailure::MalformedRequest`] if the message has another form.
+    /// [`SaslFailure::InvalidMechanism`] if the connection does not support the channel binding
+    /// that `mechanism` requires.
     pub fn read(
         message: &[u8],
         mechanism: TokenMechanism,

@@ -63,10 +63,12 @@ impl ClusterSecret {
         })
     }
 
-    /// Makes sure that the secret is stored, and returns once it is. If the secret is missing, the
-    /// node whose name sorts first writes it, after receiving the table rows of all other nodes.
-    /// The other nodes wait for the secret. They wait even if the first node is still joining the
-    /// cluster, because all nodes may have started at the same time.
+    /// Creates the secret if the cluster has none yet. Returns once the secret is stored.
+    ///
+    /// Only the member whose name sorts first may write the secret. That member first receives the
+    /// table rows of all other members, which may already contain a secret. The other members wait
+    /// for the secret to arrive. They wait even if the writing member is still joining the cluster,
+    /// because all nodes may have started at the same time.
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {

@@ -15,7 +15,7 @@ pub struct DeliveryCandidate<'a> {
     pub resource: &'a str,
     /// The session's priority. `None` if the session is not available.
     pub priority: Option<i8>,
-    /// Whether the session's connection is lost, while the client may still resume the session.
+    /// Whether the session has lost its connection and is waiting for the client to resume it.
     pub is_disconnected: bool,
 }
 

@@ -61,9 +61,12 @@ const CLOCK_SKEW_MAX: u64 = 100_000;
 /// one does not answer (`CoreSettings::unreachable_max`).
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
-/// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. When both are full,
-/// the older map is discarded. Old entries are not needed, because no message is repeated after
-/// [`RETURN_TIME_MAX`]. Two full maps take about 2 MB (not measured).
+/// Limits the memory of [`ReassignedTimes`], which remembers the messages that were stored under
+/// another time than their sending time. That type has two maps, and each holds at most this many
+/// entries. Two full maps take about 2 MB (not measured).
+///
+/// When the newer map is full, the older one is discarded. Old entries are not needed, because no
+/// message is repeated after [`RETURN_TIME_MAX`].
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
 /// The home node sometimes puts another time than the sending time into a message's key (see

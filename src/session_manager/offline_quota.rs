@@ -134,7 +134,8 @@ impl CachedUsage {
 }
 
 impl OfflineQuotas {
-    /// The configured quotas, without cached counts.
+    /// Creates the quotas with the limits from `config`. The cache of each account's usage starts
+    /// empty.
     pub fn new(config: &Config) -> Self {
         let (messages, bytes) = (config.offline_messages_max, config.offline_bytes_max.bytes());
         Self { limit: Amount { messages, bytes }, cached: DashMap::new() }

@@ -23,8 +23,8 @@ pub(super) const ACKNOWLEDGE_TIME_MAX: Duration = Duration::from_secs(1);
 /// working disk, or if the other nodes do not answer in time.
 const DISKS_MIN: u32 = 2;
 
-/// The replication state of one batch of changed rows, which were sent to each other node in a
-/// single request.
+/// The replication state of one batch of changed rows. This node has sent the whole batch to all
+/// other nodes, in one request per node.
 #[derive(Debug)]
 pub(super) struct ChangeReplication {
     pub(super) origins: Vec<(ChangeOrigin, StoredRows)>,

@@ -188,8 +188,8 @@ pub enum DurableLogMessage {
     Restamped {
         /// The node that refused the rows.
         by: NodeId,
-        /// How many rows are due to get a new timestamp. A row is skipped if it has changed since
-        /// it was refused.
+        /// How many rows this node will try to give a new timestamp. The number includes rows that
+        /// will be skipped because they have changed since the refusal.
         rows: usize,
     },
     /// A damaged row was found and requested from the other nodes.

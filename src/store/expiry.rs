@@ -16,7 +16,8 @@ use crate::store::layout::{
 /// This is an unmeasured default, chosen so that a commit takes a few milliseconds.
 const EXPIRE_ROWS: usize = 1_024;
 
-/// Number of index entries that are read from the store at a time.
+/// Number of entries that `discard_stale_rows` reads at a time from the store's index of rows by
+/// bucket.
 const READ_ROWS: usize = 256;
 
 /// Discards the rows in `range` that other nodes removed while this node was away. Returns the

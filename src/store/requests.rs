@@ -165,7 +165,8 @@ pub struct BucketRowsRequest {
 /// Answer to a [`BucketRowsRequest`]: a page of rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BucketRowsAnswer {
-    /// All rows from the requested position up to `next`.
+    /// The rows of the requested buckets, starting at the request's `from`. The page ends before
+    /// `next`, or with the last row if `next` is `None`.
     #[serde(with = "encoded_rows")]
     pub rows: StoredRows,
     /// The position at which the next request begins, or `None` if there are no more rows.

@@ -61,7 +61,8 @@ pub struct Downtime {
 /// How current a node's rows are. Sent to other nodes when rows are compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFreshness {
-    /// How current the rows are.
+    /// Says whether the node has been out of sync for so long that it may have missed removals of
+    /// rows. The ranks of two nodes decide which node, if any, must discard old rows.
     pub rank: FreshnessRank,
     /// How many milliseconds ago the node was last in sync with another node, or `None` if it never
     /// was.
@@ -147,7 +148,8 @@ impl SyncHistory {
         }
     }
 
-    /// The freshness of this node's rows, as sent to other nodes.
+    /// Builds the report that tells other nodes how current this node's rows are. `me` is this
+    /// node's name, and `tombstones_kept` is the retention period.
     pub fn freshness(&self, me: &NodeName, now: u64, tombstones_kept: Duration) -> NodeFreshness {
         let rank = match self.last_in_sync {
             None => FreshnessRank::New,

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep_until};
 /// after this time.
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Sleeps for at most `interval`, so that all tasks that use the same `interval` wake together. The
-/// sleep ends at the next multiple of `interval`, counted from the first call in this process.
-/// Cancel safe.
+/// Sleeps until the next tick of a schedule that the whole process shares. The ticks are `interval`
+/// apart, counted from the first call of this function. All tasks with the same `interval`
+/// therefore wake together, and a sleep may be shorter than `interval`. Cancel safe.
 pub async fn aligned_sleep(interval: Duration) {
     sleep_until(next_time(*START, Instant::now(), interval)).await;
 }

@@ -242,7 +242,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Next part of a tag.
+/// What `Reader::attribute` has found next in a tag: an attribute, or the end of the tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
     /// An attribute with its raw value.

@@ -287,10 +287,13 @@ impl Fault {
         (!self.is_answer).then(|| Stanza { id: self.id.clone(), ..answer })
     }
 
-    /// Builds the error answer to the invalid stanza, as XML to write to the stream on which the
-    /// stanza arrived. `to` is the sender of the invalid stanza. The answer's `from` repeats the
-    /// address to which the stanza was sent, even if that address is invalid. Returns `None` if the
-    /// invalid stanza was itself an answer (an error or an IQ result).
+    /// Builds the error answer to the invalid stanza, as XML for the stream on which the stanza
+    /// arrived. Returns `None` if the invalid stanza was itself an answer (an error or an IQ
+    /// result).
+    ///
+    /// The parameter `to` is the recipient of the answer: pass the sender of the invalid stanza.
+    /// The answer's `from` is the address to which the invalid stanza was sent, even if that
+    /// address is invalid.
     pub fn answer(&self, to: &Jid) -> Option<Bytes> {
         if self.is_answer {
             return None;

@@ -46,7 +46,8 @@ const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
 /// How often this node asks the authority whether it has checked the names.
 const NAMES_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long another node may take to confirm that it knows the challenges.
+/// Time limit for another node to confirm that it has received the challenges of an order. Every
+/// node needs them, because the authority's validation request may arrive at any node.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum length of a text from the authority, in characters; the rest is cut off.

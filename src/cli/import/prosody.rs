@@ -82,7 +82,8 @@ fn folder_entries(path: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Reads all hosts in a data folder, or one host if `path` is its folder.
+/// Reads Prosody's data and passes it to `sink`. `path` is either Prosody's data folder, which has
+/// a subfolder for each host (domain), or the folder of a single host.
 pub(super) fn read_all(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
     // other stores of the same accounts may be in the folders of the hosts
     xml_files(path).try_for_each(|file| pie::read(&file, sink))?;

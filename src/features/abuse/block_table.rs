@@ -51,12 +51,14 @@ pub struct BlockTable {
 pub type BlockRows = BTreeMap<String, BlockRow>;
 
 impl BlockTable {
-    /// The blocked servers, by domain.
+    /// Creates a handle to the stored blocks of servers. Each block is identified by the server's
+    /// domain.
     pub fn servers(durable: Arc<DurableTables>) -> Self {
         Self { durable, name: SERVERS, cache: ValueCache::default() }
     }
 
-    /// The blocked accounts and networks, by address.
+    /// Creates a handle to the stored blocks of accounts and networks. Each block is identified by
+    /// the account's JID or by the network's IP address range.
     pub fn addresses(durable: Arc<DurableTables>) -> Self {
         Self { durable, name: ADDRESSES, cache: ValueCache::default() }
     }

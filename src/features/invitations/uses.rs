@@ -74,7 +74,8 @@ pub(super) enum InvitationClaim {
     New(StoredUse),
     /// The account had used the invitation before. Contains that earlier use.
     Repeated(StoredUse),
-    /// Another account has used the invitation, or too many of its uses are void.
+    /// The invitation cannot be used. Either another account has used it, or the invitation has
+    /// reached the limit of void uses (`FAILED_USES_MAX`).
     Refused,
 }
 

@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum size of the cache of avatar hashes: the number of cached accounts plus the number of
-/// their hashes. A full cache takes about 20 MB (not measured).
+/// Capacity of the cache of avatar hashes, in entries. Each cached account counts as one entry, and
+/// its hash, if it has one, as another. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// Announces the conversion of avatars. The extensions for vCards and PEP carry it out, with the

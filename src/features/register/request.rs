@@ -97,7 +97,9 @@ impl RegisterQuery {
     /// Parses a request in the registration namespace.
     ///
     /// # Errors
-    /// The error for the client.
+    /// The stanza error to send to the client. It is `bad-request` if the payload is not a
+    /// registration `<query/>`, or if `<remove/>` is not the only child. It is `not-acceptable` if
+    /// the username or the password is missing.
     pub fn read(request: &Stanza) -> Result<Self, StanzaError> {
         let query = Element::parse(&request.payload, CLIENT).ok();
         let query = query.filter(|query| query.is("query", REGISTER));

@@ -55,7 +55,7 @@ const COPY_NODES_ASKED_MAX: usize = 3;
 pub struct UploadSlotRequest {
     /// The client's account.
     pub account: Box<str>,
-    /// Size of the file.
+    /// Size of the file in bytes.
     pub size: u64,
     /// The media type that the client gave.
     pub media_type: Box<str>,

@@ -71,7 +71,8 @@ pub struct S2sLinkProperties {
     pub since: Instant,
     /// The address of the other server.
     pub address: SocketAddr,
-    /// How the initiator of the stream, which may be this server or the peer, authenticated itself.
+    /// The authentication method (certificate or dialback) of the server that opened the stream.
+    /// That can be this server or the other one.
     pub proof: S2sProof,
     /// Whether the other server's certificate is valid for its domain.
     pub has_valid_certificate: bool,

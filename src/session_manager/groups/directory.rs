@@ -37,9 +37,11 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 /// without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
-/// If no node has read the directory for this long, a node without `[directory_groups]` in its
-/// configuration removes the stored groups. The time is long enough for other nodes to take over
-/// the reading first: they wait [`TAKEOVER_INTERVALS`] intervals of at most one day each.
+/// The stored groups count as abandoned if no node has read the directory for this long. The home
+/// node then removes them, provided that its own configuration has no `[directory_groups]`.
+///
+/// Other nodes may still have that section. They take over the reading after [`TAKEOVER_INTERVALS`]
+/// intervals, which is at most three days. Four days let them do so before the groups are removed.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.

@@ -113,7 +113,8 @@ pub enum ReplicationAction {
     },
     /// Read the log of this node.
     Read {
-        /// Identifies the action in [`ReplicationEvent::Read`].
+        /// A number that identifies this read. The result must be reported with the same number, in
+        /// [`ReplicationEvent::Read`].
         read: u64,
         /// What to read.
         what: ReadAction,

@@ -180,7 +180,8 @@ pub(super) fn read_frame(
 /// incomplete frame counts as damage.
 ///
 /// # Errors
-/// Errors of the operating system, except for those that mean damage.
+/// An I/O error that does not indicate a damaged file, such as missing permissions. Damage,
+/// including a block that the disk cannot read, is reported in the `Ok` value instead.
 pub(super) fn scan_frames(
     file: &File,
     salt: u32,

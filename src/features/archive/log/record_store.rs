@@ -54,7 +54,8 @@ pub trait RecordStore {
     /// [`StoreError`]; then some of the records may be stored.
     fn append(&self, records: &[OwnedRecord]) -> Result<(), StoreError>;
 
-    /// The present position: all records that are stored from now on are after it.
+    /// Returns the current end of this store's write history. Records that are stored later come
+    /// after the returned position.
     fn position(&self) -> StorePosition;
 
     /// Returns one page of the owners whose archives have changed since the position `since`. The

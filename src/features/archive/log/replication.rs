@@ -34,9 +34,10 @@ const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time allowed for all nodes to learn of a membership change, in milliseconds. During this time, a
-/// former home node may still confirm records that have not reached this node. This is an
-/// unmeasured default, chosen to be longer than the usual delay.
+/// Time allowed for all nodes to learn that a node has joined or left the cluster, in milliseconds.
+/// Such a change can give an archive a new home node. Until the former home node learns of the
+/// change, it may still confirm records that the new home node lacks. This is an unmeasured
+/// default, chosen to be longer than the news usually takes to reach all nodes.
 const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper bound on the time that a record waits in this node's write queue, in milliseconds. The

@@ -116,9 +116,11 @@ const EPOCHS_FILE: &str = "epochs";
 /// The name of the file with the marks: the results of comparisons with other nodes.
 const MARKS_FILE: &str = "marks";
 
-/// The name of an empty file whose presence means that this node may have lost records to file
-/// damage. It is created before the damaged file is replaced. It is deleted once marks that reflect
-/// the loss have been saved.
+/// The name of an empty file that says that this node may have lost records. Because it is on the
+/// disk, the loss is still known after a crash.
+///
+/// The loss file is created before a damaged log file is replaced. It is deleted when the
+/// replication has handled the loss and saved new marks.
 const LOSS_FILE: &str = "loss";
 
 /// The extension that is appended to a file's name if the disk could not read all of the file.
@@ -902,10 +904,11 @@ impl ArchiveLog {
         position.journal < next
     }
 
-    /// Returns the digests of non-overlapping ranges of an owner's records in `range`, sorted by
-    /// id. Normally there is one digest for each record in a journal, and one for each block of
-    /// records in a segment. Records and blocks whose ids overlap are combined into a single
-    /// digest.
+    /// Splits an owner's records in `range` into smaller ranges that do not overlap, and returns
+    /// the digest of each, sorted by id.
+    ///
+    /// The split follows the files. In a journal, each record is a range of its own. In a segment,
+    /// each block of records is a range. Ranges that would overlap are merged into one.
     fn disjoint_digests(
         &self,
         owner: &str,

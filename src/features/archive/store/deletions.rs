@@ -25,8 +25,11 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 
 /// The bytes between the owner and the id in a mark's key. A message's key has a timestamp in this
-/// place, which is always smaller, so marks sort after all messages of their owner. Server versions
-/// without the log ignore such keys.
+/// place, which is always smaller, so marks sort after all messages of their owner.
+///
+/// The prefix also makes the key too long for a message's key. Older server versions, which have no
+/// log, therefore never return a mark as a message. Their cleanup does read the value of a mark:
+/// see `mark_value`.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
 /// Number of rows that are read at a time to find the latest mark. The search runs backwards from
@@ -53,9 +56,11 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// The value is encoded like a message, because older server versions mistake a mark for the newest
-/// message of the archive. Those versions remove messages whose sequence number is far below that
-/// of the newest message. A mark has the sequence number 0, so they remove nothing.
+/// The value is encoded like a message with the sequence number 0, to keep older server versions
+/// from deleting messages. Their cleanup takes an archive's last row for the newest message,
+/// without checking the key, and that row may be a mark. The cleanup then removes the messages
+/// whose sequence numbers are far below the number in that row. No number is below 0, so only
+/// expired messages are removed.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()

@@ -309,8 +309,9 @@ impl ArchiveReader<'_> {
         rows.into_iter().filter_map(entry).filter(move |entry| entry.id.micros >= start)
     }
 
-    /// Reads messages from the durable table, starting at the id `first`. The list is empty only if
-    /// there are no such messages.
+    /// Reads the next batch of messages from the durable table, oldest first, starting at the id
+    /// `first`. Reading continues past removed rows, so an empty list means that the table has no
+    /// more messages of this archive.
     fn rows_from(&self, first: ArchiveId, limit: usize) -> Result<EntryList, StoreError> {
         let (mut from, mut limit) = (first.key(), limit.max(READ_ROWS_MIN));
         loop {

@@ -65,7 +65,8 @@ use crate::xmpp::stanza::Stanza;
 
 /// Topic numbers that identify the kinds of node-to-node requests about chat rooms.
 mod topic {
-    /// Request for the receiving node's replica of a room. The room's new home node sends it.
+    /// Request with which a room's new home node asks another node for its copy of the room's
+    /// state.
     pub(super) const HAND_OVER: u8 = 40;
     /// Request for the receiving node's public rooms of one domain.
     pub(super) const LIST_PUBLIC: u8 = 41;

@@ -138,7 +138,9 @@ impl RoomScenario {
         step
     }
 
-    /// Passes a step to the copy of the room. Returns a line for each stanza that a user receives.
+    /// Returns the stanzas that users receive from `step`, each as a line `recipient: summary`.
+    /// Also applies a replicated step to `self.copy`, and checks that the copy then equals the
+    /// room's state.
     fn deliver(&mut self, step: &RoomStep) -> Vec<String> {
         if step.is_replicated() {
             let written = postcard::to_stdvec(step).expect("plain");
@@ -226,7 +228,8 @@ impl RoomScenario {
     }
 }
 
-/// Describes a stanza in a few words. Examples:
+/// Describes a stanza in the short notation that the tests use for expected stanzas. In these
+/// examples, `romeo` is the nickname in the stanza's `from`:
 ///
 /// - `+romeo participant 110`: available presence, with the role and a status code.
 /// - `-romeo 307`: unavailable presence, with a status code.
