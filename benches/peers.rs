@@ -8,6 +8,9 @@
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. The medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
+//! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
+//! turn with the other servers.
+//!
 //! Only `archive` and some runs of `quiet` use message archives, with the defaults of each server:
 //! Jabiru and Prosody keep 10,000 messages of an account, ejabberd has no such limit. ejabberd
 //! archives in SQLite, Prosody in files. Only Jabiru syncs every message to the disk.
@@ -117,6 +120,12 @@ impl Setup {
         Box::new(Ours::start_with(self.places(nodes), self.archives(ours::ARCHIVES)))
     }
 
+    /// The build that `JABIRU_BEFORE` names, if the variable is set.
+    fn before(&self, nodes: usize) -> Option<Box<dyn Service>> {
+        let before = Ours::start_before(self.places(nodes), self.archives(ours::ARCHIVES))?;
+        Some(Box::new(before))
+    }
+
     fn ejabberd(&self, nodes: usize, folder: &Path) -> Box<dyn Service> {
         let extra = self.archives(ejabberd::ARCHIVES);
         let ejabberd = Ejabberd::start_with(self.places(nodes), folder, &self.papers(), extra);
@@ -133,18 +142,22 @@ impl Setup {
         let (chain, key) = (tls.join("cert.pem"), tls.join("key.pem"));
         let folder = self.folder.path();
         let extra = self.archives(prosody::ARCHIVES);
-        vec![
+        let mut services = vec![
             self.ours(1),
             self.ejabberd(1, folder),
             Box::new(Prosody::start(self.wrap(), folder, &chain, &key, extra)),
-        ]
+        ];
+        services.extend(self.before(1));
+        services
     }
 
     /// Starts a cluster of `count` nodes of each server that supports clusters.
     fn clusters(&self, count: usize) -> Vec<Box<dyn Service>> {
         // a node of ejabberd with the data of a former cluster would wait for the others
         let folder = tempfile::tempdir_in(self.folder.path()).expect("a folder").keep();
-        vec![self.ours(count), self.ejabberd(count, &folder)]
+        let mut services = vec![self.ours(count), self.ejabberd(count, &folder)];
+        services.extend(self.before(count));
+        services
     }
 
     /// Runs the command `what` of the load generator against a service, and returns the results.

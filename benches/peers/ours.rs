@@ -1,6 +1,7 @@
 //! Runs Jabiru as a measured service: a single node or a cluster, with a process for each node.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use crate::server::Service;
 use crate::support::{self, Nodes, Place};
@@ -8,14 +9,17 @@ use crate::support::{self, Nodes, Place};
 /// A cluster of Jabiru, or a single node.
 pub struct Ours {
     pub nodes: Nodes,
+    name: &'static str,
 }
 
 /// Configuration for the load: high limits that no operator should set. Traffic is still counted.
 const OPEN: &str = "[register]\nenabled = true\n\
     per_address_max = 1000000\n[session_manager]\nsessions_per_user_max = 1000\n\
-    [c2s.per_account]\nbytes_per_second_max = \"1000GiB\"\n\
-    stanzas_per_second_max = 1000000000\n\
     [component.domains.\"echo.localhost\"]\nsecret = \"s3cret\"\n";
+
+/// High rate limits for accounts. Older builds have no such limits, and refuse these keys.
+const ACCOUNT_RATES: &str = "[c2s.per_account]\nbytes_per_second_max = \"1000GiB\"\n\
+    stanzas_per_second_max = 1000000000\n";
 
 /// Turns message archives on, with their defaults.
 pub const ARCHIVES: &str = "[archive]\nenabled = true\n";
@@ -27,7 +31,23 @@ impl Ours {
 
     /// Like [`Self::start`]. `extra` is appended to the configuration of each node.
     pub fn start_with(places: Vec<Place>, extra: &str) -> Ours {
-        let mut nodes = Nodes::prepare_at(places, &format!("{OPEN}{extra}"));
+        Ours::run("Jabiru", places, &format!("{OPEN}{ACCOUNT_RATES}{extra}"))
+    }
+
+    /// Like [`Self::start_with`], with the build that `JABIRU_BEFORE` names. Returns `None` if this
+    /// variable is not set.
+    pub fn start_before(mut places: Vec<Place>, extra: &str) -> Option<Ours> {
+        let program = std::env::var("JABIRU_BEFORE").ok()?;
+        places.iter_mut().for_each(|place| place.program.clone_from(&program));
+        let probe = ["check", "--set", "c2s.per_account.stanzas_per_second_max=1"];
+        let output = Command::new(&program).args(probe).output().expect("it starts");
+        let has_rates = !String::from_utf8_lossy(&output.stderr).contains("unknown field");
+        let rates = if has_rates { ACCOUNT_RATES } else { "" };
+        Some(Ours::run("Jabiru before", places, &format!("{OPEN}{rates}{extra}")))
+    }
+
+    fn run(name: &'static str, places: Vec<Place>, config: &str) -> Ours {
+        let mut nodes = Nodes::prepare_at(places, config);
         for node in &mut nodes.list {
             // as on the other servers: no log line for each session
             node.place.environment.push(("JABIRU_LOG__LEVEL".into(), "warn".into()));
@@ -35,13 +55,13 @@ impl Ours {
             node.start();
         }
         nodes.wait_until_all_agree();
-        Ours { nodes }
+        Ours { nodes, name }
     }
 }
 
 impl Service for Ours {
     fn name(&self) -> &'static str {
-        "Jabiru"
+        self.name
     }
 
     fn pids(&self) -> Vec<u32> {
