@@ -454,6 +454,19 @@ mod tests {
         assert!(warning.contains("s2s.stanza_bytes_max: 4194304 is more"), "{warning}");
     }
 
+    /// If the hash differed, nodes would report different settings during a rolling upgrade.
+    #[test]
+    fn default_xep_section_has_the_hash_of_the_released_version() {
+        let released = concat!(
+            r#"{"vcard_bytes_max":"128KiB","private_bytes_max":"256KiB","#,
+            r#""private_elements_max":100,"blocked_max":1000,"push_max":10,"#,
+            r#""pep":{"bytes_max":"4MiB","item_bytes_max":"192KiB","items_max":1000,"#,
+            r#""nodes_max":250},"contacts":{"abuse":[],"admin":[],"feedback":[],"sales":[],"#,
+            r#""security":[],"status":[],"support":[]},"external_services":[]}"#,
+        );
+        assert_eq!(Config::default().shared_hashes()["xep"], stable_hash(released.as_bytes()));
+    }
+
     #[test]
     fn scram_sha_512_needs_another_mechanism_beside_it() {
         let load = |names| load(&format!("{GOOD}[sasl]\nmechanisms = {names}"), &[], &[]);
