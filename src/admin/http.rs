@@ -66,8 +66,8 @@ const LAST_ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 const TIME_BUCKETS: [f64; 12] =
     [0.000_25, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
-/// Interval at which the recorded values of metrics are aggregated, whether or not a client reads
-/// the metrics.
+/// Interval at which recorded metric values are summarised, to free their memory. This happens
+/// whether or not a client reads the metrics.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Pause after a failed accept, for example when the process has no file descriptor left.
@@ -150,8 +150,10 @@ pub fn install_metrics_recorder()
     Ok(handle)
 }
 
-/// Periodically aggregates the recorded values of metrics. This frees memory, because each value is
-/// kept until it is aggregated. Never returns.
+/// Keeps the metrics from filling the memory. Never returns.
+///
+/// The recorder keeps each recorded value until that value has been added to a summary, such as a
+/// histogram. This function triggers that step periodically.
 pub async fn run_metrics_upkeep(metrics: PrometheusHandle) {
     loop {
         sleep(UPKEEP_INTERVAL).await;
@@ -196,9 +198,9 @@ struct ResponseTracker<T> {
 }
 
 impl<T> ResponseTracker<T> {
-    /// Applies the write timeout to `result`, the result of polling a write. If the client has
-    /// accepted no data for [`WRITE_TIME_MAX`], returns a timeout error. Otherwise returns `result`
-    /// unchanged.
+    /// Fails a write that has been blocked for [`WRITE_TIME_MAX`]. `result` is what polling the
+    /// write returned. It is passed on unchanged, unless the time is up and a timeout error
+    /// replaces it.
     fn limit_time<R>(
         &mut self,
         cx: &mut Context<'_>,

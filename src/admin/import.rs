@@ -52,9 +52,9 @@ const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
 const UNSUPPORTED_HASH: &str = "its password is hashed in a way that is not supported";
 
-/// Keyed hash that computes an account's ticket, the proof that an import may add more data to the
-/// account (see [`ImportPart::ticket`]). Each process has its own random key, so tickets cannot be
-/// forged, and they become invalid when the process ends.
+/// Computes tickets. A ticket proves that an import may add more data to an account (see
+/// [`ImportPart::ticket`]). It is a keyed hash of the account's address. Each process has its own
+/// random key, so tickets cannot be forged, and they become invalid when the process ends.
 static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Settings that apply to all accounts of an import request.
@@ -72,9 +72,9 @@ struct ImportSettings {
 /// is hashed, which would cost every node a separate commit per account.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Keeps the barrier closed while this account is not ready to be written. Every account of the
-    /// request holds one such receiver, and drops it when the account is ready or refused. The
-    /// barrier opens when all receivers have been dropped.
+    /// Keeps the barrier closed until this account is ready to be written, or is refused. Each
+    /// account of the request holds one receiver of the channel `accounts`, and drops it at that
+    /// point. The barrier opens when no receiver is left.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -100,9 +100,9 @@ pub struct ImportPart {
     /// another person's account that happens to have the same name.
     #[serde(default)]
     pub ticket: Option<String>,
-    /// Timestamps of the last messages in the account's earlier parts. They keep messages with the
-    /// same timestamp in order across parts. The value is `last_times` from the result of the
-    /// previous part. The first part has the default value.
+    /// Timestamps of the last messages that were already imported for this account. They keep
+    /// messages in order if they have the same timestamp but are in different parts. Copy the value
+    /// from the result of the previous part. In the first part, use the default value.
     #[serde(default)]
     pub last_times: LastTimes,
 }
@@ -154,8 +154,8 @@ pub enum ImportOutcome {
 }
 
 impl WriteBarrier {
-    /// Creates the barrier for one account. `accounts` is the channel that all accounts of the
-    /// request share.
+    /// Creates one account's handle on the barrier. The handles of all accounts of a request share
+    /// the channel `accounts`.
     fn new(accounts: &Arc<watch::Sender<()>>) -> Self {
         Self { accounts: Arc::clone(accounts), unready: Some(accounts.subscribe()) }
     }

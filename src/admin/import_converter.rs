@@ -34,9 +34,10 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
-/// Tolerance for timestamps that are out of order, in microseconds. If an archived message is at
-/// most this much older than the previous one in the imported file, it is still stored after that
-/// message. The tolerance is needed because other servers export timestamps in whole seconds.
+/// Largest step back in time, in microseconds, at which imported archive messages still keep the
+/// order of the file. A message that is older than its predecessor by at most this much is stored
+/// after the predecessor. This tolerance is needed because other servers export timestamps in whole
+/// seconds.
 const SAME_TIME_MICROS: u64 = 1_000_000;
 
 /// Timestamps of the last imported messages of an account, in microseconds since 1970. A field is 0
@@ -263,9 +264,9 @@ impl<'a> ImportConverter<'a> {
         Ok(())
     }
 
-    /// Converts privacy lists to blocked addresses (XEP-0191). An address is blocked if the default
-    /// list denies all stanzas for it. If there is no default list, no address is blocked, because
-    /// no list was in force.
+    /// Converts privacy lists to blocked addresses (XEP-0191). Only the default list is used,
+    /// because the other lists were not in force. Each rule that denies all stanzas for one address
+    /// becomes a block. Without a default list, nothing is blocked.
     fn convert_privacy_lists(&mut self, query: &Element) -> ConversionResult {
         let default = query.find("default", PRIVACY).and_then(|child| child.attribute("name"));
         let mut result = Ok(());

@@ -32,8 +32,8 @@ const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long another node may take to answer a request to start or end its drain.
 const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long this node watches a new drain for errors before it reports success. This applies to a
-/// drain with a deadline, which continues in the background after the report.
+/// How long to wait for an early error before reporting that a drain has begun. This applies only
+/// to a drain with a deadline. Such a drain continues in the background after the report.
 const DRAIN_BEGUN_AFTER: Duration = Duration::from_millis(100);
 
 /// Longest allowed deadline of a drain, in seconds: one week.
@@ -67,8 +67,8 @@ pub(super) enum DrainError {
 #[derive(Debug)]
 pub struct ProcessStop {
     requested: Notify,
-    /// The result of the stop as a text for operators. Set when the process is about to end; the
-    /// commands that requested the stop wait for it.
+    /// Tells the commands that requested the stop how it went, in a text for operators. The value
+    /// is `None` until the process is about to end.
     result: watch::Sender<Option<String>>,
     /// Limits the commands that run concurrently on the control socket to [`COMMANDS_MAX`]. Each
     /// command holds one permit until it is answered.
@@ -168,8 +168,8 @@ pub(super) async fn drain_node(
 }
 
 impl Admin {
-    /// Handles a request, from another node or from this one, to start or end the drain of this
-    /// node.
+    /// Starts or ends the drain of this node, as `request` asks. The request may come from any
+    /// node, including this one.
     pub(super) fn answer_drain_request(self: &Arc<Self>, request: NodeRequest) {
         let Ok(DrainCommand { drains, deadline }) = serde_json::from_slice(&request.body) else {
             return;

@@ -18,9 +18,9 @@ use crate::util::metrics;
 /// metrics. The measurement itself continues. This is an unmeasured default.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Minimum interval between two counts of this process's file descriptors. It applies only on older
-/// kernels, where counting requires listing all descriptors, which is slow if there are many. This
-/// is an unmeasured default.
+/// Minimum interval between two listings of this process's file descriptors. Older kernels do not
+/// report the number of descriptors, so they must be listed to be counted. That is slow if there
+/// are many. This is an unmeasured default.
 const DESCRIPTOR_LIST_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Where the kernel shows control groups (version 2).
@@ -114,9 +114,10 @@ impl MachineMonitor {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = now;
     }
 
-    /// Counts the open file descriptors. Returns `None` if the count cannot be read. On older
-    /// kernels, where counting requires a slow listing, also returns `None` if the last listing was
-    /// less than `DESCRIPTOR_LIST_INTERVAL` ago.
+    /// Counts the open file descriptors. Returns `None` if the count cannot be read, or is skipped.
+    ///
+    /// On older kernels, counting requires a slow listing. The count is skipped there if the last
+    /// listing was less than `DESCRIPTOR_LIST_INTERVAL` ago.
     fn descriptors(&self) -> Option<u64> {
         const OPEN: &str = "/proc/self/fd";
         // Linux 6.2 and later report the number of descriptors as the size of this directory,

@@ -46,9 +46,9 @@ const PROCESS_END_TIME_MAX: Duration = Duration::from_secs(5);
 /// the node spends searching for other nodes.
 const BOOTSTRAP_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// If several nodes record the same event within this many milliseconds, their records are merged.
-/// This is an unmeasured default. It allows for clock differences, and for the delay of about one
-/// second before a node notices that another node has gone silent.
+/// Time window for merging records of the same event from different nodes, in milliseconds. This is
+/// an unmeasured default. It allows for clock differences, and for the delay of about one second
+/// before a node notices that another node has gone silent.
 const SAME_EVENT_MILLIS_MAX: u64 = 5_000;
 
 /// Minimum length of a stall that appears in the merged list of events, in milliseconds. A stall is
@@ -354,9 +354,9 @@ pub struct MergedEvent {
     pub is_loss: bool,
 }
 
-/// [`merge_events`] ignores the "joined" events that a node records in this many milliseconds after
-/// its start. A starting node records every other node as joined, even one that has long been
-/// running, so these events are misleading. This is an unmeasured default.
+/// Length of a node's start-up period, in milliseconds. A starting node records every other node as
+/// "joined", even one that has long been running. These events are misleading, so [`merge_events`]
+/// ignores the "joined" events of this period. This is an unmeasured default.
 const START_MILLIS_MAX: u64 = 10_000;
 
 /// Merges the records that several nodes have made of the same event. Short stalls (periods in
@@ -450,8 +450,9 @@ impl Admin {
         });
     }
 
-    /// Handles the request of a node that is leaving the cluster. Answers as soon as this node has
-    /// copies of all durable rows and archived messages of the leaving node, so that none are lost.
+    /// Copies the data of a node that is leaving the cluster, so that none is lost. The leaving
+    /// node sends `request`. It gets the answer as soon as this node has all its durable rows and
+    /// archived messages.
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {

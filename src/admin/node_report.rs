@@ -45,10 +45,12 @@ pub struct NodeReport {
     /// Number of external component instances connected to this node. An instance that serves
     /// several domains is counted once per domain.
     pub routes: u64,
-    /// Number of changes that this node has made to its own ephemeral rows. Another node is behind
-    /// if its `replicas` has a lower number for this node.
+    /// Version of this node's own ephemeral rows: the number of changes that it has made to them.
+    /// The other nodes report in `replicas` which version they have received. A lower number there
+    /// means that they are behind.
     pub rows_version: u64,
-    /// For each other node, the latest `rows_version` of that node that this node has received.
+    /// How current this node's copies of the other nodes' ephemeral rows are. Each entry is a
+    /// node's id, and the latest `rows_version` received from it.
     pub replicas: Vec<(NodeId, u64)>,
     /// All nodes that this node sees, including itself.
     pub members: Vec<NodeId>,
@@ -56,8 +58,8 @@ pub struct NodeReport {
     pub durable_rows: u64,
     /// Digest of all durable rows; equal on nodes with the same data.
     pub durable_digest: u64,
-    /// For each other node, how often that node has acknowledged a write of durable rows late or
-    /// not at all. The counts begin when this node starts.
+    /// How often the other nodes have acknowledged a write of durable rows late or not at all. Each
+    /// entry is a node's id and its count. Counting begins when the reporting node starts.
     pub durable_late: Vec<(NodeId, u64)>,
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.
@@ -94,7 +96,7 @@ pub struct NodeReport {
     #[serde(default)]
     pub silent_seeds: Vec<(String, String)>,
     /// Why this node cannot read the shared groups from the LDAP directory (`[directory_groups]`).
-    /// `None` if reading works, or if another node is responsible for it.
+    /// `None` if reading works, or if reading the groups is another node's job.
     #[serde(default)]
     pub directory_fault: Option<DirectoryFault>,
     /// Rates, queues and resources of this node. `None` if the node runs an older version.

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::request_origin::IsLocalClient;
 
-/// Header that the status page adds to its requests, and that is required in requests without a
-/// token. It protects against forged requests: browsers do not let other web sites add the header,
-/// and a service that is tricked into fetching a URL cannot add it either.
+/// Header that marks a request as coming from the status page. API requests without a token must
+/// have it. This protects against forged requests: browsers do not let other web sites add the
+/// header. A service that is tricked into fetching a URL cannot add it either.
 const PAGE_HEADER: HeaderName = HeaderName::from_static("x-jabiru-page");
 
 /// Headers that proxies add. A request that has one of them needs a token.
@@ -40,8 +40,11 @@ pub enum PageAccess {
     Off,
 }
 
-/// Checks that `request` needs no token: `access` must exempt local users, and the request must
-/// come directly from this machine.
+/// Checks that `request` needs no token. All of these must hold:
+///
+/// - `access` allows users on this machine to go without a token.
+/// - The request comes from this machine, and not through a proxy.
+/// - The request is addressed to a host that `is_local_host` accepts.
 ///
 /// # Errors
 ///

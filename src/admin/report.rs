@@ -23,17 +23,19 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// How long this node must have been unable to reach another node before the status lists that node
-/// as unreachable. Until then, the node is left out, because it may simply have died. The gossip
-/// protocol detects a dead node sooner (within 0.75 s), and a dead node stays left out.
+/// Delay before the status lists a node as unreachable.
+///
+/// A node that cannot be reached may simply have died, and the status leaves dead nodes out. The
+/// delay gives the gossip protocol time to detect a death, which takes at most 0.75 s. During the
+/// delay, the node is left out too.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The interval between clock comparisons is one [`CLOCK_CHECK_INTERVAL`] for each group of up to
-/// this many nodes. Larger clusters thus compare their clocks less often, because each node has to
-/// ask all others. This is an unmeasured default.
+/// Number of nodes up to which clocks are compared once per [`CLOCK_CHECK_INTERVAL`]. With up to
+/// twice as many nodes, the interval doubles, and so on. Larger clusters compare less often because
+/// each node has to ask all others. This is an unmeasured default.
 const CLOCK_CHECK_NODES: usize = 8;
 
 /// Maximum number of faulty links that a status lists. The limit keeps the status small when the

@@ -53,9 +53,10 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
     }
 }
 
-/// Appends a warning to a successful response if some nodes still run the first release of Jabiru.
-/// Call it for changes that such nodes store but do not apply, such as blocks and shared groups.
-/// The warning names those nodes.
+/// Warns the operator that older nodes will ignore a change. Nodes that run the first release of
+/// Jabiru store some changes, such as blocks and shared groups, but do not apply them. Call this
+/// function after such a change. If the cluster has such nodes and `response` is a success, their
+/// names are appended to it.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();
     match response {

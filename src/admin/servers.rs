@@ -53,8 +53,8 @@ pub enum ServersError {
     /// The reason that the operator gives for the block is too long.
     #[error("the reason may have at most {REASON_BYTES_MAX} bytes")]
     Reason,
-    /// The server cannot be unblocked, because it was not blocked by a command. It may still be
-    /// blocked by the configuration.
+    /// There is no block to remove: no command has blocked this server. The configuration may block
+    /// it nevertheless.
     #[error("{0} was not blocked by a command; the configuration may block it")]
     NotBlocked(Domain),
     /// The cluster could not store that the server is unblocked.
@@ -126,8 +126,9 @@ pub async fn block(
     Ok(close_everywhere(admin, &domain).await)
 }
 
-/// Closes this node's streams from and to servers that an operator has blocked at another node.
-/// Checks for new blocks every `BLOCK_CHECK_INTERVAL`. Never returns.
+/// Closes this node's streams from and to newly blocked servers. This enforces blocks that an
+/// operator has entered on another node of the cluster. Checks for new blocks every
+/// `BLOCK_CHECK_INTERVAL`. Never returns.
 pub async fn watch_blocked(admin: Arc<Admin>) {
     let mut known = Arc::default();
     loop {

@@ -99,12 +99,13 @@ impl SessionHistory {
 
     /// Returns the column of a node, that is, its index in [`SessionSample::sessions`].
     ///
-    /// A new node gets a new column. If all [`NODES_MAX`] columns are taken, it reuses a column
-    /// that has no sessions in any sample. If there is no such column, the node is counted in the
-    /// shared column `OTHERS`.
+    /// A node that has no column yet gets the first of these that is available:
     ///
-    /// `assigned` lists the columns already in use for the sample being added. They are never
-    /// reused.
+    /// 1. a new column, if there are fewer than [`NODES_MAX`];
+    /// 2. an existing column that has no sessions in any sample, and is not in `assigned`;
+    /// 3. the shared column `OTHERS`.
+    ///
+    /// `assigned` lists the columns already in use for the sample being added.
     fn column(&mut self, node: &str, assigned: &[usize]) -> usize {
         if let Some(known) = self.nodes.iter().position(|known| known == node) {
             return known;

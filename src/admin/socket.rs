@@ -126,8 +126,9 @@ pub async fn receive(stream: UnixStream) -> io::Result<ReceivedCommand> {
     Ok((request, file, writing))
 }
 
-/// Reads the first bytes of a command, and the file descriptor that the client may pass with them.
-/// Clients pass open files because this process may lack the permission to open them.
+/// Reads the first bytes of a command, and the open file that may come with them. For a command
+/// that needs a file, the client opens the file and sends its descriptor over the socket. The
+/// reason is that this process may lack the permission to open the file.
 async fn receive_first_bytes(stream: &UnixStream) -> io::Result<(Vec<u8>, Option<File>)> {
     let mut bytes = vec![0; FIRST_BYTES];
     loop {

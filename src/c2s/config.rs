@@ -49,9 +49,9 @@ pub struct Config {
     /// Maximum number of attributes of an element.
     pub attributes_max: u16,
     /// Maximum amount of data that is queued for a client that is not reading. The connection is
-    /// closed if the queue stays above this size for several seconds, or grows far beyond it.
-    /// Unless the client then resumes its stream, the queued stanzas are delivered elsewhere or
-    /// returned to their senders.
+    /// closed if the queue stays above this size for several seconds, or grows far beyond it. The
+    /// client may then resume its stream. If it does not, the queued stanzas are delivered
+    /// elsewhere or returned to their senders.
     pub outbox_bytes_max: Size,
     /// Write timeout: a connection that accepts no data for this time is closed.
     pub write_timeout: Span,

@@ -56,9 +56,11 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
 }
 
 impl C2sListener {
-    /// Refuses a connection because of the limits for its IP address. On a STARTTLS listener, the
-    /// client is told the reason in a stream error. At most `REFUSALS_MAX` clients are told at the
-    /// same time. Beyond that number, and on all other listeners, the connection is simply closed.
+    /// Refuses a connection because of the limits for its IP address.
+    ///
+    /// The client gets a stream error with the reason only if the listener uses STARTTLS, and fewer
+    /// than `REFUSALS_MAX` other clients are being sent such an error. Otherwise the connection is
+    /// simply closed.
     async fn refuse_connection(
         &self,
         tcp: TcpStream,

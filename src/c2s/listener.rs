@@ -100,8 +100,9 @@ pub struct C2sListener {
 pub struct C2sModules {
     /// Accounts that can log in.
     pub accounts: Arc<AccountStore>,
-    /// Secret from which the server derives fake credentials for accounts that do not exist. With
-    /// them, a login to such an account gets the same answers as a login to a real account.
+    /// Secret that helps to hide which accounts exist. If an account does not exist, the server
+    /// derives fake credentials for it from this secret. A login attempt then gets the same answers
+    /// as for a real account.
     pub cluster_secret: Arc<ClusterSecret>,
     /// Domains with accounts that can log in with SCRAM-SHA-1 only.
     pub sha1_accounts: Arc<Sha1Accounts>,

@@ -12,12 +12,12 @@ const INVALID: &str = "an archived message is no stanza";
 
 /// Converts an archived message of a chat room to a row of the room's archive.
 ///
-/// `result` is the message in the form in which the other server returns it to a moderator
-/// (XEP-0313 §6.1.2). If it contains the sender's real address, that address is stored separately
-/// from the message, because not all readers may see it.
+/// `result` is the `<result/>` element that a moderator would get from the other server's archive
+/// (XEP-0313 §6.1.2). It may contain the sender's real address. Not all readers may see that
+/// address, so it is stored separately from the message.
 ///
-/// On entry, `last` is the archive position of the previously converted message. The function
-/// updates it to the position of the new row.
+/// `last` is the archive position of the previous message. It is advanced to the position of the
+/// new row.
 ///
 /// # Errors
 /// The reason why the message cannot be imported.

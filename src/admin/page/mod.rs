@@ -80,8 +80,10 @@ impl StatusPage {
     }
 
     /// Answers a request for the page or its data. Returns `None` if the path does not belong to
-    /// the page. `admin` gives access to the running node. If the node has not started, `admin` is
-    /// an error with the reason.
+    /// the page.
+    ///
+    /// `admin` is `Ok` once the node has started. Until then, it holds the reason why the node is
+    /// not running, and requests for data are answered with that reason.
     pub(super) async fn answer(
         &self,
         request: Request,

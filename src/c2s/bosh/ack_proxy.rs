@@ -27,7 +27,8 @@ pub(super) enum AckProxy {
     Active {
         /// Number of stanzas that the stream had sent before stream management was enabled.
         stanzas_before: u64,
-        /// Number of stanzas that count as acknowledged so far. It starts at `stanzas_before`.
+        /// Number of stanzas acknowledged so far, counted from the start of the stream. The first
+        /// `stanzas_before` stanzas count as acknowledged from the beginning.
         acknowledged: u64,
         /// The stream has requested an acknowledgement.
         is_ack_requested: bool,
@@ -78,9 +79,10 @@ impl AckProxy {
         AckProxyAction::Forward
     }
 
-    /// Decides what to do with an element that the stream sends to the client. Once this module has
-    /// sent `<enable/>`, it consumes all stream management elements itself. `stanzas_before` is the
-    /// number of stanzas that the stream sent before this element.
+    /// Decides what to do with an element that the stream sends to the client. If this module has
+    /// sent `<enable/>`, stream management elements are meant for this module, and are not
+    /// forwarded. `stanzas_before` is the number of stanzas that the stream sent before this
+    /// element.
     pub(super) fn handle_stream_element(
         &mut self,
         element: &Bytes,

@@ -18,9 +18,9 @@ use crate::c2s::bosh::body::{
 };
 use crate::xmpp::stanza::is_stanza;
 
-/// Upper limit for the client's `hold` value, the number of requests that the server holds without
-/// answering. This is an unmeasured default. Holding one request is enough: the server can answer
-/// it when there is data, and the client can send its own data in a second request.
+/// Maximum number of requests that the server holds, that is, leaves unanswered until it has data.
+/// This caps the client's `hold` value, and is an unmeasured default. One held request is enough,
+/// because the client can send its own data in a second request.
 const HOLD_MAX: usize = 1;
 /// Upper limit for the client's `wait` value, the time for which the server holds a request. This
 /// is an unmeasured default, chosen because many proxies abort an unanswered request after little
@@ -40,8 +40,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum total size of the elements in one answer. A larger element is sent alone.
 ///
-/// If the client's request was forwarded by another node, the answer goes back through that node.
-/// This size lets the answer fit into a single response between nodes (`cluster::node_request`).
+/// A request may reach the session through another node of the cluster. The answer then goes back
+/// the same way. This size lets it fit into a single response between nodes
+/// (`cluster::node_request`).
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// Size limit for the queue of elements that wait for the next answer. When the queue reaches it,
@@ -82,12 +83,12 @@ pub(in crate::c2s) struct BoshExchange {
     /// Total number of stanzas that were queued for the client.
     stanzas: u64,
     confirmations: AnswerConfirmations,
-    /// Whether the XMPP stream waits for an acknowledgement from the client. If so, the pending
-    /// request is answered early: the client then sends another request, which acknowledges the
-    /// earlier answers.
+    /// Whether the XMPP stream waits for the client to acknowledge stanzas. A BOSH client confirms
+    /// answers only by sending its next request. To prompt that request, the pending one is
+    /// answered early.
     is_ack_requested: bool,
-    /// Time at which the server last answered a request, or last lost the connection of a request.
-    /// If no new request arrives within `idle_max` of this time, the session ends.
+    /// Start of the inactivity timeout: the last time that a request was answered or lost its HTTP
+    /// connection. If no new request arrives within `idle_max` of this time, the session ends.
     idle_since: Instant,
     idle_max: Duration,
     end: Option<BoshSessionEnd>,
@@ -329,8 +330,9 @@ impl BoshExchange {
         self.confirmations.received
     }
 
-    /// Records that the XMPP stream waits for an acknowledgement. The pending request is then
-    /// answered early, so that the client's next request confirms the previous answers.
+    /// Prompts the client to confirm the answers sent so far, because the XMPP stream waits for an
+    /// acknowledgement. The pending request will be answered early. The client then sends its next
+    /// request, which serves as the confirmation.
     pub(super) fn request_ack(&mut self) {
         self.is_ack_requested = true;
     }

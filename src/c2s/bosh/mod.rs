@@ -38,8 +38,9 @@ pub(super) struct BoshSessions {
     /// a handle cancels the request. The key is the forwarding node and the number that it gave to
     /// the request.
     pub(super) forwarded: DashMap<(NodeId, u64), oneshot::Sender<()>>,
-    /// Partly received responses to the requests that this node has forwarded to other nodes. The
-    /// key is the number that this node gave to the request.
+    /// Buffers for the responses to requests that this node has forwarded to other nodes. A
+    /// response can arrive in several parts, which are collected here. The key is the number that
+    /// this node gave to the request.
     pub(super) answer_parts: DashMap<u64, BytesMut>,
     pub(super) new_streams: mpsc::Sender<NewBoshStream>,
     pub(super) new_stream_receiver: Mutex<Option<mpsc::Receiver<NewBoshStream>>>,

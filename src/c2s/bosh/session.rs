@@ -23,13 +23,13 @@ use crate::xmpp::namespaces::FRAMING;
 /// an unmeasured default.
 const STREAM_END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long the task waits for the XMPP stream to close if the BOSH session ends while data from
-/// the client is still unread. The stream may be slow to read it, for example because the account
-/// exceeds its rate limit. This is an unmeasured default.
+/// How long the task waits for the XMPP stream to close if the stream still has data from the
+/// client to read. The wait begins when the BOSH session ends. The stream may read slowly, for
+/// example because the account exceeds its rate limit. This is an unmeasured default.
 const STREAM_DRAIN_TIME_MAX: Duration = Duration::from_secs(75);
 
-/// While more bytes than this wait to be written to the stream, the session takes no further
-/// requests.
+/// Limit for the client's data that waits to be written to the stream, in bytes. At the limit, the
+/// session takes no further requests until the stream has read some of the data.
 const UNWRITTEN_BYTES_MAX: usize = 64 << 10;
 
 /// Number of bytes read from the stream at a time. This is an unmeasured default, chosen to hold
@@ -180,10 +180,11 @@ impl BoshSession {
         self.acknowledge();
     }
 
-    /// Answers the stream's request for an acknowledgement (XEP-0198), if there is one. Only
-    /// stanzas that the client is known to have received are acknowledged. If there are no new
-    /// ones, the client's pending HTTP request is answered early. This prompts the client to send
-    /// another request, which confirms the earlier responses.
+    /// Acknowledges stanzas to the stream (XEP-0198), if the stream has asked for that.
+    ///
+    /// Only stanzas that the client is known to have received are acknowledged. If there are no new
+    /// ones, the client's pending HTTP request is answered early. The client then sends its next
+    /// HTTP request, which confirms the earlier responses.
     fn acknowledge(&mut self) {
         if let Some(answer) = self.ack_proxy.acknowledge(self.exchange.received()) {
             self.unwritten.extend_from_slice(&answer);
@@ -193,9 +194,11 @@ impl BoshSession {
     }
 }
 
-/// Parses `message` if it is an `<open/>` or `<close/>` element, and returns `None` otherwise.
-/// These elements mark the start and the end of the stream. They occur because this module uses the
-/// WebSocket framing (RFC 7395) to split the stream into elements.
+/// Parses the `<open/>` or `<close/>` element that marks the start or the end of the stream.
+/// Returns `None` if `message` is anything else.
+///
+/// These elements belong to WebSocket (RFC 7395), not to BOSH. They appear here because this module
+/// reuses the WebSocket framing to split the stream into elements.
 fn framing_element(message: &Bytes) -> Option<Element> {
     let is_framing = message.starts_with(b"<open ") || message.starts_with(b"<close ");
     let element = is_framing.then(|| Element::parse(message, "").ok()).flatten();

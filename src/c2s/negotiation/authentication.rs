@@ -245,11 +245,14 @@ impl ExpectAuth {
         Ok(ClaimedIdentity::new(account, name))
     }
 
-    /// Determines the account of a client that logs in with its certificate (XEP-0178 §2).
+    /// Determines the account of a client that logs in with its certificate (XEP-0178 §2). The
+    /// first case that applies decides:
     ///
-    /// The client can request an account in `authorization` or, if that is empty, in the `from` of
-    /// the stream header. The certificate must then name the requested account. Without a request,
-    /// the certificate must name exactly one account of this domain, which is then used.
+    /// 1. `authorization` is not empty: it is the account.
+    /// 2. The stream header has a `from`: that is the account.
+    /// 3. The certificate names exactly one account of this domain: that account is used.
+    ///
+    /// In every case, the certificate must name the account.
     fn check_certificate_claim(
         &self,
         authorization: &[u8],
@@ -274,8 +277,8 @@ impl ExpectAuth {
     }
 
     /// Returns the channel bindings that were offered to the client. The result is empty if no
-    /// offered mechanism uses channel binding. In that case a SCRAM client may send the flag `y`,
-    /// which states that the server offers no channel binding (RFC 5802 §6).
+    /// offered mechanism uses channel binding. Only then may a SCRAM client send the flag `y`,
+    /// which means "I support channel binding, but the server does not seem to" (RFC 5802 §6).
     fn bindings(&self, cx: &ClientStreamContext<'_>) -> ChannelBindings {
         messages::offered_bindings(&self.channel, &self.domain, cx.settings)
             .cloned()

@@ -69,8 +69,10 @@ pub fn features_after_auth(others: &str) -> Bytes {
 }
 
 /// Builds the stream features that are sent after SASL2 has established a session. `others` holds
-/// the features as XML. `has_acks` says whether stream management (XEP-0198) is already enabled. If
-/// so, that feature is left out, because clients would otherwise enable it again.
+/// the features as XML.
+///
+/// `has_acks` says whether stream management (XEP-0198) is already enabled. If so, `<sm/>` is
+/// removed from the features, because clients would otherwise enable it again.
 pub fn features_after_sasl2(others: &str, has_acks: bool) -> Bytes {
     match has_acks {
         true => features(&others.replace(&format!("<sm xmlns='{STREAM_MANAGEMENT}'/>"), "")),

@@ -35,16 +35,16 @@ use crate::xmpp::jid::{BareJid, Domain, FullJid};
 /// Settings for the negotiation of clients' streams, the same for all clients.
 #[derive(Clone)]
 pub struct ClientStreamSettings {
-    /// The domains that this server serves. If a stream error is sent before the client's header
-    /// has been accepted, the first domain is used as the sender.
+    /// The domains that this server serves. The first one is also the fallback that `error_sender`
+    /// returns.
     pub domains: Vec<Domain>,
     /// Whether TLS is required before authentication.
     pub require_tls: bool,
     /// The mechanisms that may be offered, in any order.
     pub mechanisms: Vec<Mechanism>,
-    /// Whether the server stores SCRAM-SHA-512 keys for accounts. This is so if `mechanisms`
-    /// contains that mechanism, or if the operator plans to offer it later (configuration key
-    /// `prepare_scram_sha_512`).
+    /// Whether the server stores SCRAM-SHA-512 keys for accounts. It does if `mechanisms` contains
+    /// SCRAM-SHA-512. It also does if `prepare_scram_sha_512` is set in the configuration, so that
+    /// the mechanism can be offered later.
     pub has_sha512_keys: bool,
     /// Domains that have accounts with keys for SCRAM-SHA-1 only.
     pub sha1_only_domains: Arc<[Domain]>,
@@ -113,7 +113,7 @@ pub enum ClientStreamEvent<'a> {
     /// Result of [`ClientStreamAction::Resume`]. It is `None` if the session cannot be resumed.
     Resumed(Option<ResumedClientStream>),
     /// Result of [`ClientStreamAction::EnableFeatures`]: the `<enabled/>` element of stream
-    /// management, or empty if the client did not request it.
+    /// management. Empty if the client did not request stream management.
     FeaturesEnabled(Bytes),
 }
 
@@ -130,8 +130,8 @@ pub enum SaslAccountLookup {
     Unavailable,
 }
 
-/// Action that the caller has to carry out. Several actions are carried out in the order in which
-/// the state machine returns them.
+/// Work that the state machine asks its caller to do. The caller must carry out the actions in the
+/// order in which they are returned.
 #[derive(Debug)]
 pub enum ClientStreamAction {
     /// Write these bytes.
@@ -155,7 +155,7 @@ pub enum ClientStreamAction {
     VerifyExternally(PasswordLogin),
     /// Check this login by token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenVerified`].
     VerifyFastToken(Box<FastTokenLogin>),
-    /// Take the SCRAM-SHA-512 keys from the given credentials, and add them to the stored account.
+    /// Add SCRAM-SHA-512 keys to this stored account. The keys are in the given credentials.
     StoreSha512Keys(BareJid, Credentials),
     /// Create a login token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenCreated`]. The
     /// fields are the account, the id of the client's device, and the mechanism that the token is
@@ -178,8 +178,8 @@ pub enum ClientStreamAction {
     /// Enable these features for the bound session, then pass in
     /// [`ClientStreamEvent::FeaturesEnabled`].
     EnableFeatures(InlineFeatures),
-    /// Write these bytes to the client first, ahead of any stanzas that were queued for the session
-    /// since it was bound or resumed.
+    /// Write these elements to the client before any stanza of the session. Stanzas may already be
+    /// queued, because the session has been bound or resumed.
     SendFirst(Vec<Bytes>),
     /// The session is established; only stanzas follow.
     Established(EstablishedClientStream),
@@ -250,8 +250,8 @@ pub struct InlineFeatures {
     /// `Some` if the client requests stream management (XEP-0198). The value says whether it also
     /// requests resumption.
     pub stream_management: Option<bool>,
-    /// The default language of the client's stanzas. It comes from the stream header, not from the
-    /// client's request.
+    /// The default language of the client's stanzas. Unlike the other fields, it comes from the
+    /// stream header.
     pub lang: Option<String>,
 }
 
@@ -328,8 +328,9 @@ impl ClientStreamSettings {
         self.domains.iter().find(|domain| **domain == requested)
     }
 
-    /// Returns the domain to use as the sender of a stream error if the client's header has not
-    /// been accepted yet.
+    /// Returns the domain in whose name the server sends an early stream error. An error is early
+    /// if the client's header, which names the domain that the client wants, has not been accepted
+    /// yet.
     pub fn error_sender(&self) -> &str {
         self.domains.first().map_or("", Domain::as_str)
     }
@@ -346,9 +347,9 @@ impl ClientStreamSettings {
 
     /// Returns the mechanisms to offer to clients of `domain` on this channel, the best first.
     ///
-    /// If some accounts of the domain have only SCRAM-SHA-1 keys, the other SCRAM variants are left
-    /// out, because a client chooses its mechanism before the server knows the account. This
-    /// restriction does not apply if SCRAM-SHA-1 is disabled.
+    /// A client chooses its mechanism before the server knows the account, so the mechanism must
+    /// work for every account of the domain. If some accounts have only SCRAM-SHA-1 keys, the other
+    /// SCRAM variants are therefore left out. They stay if SCRAM-SHA-1 is disabled.
     pub(super) fn offered_mechanisms(
         &self,
         channel: &ClientChannel,
