@@ -37,9 +37,10 @@ impl PendingClient<'_> {
         }
     }
 
-    /// Looks up an account that waits for approval by an administrator. A client with the right
-    /// password gets the error for a disabled account. Other clients get the same answer as for an
-    /// unknown account.
+    /// Looks up an account that an administrator has not approved yet.
+    ///
+    /// Such an account is treated as disabled. Only a client with the right password is told so. A
+    /// wrong password gets the same answer as an unknown account.
     fn look_up_unapproved(&self, account: &BareJid) -> SaslAccountLookup {
         match self.listener.invites.pending_credentials(account) {
             Ok(Some(mut credentials)) => {
@@ -99,9 +100,9 @@ impl PendingClient<'_> {
 
     /// Creates a session and returns its full JID. If `resource` is `None`, the server chooses one.
     ///
-    /// Fails if the account was disabled during the login. The session is added to the session
-    /// table before this check. If the account is disabled after the check, the session is
-    /// therefore found in the table and closed.
+    /// Fails if the account was disabled during the login. This is checked only after the session
+    /// has been added to the session table, to avoid a race: either the check sees that the account
+    /// is disabled, or the code that disables it finds the session and closes it.
     pub(super) fn bind(
         &mut self,
         account: &BareJid,

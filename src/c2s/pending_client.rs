@@ -79,9 +79,8 @@ pub struct PendingClient<'a> {
     /// The future that serves the connection, if the connection carries a file transfer or BOSH
     /// requests instead of an XMPP stream.
     pub(super) transfer: Option<Transfer<'a>>,
-    /// The state of stream management, if the client has enabled it, and the client's `h` value:
-    /// the number of stanzas that it has received from the server. `h` is 0 unless the client
-    /// resumes a session.
+    /// The state of stream management, if the client has enabled it. The number is the client's `h`
+    /// value, which counts the stanzas that it has received. It is 0 unless a session is resumed.
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
@@ -267,12 +266,13 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// If this node accepts no new clients, returns the stream error that redirects the client to
-    /// another node.
+    /// Returns the stream error that redirects the client to another node.
     ///
-    /// If TLS is required but `connection` does not use it yet, returns `None`: the client could
-    /// not tell such a redirect from one forged by an attacker (RFC 6120 §4.9.3.19). A missing
-    /// `connection` counts as one without TLS.
+    /// Returns `None` in these cases:
+    ///
+    /// - This node accepts new clients.
+    /// - TLS is required, but `connection` is `None` or does not use TLS yet. Without TLS, the
+    ///   client could not tell a real redirect from a forged one (RFC 6120 §4.9.3.19).
     fn redirect_error(
         &self,
         connection: Option<&StreamConnection<DeliveryToken>>,
@@ -519,10 +519,10 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Closes a connection whose negotiation did not lead to a session. If the connection carries
-    /// an HTTP file transfer or BOSH requests, first serves them to the end.
+    /// Closes a connection whose negotiation did not lead to a session.
     ///
-    /// `connection` is `None` for such an HTTP connection, and for a socket that is already closed.
+    /// HTTP connections for a file transfer or for BOSH also arrive here, and are first served to
+    /// the end. `connection` is `None` for them. It is also `None` if the socket is already closed.
     pub(super) async fn close(
         &mut self,
         connection: Option<StreamConnection<DeliveryToken>>,

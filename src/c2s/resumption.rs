@@ -34,7 +34,8 @@ use crate::xmpp::jid::BareJid;
 
 /// Numbers that identify the types of requests to other nodes.
 mod topic {
-    /// Asks the old node for the `StreamDescription`, from which the new session is created.
+    /// Asks the node that has the session for its `StreamDescription`. The asking node creates the
+    /// new session from it.
     pub(super) const DESCRIBE: u8 = 32;
     /// Asks the old node to hand over the stream, with its undelivered stanzas.
     pub(super) const HAND_OVER: u8 = 33;

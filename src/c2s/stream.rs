@@ -74,8 +74,10 @@ enum C2sStreamEnd {
     Lost(io::Error),
 }
 
-/// The result of a successful negotiation: a session and its connection. The pair is boxed to save
-/// memory: it is passed to an `async fn`, whose future stores each argument twice.
+/// The result of a successful negotiation: a session and its connection.
+///
+/// The pair is boxed to save memory. It is passed to an `async fn`, and the future of such a
+/// function reserves space for each argument twice.
 pub type BoundClient<'a> = Box<(C2sStream<'a>, StreamConnection<DeliveryToken>)>;
 
 /// Guard that owns a session while the session is served. If the task panics, dropping the guard
@@ -121,8 +123,10 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Keeps the stream for resumption if its connection was lost or replaced and the client has
-    /// enabled resumption. Otherwise ends the stream.
+    /// Suspends the stream so that the client can resume it, or else ends it.
+    ///
+    /// The stream is suspended only if the client has enabled resumption, and the connection was
+    /// lost, was replaced by a new one, or had too much data queued.
     async fn suspend_or_end(
         mut guard: C2sStreamGuard<'_>,
         end: C2sStreamEnd,
@@ -416,9 +420,12 @@ impl C2sStream<'_> {
     }
 }
 
-/// Waits for the `takeover` signal, which tells this connection to give up its stream. The signal
-/// fires when the client resumes the stream on another connection, or when too much data is queued
-/// in the outbox. If `takeover` is `None`, waits forever.
+/// Waits until this connection must give up its stream. `takeover` is notified in two cases:
+///
+/// - The client resumes the stream on another connection.
+/// - Too much data is queued in the outbox.
+///
+/// If `takeover` is `None`, waits forever.
 async fn wait_for_takeover(takeover: Option<Arc<Notify>>) {
     match takeover {
         Some(takeover) => takeover.notified().await,

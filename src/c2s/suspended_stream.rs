@@ -23,9 +23,11 @@ use crate::xmpp::stanza::Stanza;
 /// longer than they need to learn of it.
 const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
-/// Minimum number of entries in [`MovedStreams`] before a sweep removes the expired ones. The table
-/// must also have doubled in size since the last sweep, which keeps the average cost of an
-/// insertion constant. This is an unmeasured default.
+/// Number of entries that [`MovedStreams`] must reach before its expired entries are removed. This
+/// is an unmeasured default.
+///
+/// Such a sweep visits every entry. So the next sweep also waits until the table has doubled in
+/// size, which keeps the average cost of an insertion constant.
 const SWEEP_COUNT_MIN: usize = 1_024;
 
 /// Streams that were recently resumed at other nodes.

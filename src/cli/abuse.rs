@@ -64,8 +64,8 @@ enum ReportsCommand {
     },
 }
 
-/// Blocks a server, an account on another server, or an IP address or network of clients. If `args`
-/// names no target, lists all blocks.
+/// Blocks the target in `args`, or lists all blocks if there is no target. A target is a server, an
+/// account on another server, or the IP address or network from which clients connect.
 pub fn block(args: &BlockArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let request = match &args.target {
         None => AbuseRequest::Blocks,

@@ -342,8 +342,8 @@ fn describe_certificate(certificate: &CertificateDer<'_>) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Prints the TLSA records of another server (DANE), and whether they are used: without DNSSEC,
-/// they are ignored.
+/// Prints the TLSA records of another server (DANE), and says whether these records are used.
+/// Records without DNSSEC are ignored.
 fn print_dane_status(endpoint: &S2sEndpoint, records: &[Tlsa]) {
     let what = match (endpoint.is_dnssec_proved, records.is_empty()) {
         (false, _) => "DNSSEC does not protect its address in DNS: TLSA records are ignored",

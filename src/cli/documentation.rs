@@ -49,8 +49,8 @@ fn words(command: &str) -> Vec<String> {
     words
 }
 
-/// Whether clap refuses a command only because arguments are missing. This is not an error, because
-/// the documentation may name a command without its arguments.
+/// Whether clap's error only means that the command is incomplete. The tests accept such a command,
+/// because the documentation may name a command without its arguments.
 fn is_shortened(error: &clap::Error) -> bool {
     match error.kind() {
         ErrorKind::DisplayHelp

@@ -110,9 +110,10 @@ fn try_export(
     Ok(out.flush()?)
 }
 
-/// Fetches the addresses of all accounts or chat rooms, page by page. `request` builds the request
-/// for one page from the address at which the page starts. That address is empty for the first
-/// page.
+/// Fetches the addresses of all accounts or chat rooms, page by page.
+///
+/// `request` builds the request for one page. Its argument is the address at which the page starts,
+/// or an empty string for the first page.
 fn fetch_names(
     args: &ExportArgs,
     load: &dyn Fn() -> Result<Config, Exit>,

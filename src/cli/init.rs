@@ -22,7 +22,7 @@ const SYSTEM_DATA_FOLDER: &str = "/var/lib/jabiru";
 /// The user that runs the service, as in `config/jabiru.service`.
 const SERVICE_USER: &str = "jabiru";
 
-/// The port that is added to a seed if the operator has named none. It is the default port of
+/// The port for a seed that the operator has given without a port. It is the default port of
 /// `[cluster] listen`.
 const CLUSTER_PORT: u16 = 4369;
 

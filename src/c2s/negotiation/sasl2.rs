@@ -32,7 +32,7 @@ use crate::xmpp::namespaces::{
     BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
 };
 
-/// Length of the device id with which a server-assigned resource ends, in bytes before hex
+/// Length of the device id at the end of a resource that the server assigns, in bytes before hex
 /// encoding. This is an unmeasured default, chosen so that two devices of an account never get the
 /// same id.
 const DEVICE_BYTES: usize = 9;
@@ -92,8 +92,8 @@ pub struct Sasl2Completion {
     /// Elements to be sent in `<success/>`: the results of the requests that have been carried out.
     content: Vec<u8>,
     jid: Option<FullJid>,
-    /// Whether binding has failed because another session uses the resource. A device normally gets
-    /// the same resource at each login, but after such a conflict the server binds a random one.
+    /// Whether an attempt to bind has failed because another session uses the resource. The next
+    /// attempt then uses a random resource, not the fixed one that the device normally gets.
     has_conflict: bool,
 }
 

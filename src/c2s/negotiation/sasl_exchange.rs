@@ -52,9 +52,11 @@ pub(super) enum SaslExchange {
     /// The client logs in with a certificate (EXTERNAL), and the server is looking up whether the
     /// account exists.
     FindForCertificate(ClaimedIdentity),
-    /// The server has rejected an OAUTHBEARER token in a challenge, and waits for the client's
-    /// response. Only then may the server send `<failure/>` (RFC 7628 §3.2.3). The failed attempt
-    /// has already been counted, because the response may never arrive.
+    /// The server waits for the client to acknowledge that its OAUTHBEARER token was rejected.
+    ///
+    /// The rejection was sent as a SASL challenge. The server may send `<failure/>` only after the
+    /// client's response (RFC 7628 §3.2.3). That response may never arrive, so the failed attempt
+    /// has already been counted.
     ExpectEnd(SaslFailure),
     /// A login token (XEP-0484) is being checked.
     VerifyFastToken(ClaimedIdentity),
@@ -67,9 +69,11 @@ pub(super) struct ClaimedIdentity {
     pub(super) account: Option<BareJid>,
     pub(super) name: String,
     pub(super) is_disabled: bool,
-    /// The account's credentials, if they have no SCRAM-SHA-512 keys yet. The client can add these
-    /// keys with an upgrade task (XEP-0480). This is set only for SCRAM logins, because with PLAIN
-    /// the server can derive the keys from the password.
+    /// The credentials to which the client can add SCRAM-SHA-512 keys with an upgrade task
+    /// (XEP-0480). `None` if the account already has these keys, or if they are not enabled.
+    ///
+    /// Only SCRAM logins use this field. With PLAIN, the server gets the password and can derive
+    /// the keys itself.
     pub(super) upgradable: Option<Box<Credentials>>,
 }
 
@@ -78,8 +82,10 @@ impl ClaimedIdentity {
         Self { account, name: name.to_owned(), is_disabled: false, upgradable: None }
     }
 
-    /// The name from which [`Credentials::decoy`] derives fake keys if the account does not exist.
-    /// All spellings of an account's name give the same result.
+    /// Returns the account name in a form that is the same for all its spellings.
+    ///
+    /// If the account does not exist, [`Credentials::decoy`] derives fake keys from this name. The
+    /// login then fails in the same way as with a wrong password.
     fn decoy_name(&self) -> &str {
         self.account.as_ref().map_or(self.name.as_str(), BareJid::as_str)
     }

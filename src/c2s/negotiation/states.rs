@@ -111,8 +111,8 @@ impl ClientStreamContext<'_> {
         self.actions.extend(answer.map(|answer| ClientStreamAction::Send(answer.write())));
     }
 
-    /// Ends the negotiation with an established session. The elements in `first`, such as the
-    /// answer to the bind request, are written before any stanza of the session.
+    /// Completes the negotiation successfully: the session for `jid` begins. `first` holds the
+    /// elements to write before any stanza of the session, such as the answer to the bind request.
     pub(super) fn establish(
         &mut self,
         first: Vec<Bytes>,

@@ -32,16 +32,20 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::is_stanza;
 
-/// Maximum delay of the answer to a client's `<r/>`. While the client's latest messages are still
-/// being delivered, the server may have nothing new to acknowledge. It then delays the answer.
+/// Maximum time for which the server delays its answer to a client's `<r/>`.
+///
+/// While the client's latest messages are still being delivered, the server may have nothing new to
+/// acknowledge. It then waits for these deliveries before it answers.
 ///
 /// This is an unmeasured default. Most messages are delivered within this time, and clients wait
 /// ten seconds or more before they give up on a connection.
 const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Minimum time that a BOSH client is given to acknowledge stanzas and to accept data, even if the
-/// configured timeouts are shorter. It exceeds the longest pause that a client may make between two
-/// requests (`PAUSE_MAX` in `bosh/exchange.rs`).
+/// Time limit for a BOSH client to acknowledge stanzas and to accept data. If a configured timeout
+/// is longer, that timeout applies instead.
+///
+/// A BOSH client may pause between two requests, so this limit exceeds the longest allowed pause
+/// (`PAUSE_MAX` in `bosh/exchange.rs`).
 pub(in crate::c2s) const BOSH_ACK_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// State of stream management on one stream.
@@ -208,8 +212,8 @@ impl C2sListener {
         (StreamManagementState::new(client_tokens, entry), enabled)
     }
 
-    /// Collects the information about a client that [`ClientTokens`] needs to track the client's
-    /// stanzas until they are acknowledged. `lang` is the `xml:lang` of the client's stream.
+    /// Describes the client of `session` for [`ClientTokens`], which tracks a client's stanzas
+    /// until the server acknowledges them. `lang` is the `xml:lang` of the client's stream.
     pub(in crate::c2s) fn counted_client(
         &self,
         session: &BoundSession,

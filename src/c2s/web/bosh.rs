@@ -53,7 +53,8 @@ mod topic {
     /// Reports that a client has disconnected before its forwarded request was answered.
     pub(super) const LOST: u8 = 36;
     /// Carries one part of a long HTTP answer back to the node that forwarded the client's request.
-    /// The last part does not use this topic: it is sent as the normal response to that node.
+    /// All parts but the last are sent this way. The last part is the response to the forwarded
+    /// request.
     pub(super) const PART: u8 = 37;
 }
 
@@ -77,8 +78,9 @@ const READ_TIME_MAX: Duration = Duration::from_secs(30);
 /// to a minute while it waits for data for the client, so the limit must be longer than a minute.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(75);
 
-/// Time limit for another node to start a session and to send its first answer. A node of an older
-/// version cannot start a session for another node, so the request always times out there.
+/// Time limit for another node to start a session on behalf of this node, and to send the first
+/// answer. Nodes of older versions do not support this request, so it always times out if it is
+/// sent to one of them.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time limit for informing another node that a client has disconnected.
@@ -97,8 +99,8 @@ const REQUESTS_MAX: usize = 8;
 enum BoshRequestSource {
     /// Directly from the client, whose address is given.
     Client(SocketAddr),
-    /// From a node that accepts no new clients, and asks this node to start the session instead.
-    /// The address is the client's.
+    /// From another node, which asks this node to start a session. That node is draining: it
+    /// accepts no new clients itself. The address is the client's.
     Draining(SocketAddr),
     /// From another node, for a session on this node.
     Node,
@@ -409,12 +411,13 @@ impl C2sListener {
         None
     }
 
-    /// Sends the leading parts of an answer that is too long for one response between nodes, and
-    /// returns the remainder for the caller to send as the response. A short answer is returned
-    /// whole.
+    /// Sends all but the last part of a long answer to the node that forwarded the request.
     ///
-    /// `to` is the node that forwarded the request, and `number` identifies the request. Returns
-    /// `None` if that node did not accept a part.
+    /// An answer is split into parts if it does not fit in one response between nodes. `to` is the
+    /// forwarding node, and `number` identifies its request.
+    ///
+    /// Returns the last part, which the caller must send as the response. For a short answer, that
+    /// is the whole answer. Returns `None` if `to` did not accept a part.
     async fn send_answer_parts(
         &self,
         (to, number): (NodeId, u64),
@@ -465,8 +468,8 @@ impl C2sListener {
     }
 }
 
-/// A client's request that was forwarded to another node. If the client disconnects before the
-/// answer arrives, this value is dropped, which informs the other node.
+/// A client's request that this node has forwarded to another node. Dropping it before the answer
+/// has arrived tells that node that the client has disconnected.
 struct ForwardedBoshRequest<'a> {
     listener: &'a C2sListener,
     node: NodeId,
@@ -482,8 +485,10 @@ impl<'a> ForwardedBoshRequest<'a> {
         Self { listener, node, number, is_answered: false }
     }
 
-    /// Marks the request as finished. If its answer was split into parts, returns all parts but the
-    /// last, concatenated. Otherwise returns an empty buffer.
+    /// Marks the request as finished, and returns the beginning of its answer.
+    ///
+    /// A long answer arrives in parts. The result is all parts but the last, concatenated. It is
+    /// empty if the answer was not split.
     fn end(&mut self) -> BytesMut {
         self.is_answered = true;
         let parts = self.listener.bosh.answer_parts.remove(&self.number);

@@ -109,9 +109,10 @@ fn show(
     }
 }
 
-/// Looks up an invitation, and returns it with a flag that is true if it can still be used. An
-/// invitation that is already used is not an error, because a browser may submit the same form
-/// twice. If the invitation is unknown, expired or unreadable, returns the error page to show.
+/// Looks up an invitation. The returned flag is true if the invitation can still be used.
+///
+/// A used invitation is not an error, because a browser may submit the same form twice. An unknown,
+/// expired or unreadable invitation gives the error page to show.
 fn find_invitation(
     listener: &C2sListener,
     token: Option<&InvitationToken>,

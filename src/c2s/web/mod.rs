@@ -49,8 +49,9 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// What a connection is used for, according to its requests.
 #[derive(Default)]
 struct HttpConnectionUse {
-    /// Counts this connection against the connection limit of the client's own IP address. Set only
-    /// if the client is behind a proxy: other connections are counted when they are accepted.
+    /// The permit that counts this connection against the limit for the client's IP address, if the
+    /// client is behind a proxy. A direct connection needs no permit here, because it was counted
+    /// when it was accepted.
     address_permit: Mutex<Option<AddressPermit>>,
     /// The client's address, if a WebSocket was started.
     websocket_client: OnceLock<IpAddr>,
@@ -80,9 +81,10 @@ impl HttpConnectionUse {
         }
     }
 
-    /// Waits until this node shuts down. If the connection is then an idle BOSH connection (one
-    /// with no unanswered request), returns so that the caller can close it. Otherwise waits
-    /// forever.
+    /// Waits for the moment to close an idle BOSH connection: the shutdown of this node.
+    ///
+    /// Never returns if, at that moment, the connection is not used for BOSH or has an unanswered
+    /// request.
     async fn stopped_while_idle(&self, bosh: &BoshSessions) {
         bosh.stopped().await;
         if !self.is_bosh.load(Ordering::Relaxed) || self.progress.waits_for_server() {
@@ -92,12 +94,12 @@ impl HttpConnectionUse {
 }
 
 impl PendingClient<'_> {
-    /// Answers the first HTTP request of a connection. Returns `Ok` if the request has started a
-    /// WebSocket.
+    /// Answers the first HTTP request of a connection. The result depends on the request:
     ///
-    /// Any other request ends the negotiation with an error. If it was for a file transfer or for
-    /// BOSH, [`PendingClient::close`] goes on serving the connection. Otherwise the connection is
-    /// closed.
+    /// - A request that starts a WebSocket gives `Ok`, and the XMPP negotiation goes on.
+    /// - A request for a file transfer or for BOSH gives an error, which only ends the negotiation.
+    ///   [`PendingClient::close`] goes on serving the connection.
+    /// - Any other request gives an error, and the connection is closed.
     pub(super) async fn serve_http(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,

@@ -135,8 +135,10 @@ fn default_bosh_url(websocket: &str) -> Option<String> {
     Some(format!("{scheme}://{host}{}", super::bosh::PATH))
 }
 
-/// Returns the client's IP address. Normally this is `peer`. If `peer` is a trusted proxy, it is
-/// the last address in `X-Forwarded-For` that is not itself a trusted proxy.
+/// Returns the client's IP address.
+///
+/// Normally the client is `peer`, the remote end of the connection. If `peer` is a trusted proxy,
+/// the client is the last address in `X-Forwarded-For` that is not a trusted proxy.
 pub(super) fn client_address<B>(request: &Request<B>, peer: IpAddr, trusted: &[Network]) -> IpAddr {
     let is_trusted = |address: IpAddr| trusted.iter().any(|network| network.contains(address));
     let mut forwarded: Vec<&str> =
@@ -158,9 +160,11 @@ fn parse_address(text: &str) -> Option<IpAddr> {
     Some(address.to_canonical())
 }
 
-/// Returns the elements of a comma-separated header, in order. An element that is not valid UTF-8
-/// becomes an empty string and does not affect the other elements. So an address that a proxy has
-/// appended stays usable even if the client has sent invalid text before it.
+/// Returns the elements of a comma-separated header, in order.
+///
+/// An element that is not valid UTF-8 becomes an empty string, and the other elements are kept.
+/// This matters for `X-Forwarded-For`: invalid text from a client must not hide the address that a
+/// proxy has appended.
 fn header_elements<'a, B>(
     request: &'a Request<B>,
     name: &HeaderName,

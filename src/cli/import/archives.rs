@@ -49,9 +49,10 @@ pub(super) fn jid_of(row: &SqlRow<'_>, default_domain: Option<&str>) -> Option<S
     Some(format!("{name}@{domain}"))
 }
 
-/// Buffer that groups records by the account or chat room that owns them, because the rows of a
-/// dump come in any order. When the buffer is flushed, each owner's records are passed on together,
-/// sorted by a key such as the time of the message.
+/// Buffer that groups records by their owner, which is an account or a chat room.
+///
+/// The rows of a dump come in any order. A flush of this buffer passes on the records of each owner
+/// together, sorted by a key such as the time of the message.
 #[derive(Default)]
 pub(super) struct AccountDataBlock {
     records: BTreeMap<DataOwner, Vec<(u64, ImportOrigin, ImportRecord)>>,

@@ -160,8 +160,8 @@ pub(super) fn parse_message(stored: &str, owner: &str, peer: &str) -> Option<Ele
 }
 
 impl<'a> Decompressor<'a> {
-    /// Reads one byte as a number. Returns `None` at the end of the message, or if the XML written
-    /// so far is too long.
+    /// Reads the next byte of the compressed message. Returns `None` if no byte is left, or if the
+    /// decompressed XML already exceeds `XML_BYTES_MAX`.
     fn number(&mut self) -> Option<u8> {
         if self.xml.len() > XML_BYTES_MAX {
             return None;
@@ -171,9 +171,10 @@ impl<'a> Decompressor<'a> {
         number.bytes().next()
     }
 
-    /// Reads a string that is prefixed with its length in bytes. The length takes up to three
-    /// bytes. Each of them holds six bits of the length, least significant first, and has the bit
-    /// 0x40 set if another byte follows.
+    /// Reads a string that is prefixed with its length in bytes.
+    ///
+    /// The prefix has one to three bytes. Each prefix byte holds six bits of the length, and the
+    /// least significant bits come first. The bit 0x40 says that another prefix byte follows.
     fn text(&mut self) -> Option<&'a str> {
         let mut length = 0;
         for shift in [0, 6, 12] {

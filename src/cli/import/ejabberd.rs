@@ -57,7 +57,7 @@ pub(super) const TABLES_BYTES_MAX: usize = 4 << 30;
 #[derive(Default)]
 struct EjabberdAccount {
     /// Position in the dump of the row that defines the account or chat room. `None` if the dump
-    /// contains data of the account, but no such row.
+    /// has data that belongs to the account, but does not define the account itself.
     origin: Option<ImportOrigin>,
     password: Option<String>,
     /// The account's data, each record with a sort key. For an offline message, the key is its
@@ -229,8 +229,10 @@ impl EjabberdReader {
         Ok(())
     }
 
-    /// Assigns the remaining rows to their accounts, once all tables have been read. These rows do
-    /// not name an account, but only an id from another table, such as the id of a PEP node.
+    /// Adds to each account the rows that belong to it only indirectly.
+    ///
+    /// Such a row does not name an account. It refers to another table by an id, such as the id of
+    /// a PEP node. So call this only after all tables have been read.
     fn assign_rows(&mut self) {
         let accounts = &mut self.accounts;
         for (id, (origin, jid, options)) in std::mem::take(&mut self.mongooseim_rooms) {

@@ -42,8 +42,9 @@ pub(super) struct LuaError {
 pub(super) struct LuaParser<'a> {
     text: &'a [u8],
     at: usize,
-    /// The byte offset and the line number at which the most recent item begins. Lines are counted
-    /// from there, because counting them from the start of the file each time would be slow.
+    /// Where the most recent item begins: its byte offset and its line number. The current line
+    /// number is counted from this point, because counting from the start of the file each time
+    /// would be slow.
     item_start: (usize, u64),
 }
 

@@ -46,19 +46,24 @@ use crate::xml::element::Element;
 /// because the node combines their changes into one write to disk.
 const WORKERS: usize = 8;
 
-/// Approximate maximum size in bytes of the account data in one request. Encoding as JSON may
-/// double the size, so a third of the request limit [`LINE_BYTES_MAX`] leaves a margin.
+/// Approximate maximum size in bytes of the account data in one request.
+///
+/// Encoding the data as JSON may double its size, and the request must still fit in
+/// [`LINE_BYTES_MAX`]. Using only a third of that limit leaves a margin.
 const REQUEST_BYTES: usize = LINE_BYTES_MAX / 3;
 
-/// Maximum size in bytes of the JSON that holds a chat room's configuration and affiliations, which
-/// must fit in a single request. The limit is slightly below [`LINE_BYTES_MAX`], to leave room for
-/// the other fields of the request.
+/// Maximum size in bytes of a chat room's configuration and affiliations, as JSON.
+///
+/// They must be sent in a single request, which is limited to [`LINE_BYTES_MAX`]. Part of that
+/// limit is left for the other fields of the request.
 const ROOM_JSON_BYTES_MAX: usize = LINE_BYTES_MAX - (16 << 10);
 
-/// Maximum number of bytes of an account's data that may precede its SCRAM keys in the file. This
-/// data is held in memory, because the first request for an account must contain the keys. If the
-/// limit is exceeded, the node refuses the account. This is an unmeasured default, chosen to exceed
-/// the size of an account without its archive.
+/// Maximum number of bytes of an account's data that are held back until its SCRAM keys are read.
+///
+/// The first request for an account must contain the keys, but other data may precede them in the
+/// file. If that data exceeds this limit, the node refuses the account.
+///
+/// This is an unmeasured default, chosen to exceed the size of an account without its archive.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of accounts in one request. The node must hash the password of each account, so a
@@ -117,11 +122,12 @@ struct ImportRunReport {
     /// Accounts that are not imported, because the node refuses them or their entry in the file is
     /// invalid. If an account has no address, its position in the file is stored instead.
     refused_accounts: HashSet<String>,
-    /// Accounts that are skipped because they could not log in: the files have data but no password
-    /// for them, and the node has no external authentication service for them.
+    /// Accounts that are skipped because nobody could log in to them. Such an account has data in
+    /// the files, but neither a password there nor an external authentication service on the node.
     unclaimed_accounts: HashSet<String>,
-    /// Domains that need no warning about missing passwords at the end of the import. Either the
-    /// files have a password for an account of the domain, or the node does not serve the domain.
+    /// Domains that are exempt from the final warning that the files contain no passwords for a
+    /// domain. A domain is exempt if one of its accounts has a password in the files, or if the
+    /// node does not serve it.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -330,14 +336,17 @@ fn send_batches(
     Exit::Done
 }
 
-/// Maps each account to two values from the node's latest answer, which must be sent back with the
-/// account's next part. The first is a ticket that allows the import of the account to continue.
-/// The second holds the times of the last imported messages.
+/// For each account, the values from the node's latest answer that the account's next part must
+/// carry:
+///
+/// - The ticket, which proves that this import may add more data to the account.
+/// - The times of the last imported messages, which keep messages in order across parts.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending. Drops the later parts of accounts that the node has
-/// refused (`is_left_out`). Copies into each remaining part the ticket and the message times that
-/// `tickets` holds for its account.
+/// Prepares the parts of a batch for sending.
+///
+/// If the node has refused an account (`is_left_out`), the parts that continue it are dropped.
+/// Every other part gets the values that `tickets` holds for its account.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,

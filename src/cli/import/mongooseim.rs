@@ -87,9 +87,10 @@ pub(super) fn archived_message(
     Some(ArchivedMessage { owner, micros, message })
 }
 
-/// Sets `from` and `to` on a message from the archive of `account`. They are derived from the
-/// columns of `row`, in which MongooseIM stores the contact's address and the direction of the
-/// message. Returns `None` if the message or an address is not valid.
+/// Sets `from` and `to` on a message from the archive of `account`.
+///
+/// The other party's address and the direction of the message are read from `row`. Returns `None`
+/// if the message or an address is not valid.
 fn exchanged_message(message: &Element, account: &str, row: &SqlRow<'_>) -> Option<Element> {
     let account = BareJid::parse(account).ok()?;
     let contact = expand_address(row.text("remote_bare_jid"), &account);
@@ -104,9 +105,12 @@ fn exchanged_message(message: &Element, account: &str, row: &SqlRow<'_>) -> Opti
     Element::parse(&Stanza { from, to, ..message }.write(), CLIENT).ok()
 }
 
-/// Expands a bare address that MongooseIM has shortened in the archive of `account`. The short form
-/// is empty for the account itself. For another account of the same domain, it is the local part.
-/// For an address in another domain, it is `DOMAIN:NAME`.
+/// Expands a bare address that MongooseIM has shortened in the archive of `account`. The short
+/// forms are:
+///
+/// - An empty string for `account` itself.
+/// - The local part for another account of the same domain.
+/// - `DOMAIN:NAME` for an address in another domain.
 fn expand_address(short: &str, account: &BareJid) -> String {
     match short.split_once(':') {
         Some(("", "")) => account.domain().to_owned(),
@@ -172,8 +176,9 @@ fn write_xml(node: &ErlangTerm, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Converts a room's options (from `muc_rooms`) and its affiliations into the single term that
-/// ejabberd would store for the room. Returns `None` if the options cannot be parsed.
+/// Converts a MongooseIM chat room to ejabberd's format: one Erlang term that holds both the
+/// options and the affiliations. `options` is the JSON from the table `muc_rooms`. Returns `None`
+/// if it cannot be parsed.
 pub(super) fn room_options(options: &str, affiliations: Vec<ErlangTerm>) -> Option<ErlangTerm> {
     let pair = |name: String, value| ErlangTerm::Tuple(vec![ErlangTerm::Word(name), value]);
     let value = |value| match value {

@@ -34,8 +34,7 @@ const DEPTH_MAX: usize = 256;
 /// client.
 const ELEMENT_BYTES_MAX: usize = 8 << 20;
 
-/// The reader's position in an XEP-0227 document, given as the element whose children are being
-/// read.
+/// The element of an XEP-0227 document whose children are being read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PieLevel {
     /// No element: the start of the file.

@@ -93,9 +93,11 @@ pub(super) fn read_all(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), Imp
     host_folders(path).try_for_each(|path| read_host(&path, sink))
 }
 
-/// Decodes the local part of an account's or room's address from its file name. Returns `None` if
-/// the name is not valid. Prosody writes a dot in the local part as `%2e`, so a literal dot always
-/// starts the file extension.
+/// Returns the local part of the account or chat room that a file is named after, or `None` if the
+/// name is not valid.
+///
+/// The file extension is removed. This cannot cut the local part, because Prosody writes the dots
+/// in a local part as `%2e`.
 fn decoded_name(path: &Path) -> Option<String> {
     decode_percent(path.file_stem()?.to_str()?).map(String::from)
 }
@@ -162,9 +164,11 @@ fn read_host(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileErr
     Ok(())
 }
 
-/// Finds the accounts of a host by listing the files in its stores. An account's files have the
-/// same stem (name without extension) in every store. Returns a map from each stem to the first
-/// file found with that stem.
+/// Finds the accounts of a host by listing the files in its stores.
+///
+/// The keys of the result are file names without their extension. Each stands for one account,
+/// because an account's files have the same name in every store. The value is the first file that
+/// was found for the account.
 fn account_files(host_folder: &Path) -> BTreeMap<String, PathBuf> {
     let mut accounts = BTreeMap::new();
     let stores = ACCOUNT_VALUES.iter().chain(&ACCOUNT_LISTS);
@@ -364,8 +368,9 @@ impl ProsodyListEntry {
     }
 }
 
-/// Returns the first records of an account: one with its address and password, and one with its
-/// SCRAM keys if it has any. `account` is the account's table in the store `accounts`.
+/// Returns the records with which the import of an account begins. The first has the address and
+/// the password. A second has the SCRAM keys, if there are any. `account` is the account's table in
+/// the store `accounts`.
 pub(super) fn account_records(jid: String, account: &LuaTable) -> Vec<ImportRecord> {
     let password = account.get("password").and_then(LuaValue::text).map(ToOwned::to_owned);
     let keys = scram_credentials(account).map(ImportRecord::Data);

@@ -194,9 +194,11 @@ fn decode_value(kind: &str, value: &str) -> Option<LuaValue> {
 
 /// Converts a value that Prosody has stored as JSON back to a Lua value.
 ///
-/// Prosody writes a Lua table as a JSON object unless the table is a plain list. The object has two
-/// special members. `__array` lists the values that have no key. `__hash` lists the entries whose
-/// keys are not strings, as alternating keys and values.
+/// A Lua table that is a plain list is stored as a JSON array. Any other table is stored as a JSON
+/// object, which can have two special members:
+///
+/// - `__array` lists the values that have no key.
+/// - `__hash` lists the entries whose keys are not strings, as alternating keys and values.
 fn lua_value(json: Value) -> LuaValue {
     match json {
         Value::Null => LuaValue::Nil,

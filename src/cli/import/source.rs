@@ -51,9 +51,11 @@ pub(super) enum ImportRecord {
     },
     /// Data of the current account: a child of `<user/>` in XEP-0227.
     Data(Element),
-    /// The start of a chat room's archived messages; [`Self::AccountEnd`] marks their end. Other
-    /// servers keep the archives of rooms that no longer exist. The messages are therefore imported
-    /// only if the room has appeared in an earlier [`Self::Account`] record.
+    /// The start of a chat room's archived messages; [`Self::AccountEnd`] marks their end.
+    ///
+    /// The messages are imported only if the room has appeared in an earlier [`Self::Account`]
+    /// record. This is because the old server may have kept the archives of rooms that no longer
+    /// exist.
     RoomArchive {
         /// The address of the room.
         jid: String,

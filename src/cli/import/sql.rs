@@ -28,8 +28,9 @@ const CALL_DEPTH_MAX: usize = 4;
 pub(super) struct SqlRow<'a> {
     columns: &'a [String],
     values: &'a [Option<String>],
-    /// Whether the SQL statement that contains this row has invalid UTF-8. The invalid bytes were
-    /// replaced with U+FFFD. They may be in this row or in another row of the same statement.
+    /// Whether this row may be damaged, because its SQL statement contains invalid UTF-8. A
+    /// statement can have many rows, so the invalid bytes may also be in another row. They were
+    /// replaced with U+FFFD.
     is_statement_damaged: bool,
 }
 
@@ -248,8 +249,8 @@ fn blank_comment(comment: Option<&mut [u8]>) {
     }
 }
 
-/// Whether `before`, the bytes in front of an opening quote, ends with the prefix `E` of a
-/// PostgreSQL string with escape sequences (`E'…'`).
+/// Whether a quote opens a PostgreSQL string with escape sequences, written `E'…'`. `before` is the
+/// text in front of the quote.
 fn is_escape_prefix(before: &[u8]) -> bool {
     match before {
         [.., letter, b'E' | b'e'] => !letter.is_ascii_alphanumeric() && *letter != b'_',
@@ -666,8 +667,10 @@ impl<'a> SqlTokenizer<'a> {
         }
     }
 
-    /// Consumes one value. The value may be written with function calls, nested at most `calls_max`
-    /// deep. Returns `Some(None)` for NULL, and `None` if the value is invalid.
+    /// Consumes one value. Returns `Some(None)` for NULL, and `None` if the value is invalid.
+    ///
+    /// A value can be a function call such as `char(10)`. `calls_max` limits how deeply such calls
+    /// may be nested.
     fn value(&mut self, calls_max: usize) -> Option<Option<String>> {
         if self.peek()? == '\'' {
             return Some(Some(self.quoted('\'')?));
@@ -696,9 +699,11 @@ impl<'a> SqlTokenizer<'a> {
         })
     }
 
-    /// Evaluates a function call such as `char(10)`, which SQLite uses to write control characters
-    /// in a dump. The caller has already consumed the opening parenthesis. Returns `None` if the
-    /// call is invalid or not supported.
+    /// Evaluates a function call such as `char(10)`. SQLite uses such calls to write control
+    /// characters in a dump.
+    ///
+    /// The caller has already consumed the opening parenthesis. Returns `None` if the call is
+    /// invalid or not supported.
     fn function_result(&mut self, function: &str, calls_max: usize) -> Option<String> {
         let result = match function.to_ascii_lowercase().as_str() {
             "replace" => {
