@@ -129,9 +129,10 @@ fn has_ended(stat: Option<&str>, threads: usize) -> bool {
     state.is_none_or(|state| state.starts_with(['Z', 'X']) && threads <= 1)
 }
 
-/// Waits until the node's process has ended, and then prints the response to `stop` or `leave`. The
-/// command waits because the node cannot be started again while its old process exists. If
-/// `process` is `None`, the response is printed at once.
+/// Prints the response to `stop` or `leave` after the node's process has ended.
+///
+/// Waiting is necessary because the node cannot be started again while its old process exists. The
+/// response is printed at once if `process` is `None`, or if the response is not `Done`.
 pub(super) fn print_response_at_end(
     response: ControlResponse,
     process: Option<NodeProcess>,

@@ -29,8 +29,8 @@ type SourceLine = (Option<&'static str>, Option<u32>);
 #[derive(Debug, Clone, Default)]
 pub(super) struct LogLimiter(Arc<Mutex<HashMap<SourceLine, RepeatedLine>>>);
 
-/// Counts the warnings and errors from one place in the source in the current period. `count`
-/// includes those that were left out.
+/// Counts the warnings and errors of one log statement in the current period. `count` includes
+/// those that were left out of the log.
 #[derive(Debug, Default)]
 struct RepeatedLine {
     count: u64,

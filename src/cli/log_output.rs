@@ -38,8 +38,8 @@ fn journal_prefix(level: Level) -> &'static str {
     }
 }
 
-/// Standard error as the output of the log. Each event gets its own [`LineWriter`], because the
-/// prefix depends on the level.
+/// Sends the log to standard error. Each log event gets its own [`LineWriter`], because lines for
+/// the journal begin with the event's level.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LogOutput;
 

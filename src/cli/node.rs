@@ -20,13 +20,12 @@ use crate::config::Config;
 use crate::store::backup;
 use crate::units::Span;
 
-/// Placeholder path that `jabiru backup` puts in its request when the backup goes to standard
-/// output.
+/// Deliberately invalid path that `jabiru backup` sends to the node when the backup goes to
+/// standard output.
 ///
-/// A current node does not open the path: it writes to a file descriptor that is passed with the
-/// request. A node of an older version ignores the descriptor and opens the path. The path is
-/// deliberately invalid, so that such a node reports an error instead of writing the backup to the
-/// wrong place.
+/// The request also passes a file descriptor. A current node writes to that descriptor and ignores
+/// the path. A node of an older version opens the path instead. Because the path is invalid, that
+/// node reports an error and does not write the backup to the wrong place.
 const STANDARD_OUTPUT: &str = "/dev/stdout/-";
 
 /// How many sessions `jabiru sessions` shows without `--limit`.

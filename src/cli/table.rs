@@ -137,8 +137,8 @@ fn node_state(node: &NodeStatus) -> String {
     }
 }
 
-/// Table of client sessions. `count` is the total number of sessions, including those that are not
-/// in `sessions`.
+/// Formats client sessions as a table. `sessions` holds the ones to show. `count` is the total
+/// number of sessions, which may be larger.
 pub fn sessions(sessions: &[SessionInfo], count: usize) -> String {
     let mut rows =
         vec![["JID", "NODE", "ADDRESS", "PRIORITY", "SINCE"].map(str::to_owned).to_vec()];

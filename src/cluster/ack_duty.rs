@@ -20,9 +20,11 @@ use crate::util::metrics;
 /// to the sender of the stanza.
 const TRIES_MAX: u8 = 8;
 
-/// Obligation to acknowledge a delivery. The sending node keeps a copy until [`Self::acknowledge`]
-/// is called. An `AckDuty` that is dropped without that call (early return, cancelled task, panic)
-/// means failure: the delivery is passed to upper modules again.
+/// Obligation to acknowledge a delivery. The sending node keeps a copy of the delivery until
+/// [`Self::acknowledge`] is called.
+///
+/// Dropping an `AckDuty` without that call (early return, cancelled task, panic) means that
+/// processing has failed. The delivery is then passed to upper modules again.
 #[must_use]
 pub struct AckDuty {
     cluster: Arc<Cluster>,
@@ -30,12 +32,11 @@ pub struct AckDuty {
     number: u64,
     body: Bytes,
     tries: u8,
-    /// Lets `acknowledge` tell whether upper modules are still handling this delivery. If they are,
-    /// the acknowledgement is sent at once.
+    /// Number of the event that passed this delivery to upper modules, or 0 while the delivery is
+    /// still queued. [`ClusterEvents`] numbers its events from 1.
     ///
-    /// [`ClusterEvents`] passes each delivery to upper modules as a `ClusterEvent`, and numbers the
-    /// events from 1. This field is the number of this delivery's event, or 0 while the delivery is
-    /// still queued.
+    /// `acknowledge` compares this number with that of the current event. If they are equal, upper
+    /// modules are still handling the event, and the acknowledgement is sent at once.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,
@@ -94,8 +95,8 @@ impl AckDuty {
         self.cluster.acknowledge(ProcessedDelivery { from, number, is_awaited });
     }
 
-    /// Ends the duty without an acknowledgement. Called while this process stops: the sending node
-    /// keeps the delivery, and routes it again when this node is gone.
+    /// Discards the delivery without acknowledging or retrying it. This is used when this process
+    /// is ending. The sending node still has its copy, and routes it again once this node is gone.
     pub(super) fn abandon(mut self) {
         self.is_done = true;
     }

@@ -24,9 +24,9 @@ use crate::cluster::seeds;
 /// about the time that other nodes need to notice a lost connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Additional pause between two checks of the announced address while all other nodes are
-/// responding. This is an unmeasured default, chosen to be long because each check costs several
-/// system calls.
+/// Longest extra pause, on top of `CHECK_INTERVAL`, between two checks of the announced address.
+/// The full pause applies while all other nodes are responding. This is an unmeasured default,
+/// chosen to be long because each check costs several system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Dummy destination, used to ask the kernel for the local address of the default route. That local

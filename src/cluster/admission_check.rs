@@ -12,10 +12,11 @@ use crate::cluster::proof::{AdmissionVerdict, HandshakeRequest};
 
 /// Decides whether to admit `node`, which has already proved that it knows the cookie.
 ///
-/// If another running node has the same name, the result depends on `request`. A request that only
-/// asks for admission is refused. A request for a lasting connection ([`HandshakeRequest::Link`])
-/// is not refused, because the cluster state machine resolves the conflict: it keeps whichever of
-/// the two nodes started later.
+/// If another running node has the same name, the result depends on `request`:
+///
+/// - A request that only asks for admission is refused.
+/// - A request for a lasting connection ([`HandshakeRequest::Link`]) is not refused for that
+///   reason. The cluster's state machine then keeps whichever of the two nodes started later.
 pub(super) async fn decide_admission(
     cluster: &Arc<Cluster>,
     node: &ClusterNode,

@@ -46,8 +46,8 @@ pub struct Config {
     /// is joining. At other times the interval is one second. Suitable values are 100 ms for 20
     /// nodes, 200 ms for 100 nodes, and 500 ms for more nodes.
     pub gossip_interval: Span,
-    /// Threshold of gossip's failure detector: a node counts as silent if it has not answered for
-    /// `phi` / 2 gossip intervals. With the defaults, this takes 400 ms.
+    /// How long a node may leave gossip unanswered before it counts as silent, in halves of
+    /// `gossip_interval`. With the defaults, this is 400 ms.
     pub phi: u8,
     /// How long gossip keeps the state that a dead node had announced. If the node returns within
     /// this time, only changes to that state are transferred. The limit does not apply to the
@@ -60,15 +60,16 @@ pub struct Config {
     /// connected to that node). If the lost node returns within this time, only the changes to its
     /// rows are transferred.
     pub purge_after: Span,
-    /// How long tombstones are kept. A tombstone records that a row was removed from the replicated
-    /// database. If a node was away for longer than this, it discards any of its rows that the
-    /// other nodes no longer have.
+    /// How long the replicated database remembers that a row was deleted. Such a record is called a
+    /// tombstone. A node that was away for longer may have missed deletions. When it returns, it
+    /// therefore discards all rows that the other nodes no longer have.
     pub tombstones_kept: Span,
 }
 
-/// Parses the setting `listen` of `[cluster]`. An address without an IP (`*:4369`, `:4369` or
-/// `4369`) means `0.0.0.0`, that is, all IPv4 addresses. The default of the setting uses `0.0.0.0`
-/// too. This differs from the server's other listeners, where such an address means `[::]`.
+/// Parses the setting `listen` of `[cluster]`.
+///
+/// If the IP address is left out (`*:4369`, `:4369` or `4369`), it is `0.0.0.0` (all IPv4
+/// addresses), as in the setting's default. The server's other listeners use `[::]` in that case.
 fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
     let address = listen_address::parse(&text).map_err(de::Error::custom)?;

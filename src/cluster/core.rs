@@ -191,9 +191,11 @@ impl ClusterCore {
         self.tick_next
     }
 
-    /// Deadline by which the driver must call the core again: the next tick ([`Self::next_tick`]),
-    /// or earlier if an acknowledgement is due first. The driver then passes [`CoreEvent::Tick`] in
-    /// the first case, and [`CoreEvent::Flush`] in the second. Any event may change the deadline.
+    /// Returns the time at which the driver must call the core again. Any event may change this
+    /// time. It is the earlier of:
+    ///
+    /// - the next tick ([`Self::next_tick`]), for which the driver passes [`CoreEvent::Tick`];
+    /// - the time when an acknowledgement is due, for which the driver passes [`CoreEvent::Flush`].
     pub fn next_wakeup(&self) -> Moment {
         if self.has_left {
             return Moment::START.after(Duration::MAX);
@@ -249,11 +251,12 @@ impl ClusterCore {
         self.membership.has_pending_members()
     }
 
-    /// Returns the nodes that gossip must probe because they may have failed or may be new. Returns
-    /// `None` if no probing is needed.
+    /// Tells whether gossip must probe other nodes, and which ones.
     ///
-    /// The set may be empty, which happens when some members have no link with each other. Gossip
-    /// must then still probe some nodes, but may choose which.
+    /// - `None`: no probing is needed.
+    /// - A set of nodes: gossip must probe these, because they may have failed or may be new.
+    /// - An empty set: gossip must probe some nodes of its own choice. This happens when some
+    ///   members have no link with each other.
     pub fn needs_gossip(&self, now: Moment) -> Option<BTreeSet<NodeId>> {
         self.membership.needs_gossip(now).then(|| self.membership.doubtful(now))
     }
@@ -512,12 +515,12 @@ impl ClusterCore {
         }
     }
 
-    /// Handles the arrival of a heartbeat from the node `from`. If `from` is the member with the
-    /// lowest id, sends this node's own heartbeats now, unless they were sent less than half a
-    /// heartbeat interval ago.
+    /// Aligns this node's heartbeats with those of the member with the lowest id. All nodes do
+    /// this, so their heartbeats arrive at about the same time, and an idle node wakes only once
+    /// for several of them.
     ///
-    /// All nodes follow that same member, so their heartbeats arrive at about the same time. An
-    /// idle node then wakes only once for several heartbeats.
+    /// Call this when a heartbeat from the node `from` arrives. If `from` is that member, this node
+    /// sends its own heartbeats now, unless it sent them less than half a heartbeat interval ago.
     pub(super) fn follow_heartbeat(
         &mut self,
         now: Moment,
@@ -596,9 +599,11 @@ impl ClusterCore {
         }
     }
 
-    /// Handles a frame that is too long to be written. If the frame contains an envelope that this
-    /// node created, the envelope is returned to the module that sent it. Any other payload is
-    /// dropped. If rows are dropped in this way, the receiving node requests them again.
+    /// Handles an outgoing frame that exceeds the size limit.
+    ///
+    /// If the frame contains an envelope that this node created, the envelope is returned to the
+    /// module that sent it. Any other payload is dropped. Dropped ephemeral rows are requested
+    /// again by the node that was to receive them.
     pub(super) fn handle_oversized_frame(
         &mut self,
         now: Moment,

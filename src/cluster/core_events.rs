@@ -47,8 +47,10 @@ pub enum CoreEvent {
     /// envelopes.
     Flush,
     /// Lists the other nodes that gossip (the UDP protocol for failure detection) reports alive.
-    /// The driver must send this event at least once per gossip interval, so that the core sees
-    /// whether each node's heartbeat counter keeps increasing. The driver may omit the event while
+    ///
+    /// Each node publishes a counter in gossip, which increases while the node runs. So that the
+    /// core can follow these counters, the driver must send this event at least once per gossip
+    /// interval. The driver may omit the event while
     /// [`needs_gossip`](super::core::ClusterCore::needs_gossip) returns `None`.
     Gossip(Vec<GossipPeer>),
     /// A connection is established, and both sides have proved that they know the cookie.
@@ -133,9 +135,9 @@ pub enum CoreEvent {
         /// Sequence number of the delivery's envelope, assigned by the sending node.
         number: u64,
     },
-    /// Another node may be waiting until its latest delivery is acknowledged: send the
-    /// acknowledgement at the next [`CoreEvent::Flush`]. Without this event, the acknowledgement
-    /// may be sent some milliseconds later, together with others.
+    /// Send the acknowledgement to the node `by` at the next [`CoreEvent::Flush`], because that
+    /// node may be waiting for it. Without this event, the acknowledgement may be sent some
+    /// milliseconds later, together with others.
     AckAwaited {
         /// The node that may be waiting for an acknowledgement.
         by: NodeId,
@@ -247,10 +249,11 @@ pub enum CoreAction {
         /// The node whose path has changed or was lost.
         to: NodeId,
     },
-    /// The set of cluster members, or the state of a member, has changed. A node's ephemeral rows
-    /// become visible when the node becomes a member, and are hidden when the node is lost. The
-    /// core emits no [`CoreAction::Rows`] for such a change in visibility, so read the affected
-    /// rows from [`EphemeralTables`](super::ephemeral_tables::EphemeralTables).
+    /// The set of cluster members, or the state of a member, has changed.
+    ///
+    /// This also affects the ephemeral rows, because only the rows of members are visible. The core
+    /// emits no [`CoreAction::Rows`] for rows that appear or disappear in this way. Read the
+    /// affected rows from [`EphemeralTables`](super::ephemeral_tables::EphemeralTables).
     Members(Arc<ClusterMembers>),
     /// A node has become a member.
     MemberJoined {

@@ -27,39 +27,40 @@ pub struct CoreSettings {
     /// How long a link counts as working after data was last received on it. This node reports only
     /// working links to its neighbours. The default is three heartbeat intervals.
     ///
-    /// The value has a second use: while all links are fast, received envelopes that are older than
-    /// this are refused.
+    /// This is also the maximum age at which this node accepts an envelope, unless slow links raise
+    /// that maximum (see `envelope_age_max`).
     pub fresh_max: Duration,
     /// After this time without data on a link, this node asks in gossip whether the other node is
     /// alive. Default: two heartbeat intervals.
     pub doubt_after: Duration,
-    /// Highest possible age limit for received envelopes. An envelope that is older than the
-    /// current limit is refused. That limit is `fresh_max` while all links are fast, and slow links
-    /// raise it up to this value. The default allows for a very slow round trip between continents
-    /// (not measured).
+    /// Age above which a received envelope is always refused, however slow the links are.
+    ///
+    /// While all links are fast, envelopes are refused once they are older than `fresh_max`. Slow
+    /// links raise that limit, at most to this value. The default allows for a very slow round trip
+    /// between continents (not measured).
     pub envelope_age_max: Duration,
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// If a node's host refuses connections, this node declares the node dead once gossip has heard
-    /// nothing from it for this long. The default is one and a half gossip intervals (not
-    /// measured).
+    /// How long this node waits before it declares a peer dead whose host refuses connections.
+    /// Gossip must have heard nothing from the peer for this long. The default is one and a half
+    /// gossip intervals (not measured).
     ///
-    /// If this node has other neighbours, it does not wait: they would report a link with the node
-    /// if it were still alive.
+    /// This node does not wait if it has other neighbours: if the peer were still alive, they would
+    /// report a link with it.
     pub death_confirmation: Duration,
-    /// Threshold for detecting that this process was stalled (did not run for a while). The core
-    /// assumes a stall if it gets no event, not even from a timer, for at least this long.
+    /// Shortest gap between two events that counts as a stall, meaning that this process did not
+    /// run for a while. Timer events count as events too.
     ///
-    /// A shorter stall goes unnoticed, so it must not make a working link look silent. For that,
-    /// `stall_min` plus 1.25 heartbeat intervals must be less than `fresh_max`. The 1.25 intervals
-    /// are the longest normal gap between two events.
+    /// A shorter stall goes unnoticed, so it must not make a working link look silent. The longest
+    /// normal gap between two events is 1.25 heartbeat intervals. That gap plus `stall_min` must
+    /// therefore be less than `fresh_max`.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
     /// node dead. The default is three heartbeat intervals.
     pub stall_guard: Duration,
-    /// If no node has had a link with a member for this long, the member is dropped, even if gossip
-    /// reports it alive. This is an unmeasured default.
+    /// How long a node stays a member while it has no link with any other node. After this time it
+    /// is dropped, even if gossip reports it alive. This is an unmeasured default.
     pub unreachable_max: Duration,
     /// How long the ephemeral rows of a node are kept after it has ceased to be a member. If the
     /// node returns within this time, only the missed changes are transferred. This is an
@@ -74,11 +75,12 @@ pub struct CoreSettings {
     /// Longest pause between two attempts to connect to another node. Until their connection is
     /// restored, the two nodes communicate through a third node. This is an unmeasured default.
     pub redial_max: Duration,
-    /// How long this node waits for an acknowledgement when envelopes may have been lost, for
-    /// example after the route to the other node has changed. When the time is up, this node
-    /// resends the first of these envelopes as a probe. The reply shows which envelopes have
-    /// arrived. This is an unmeasured default, chosen to be longer than a round trip on a fast
-    /// link.
+    /// How long this node waits for an acknowledgement before it checks whether envelopes were
+    /// lost. This is an unmeasured default, chosen to be longer than a round trip on a fast link.
+    ///
+    /// The check is made only if a loss is possible, for example after the route to the other node
+    /// has changed. This node then resends the first of the envelopes in question as a probe. The
+    /// reply shows which envelopes have arrived.
     pub probe_after: Duration,
     /// Maximum number of other nodes; further ones are refused and counted in
     /// [`CoreCounts::nodes_refused`]. The gossip library has its own limit of about 1,180 nodes.
@@ -133,9 +135,11 @@ impl Default for CoreSettings {
 /// Counters of the cluster core since its start. Tests and the simulation check them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounts {
-    /// How often another node exceeded a limit: it was either refused because of
-    /// [`CoreSettings::nodes_max`], or admitted without its ephemeral rows because of
-    /// [`OWNERS_MAX`](super::row_owners::OWNERS_MAX).
+    /// How often this node had no room for another node. This counts two cases:
+    ///
+    /// - The node was refused because of [`CoreSettings::nodes_max`].
+    /// - The node was admitted without its ephemeral rows because of
+    ///   [`OWNERS_MAX`](super::row_owners::OWNERS_MAX).
     pub nodes_refused: u64,
     /// How often another node ceased to be a member.
     pub hidden: u64,

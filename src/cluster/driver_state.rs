@@ -115,13 +115,14 @@ impl Driver {
         })
     }
 
-    /// Ends this process if another node reports that this node was removed from the cluster.
-    /// `verdict` is the reason why the other node has refused a connection. The process is ended by
-    /// sending [`ClusterEvent::Removed`].
+    /// Handles another node's refusal of a connection. `verdict` is the reason for the refusal.
     ///
-    /// Does nothing for other verdicts, or if this node is already leaving. Also does nothing while
-    /// this node sees another live member: the removal may have been revoked, and the refusing node
-    /// may not know that yet.
+    /// Ends this process, by sending [`ClusterEvent::Removed`], if all of these are true:
+    ///
+    /// - The verdict says that this node was removed from the cluster.
+    /// - This node is not already leaving.
+    /// - This node sees no other live member. If it sees one, the removal may have been revoked
+    ///   without the refusing node knowing it yet.
     pub(super) fn handle_refusal(&self, verdict: AdmissionVerdict) {
         let members = self.cluster.members();
         let is_leaving = members.get(members.me()).map(|me| me.state) == Some(NodeState::Leaving);

@@ -39,9 +39,9 @@ const HANDSHAKES_MAX: usize = 256;
 /// of a busy machine.
 const STALL_MIN: Duration = Duration::from_millis(100);
 
-/// If a flush is requested within this time after the previous one, [`flush_on_request`] first
-/// yields to other tasks, so that a single write can carry the frames of several tasks. This is an
-/// unmeasured default; for comparison, a write takes about 10 µs.
+/// Time after a flush during which this node counts as busy. While it is busy, [`flush_on_request`]
+/// yields to other tasks before it flushes, so that a single write can carry the frames of several
+/// tasks. This is an unmeasured default; for comparison, a write takes about 10 µs.
 const BUSY_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Runs the tasks that accept and open connections, poll gossip, follow address changes and contact
@@ -104,12 +104,12 @@ pub(super) async fn run_core(cluster: &Arc<Cluster>) {
     }
 }
 
-/// Keeps the core informed of which nodes gossip reports alive.
+/// Keeps the core informed of which nodes are alive according to gossip. The task has two modes:
 ///
-/// While some node may have failed or may be new, this task probes other nodes once per gossip
-/// interval. It reports to the core four times per interval, so that the core knows precisely when
-/// each node's gossip heartbeat counter last increased. At other times the task does not probe, and
-/// reports once per `REST_INTERVAL`.
+/// - Normally it only updates the core, once per `REST_INTERVAL`.
+/// - While some node may have failed or may be new, it also probes other nodes once per gossip
+///   interval. It then updates the core four times per interval, so that the core knows precisely
+///   when each node's gossip heartbeat counter last increased.
 async fn poll_gossip(cluster: &Arc<Cluster>, gossip: &Gossip, config: &Config) {
     let interval = config.gossip_interval.get();
     let mut rounds = tokio::time::interval(interval / 4);

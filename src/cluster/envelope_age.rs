@@ -17,10 +17,11 @@ use super::moment::Moment;
 /// allow for one heartbeat interval in addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// If any link is slow, a margin is added to the age limit of envelopes: the longest round-trip
-/// time multiplied by this factor. The margin allows for the retransmission of lost packets. It
-/// also allows for envelopes relayed by a third node, which get only half of the limit for each of
-/// their two hops.
+/// Number of round trips that are added to the age limit of envelopes if any link is slow. The
+/// round-trip time of the slowest link is used.
+///
+/// The extra time allows for the retransmission of lost packets. It also allows for envelopes
+/// relayed by a third node, which get only half of the limit for each of their two hops.
 const AGE_LIMIT_FACTOR: u32 = 4;
 
 /// Length of the time window over which [`RoundTrip`] takes the minimum of the measured round-trip
@@ -126,10 +127,11 @@ impl EnvelopeAgeLimit {
     }
 }
 
-/// Tracks the maximum age at which a peer accepts envelopes, as the peer has announced it.
+/// Maximum age at which a peer may still accept envelopes, according to the limits that it has
+/// announced.
 ///
-/// A higher limit is adopted at once, but a lower one is not: the peer still accepts envelopes that
-/// were sent under its earlier, higher limit. The higher limit is therefore kept for
+/// If the peer raises its limit, this value follows at once. If the peer lowers its limit, it still
+/// accepts envelopes that were sent under the old one. The old limit is therefore kept for
 /// `CoreSettings::envelope_age_max` after the peer last announced it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {

@@ -7,9 +7,12 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// Observer of one delivery to another node. The cluster keeps the observer until the receiver has
-/// processed the delivery, and hands it back if the delivery is returned. If the observer is
-/// dropped in any other way, the delivery was abandoned.
+/// Observer that is told what happens to one delivery to another node. The delivery ends in one of
+/// three ways:
+///
+/// - The receiving node has processed it: `on_processed` is called.
+/// - It is undeliverable: the cluster hands the observer back to the module that sent it.
+/// - It is abandoned: the observer is just dropped.
 ///
 /// The methods may be called while the mutex in `Cluster` is locked, so they must not call methods
 /// of `Cluster`.

@@ -28,11 +28,12 @@ pub struct SessionRow {
     pub bound: u64,
 }
 
-/// A stream between a component and the node that owns the row.
+/// Row that describes a component's stream. The component is connected to the node that owns the
+/// row.
 ///
-/// On the wire and in the table, all fields except `domain` are joined into one string that begins
-/// with `instance`. Nodes of old versions know only the fields `domain` and `instance`, so they
-/// treat that whole string as the instance name.
+/// Nodes of old versions know only the fields `domain` and `instance`. On the wire and in the
+/// table, the other fields are therefore appended to the text of `instance`. An old node treats
+/// that whole text as the instance name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireComponentRow", into = "WireComponentRow")]
 pub struct ComponentRow {
@@ -52,11 +53,11 @@ pub struct ComponentRow {
     /// Display name from the component's service discovery; empty while unknown.
     pub title: Box<str>,
     /// The features and identities that the component adds to the service discovery of the server
-    /// and of accounts (XEP-0355 §7.2), one per line.
+    /// and of accounts (XEP-0355 §7.2), one per line. A line consists of:
     ///
-    /// The first character of a line is `h` for the server's domain, or `a` for accounts. The
-    /// second character is `f` for a feature, or `i` for an identity. The rest is the feature, or
-    /// the identity's category, type and name, separated by tabs.
+    /// - `h` if it applies to the server's domain, or `a` if it applies to accounts;
+    /// - `f` for a feature, or `i` for an identity;
+    /// - the feature, or the identity's category, type and name, separated by tabs.
     pub nested: Box<str>,
     /// Unknown fields from a node that runs a newer version, each preceded by a separator. This
     /// version does not interpret these fields, but keeps them, because all copies of the row must
@@ -137,7 +138,8 @@ pub struct RowChange {
 /// Compact representation of an ephemeral row, with the same fields for all tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PackedRow {
-    /// The row's key, followed by a `/` and the other texts of the row. No key contains a `/`.
+    /// The row's string fields, joined: first the key, then a `/`, then the rest. No key contains a
+    /// `/`.
     pub text: Box<str>,
     /// When a session was bound ([`SessionRow::bound`]); 0 in the other tables.
     pub wide: u64,

@@ -36,8 +36,9 @@ pub struct TableEntry<R> {
     pub row: R,
 }
 
-/// Position of a row in its table. Snapshots contain the rows in the order of their positions. The
-/// position is computed from the hash of the row's key, and is different in each process.
+/// Sort key of a row, which gives the order of the rows in a snapshot. It is computed from the hash
+/// of the row's key (a bare JID or a domain). The same row has a different position in each
+/// process.
 pub(super) type RowPosition = u64;
 
 /// A row that was removed or replaced. `hash` is what the row contributed to the checksum over all
@@ -126,9 +127,10 @@ impl<R: PackableRow> EphemeralTable<R> {
         counts
     }
 
-    /// Returns the current version of the table. Read the version before you read the rows. Only in
-    /// this order does a later comparison of versions also detect changes that happened while you
-    /// were reading.
+    /// Returns the current version of the table.
+    ///
+    /// To find out later whether rows that you have read are still current, call this before you
+    /// read them. If you call it afterwards, you miss changes that happened while you were reading.
     pub fn version(&self) -> TableVersion {
         (self.changes.load(Ordering::Acquire), self.owners.visibility_changes())
     }
@@ -180,9 +182,9 @@ impl<R: PackableRow> EphemeralTable<R> {
     /// Removes the obsolete rows of the owner `slot` from the given `shards`, and passes each
     /// removed row to `out`.
     ///
-    /// Each row carries a mark, a number that tells the rows of the owner's latest snapshot from
-    /// older rows (see `replica`). `is_obsolete` gets a row's mark, and returns true if the row
-    /// must be removed.
+    /// A row is obsolete if `is_obsolete` returns true for the row's snapshot mark. That mark is a
+    /// number that distinguishes the rows of the owner's latest snapshot from older rows (see
+    /// `replica`).
     pub(super) fn sweep(
         &self,
         shards: Range<usize>,
@@ -288,9 +290,10 @@ fn shard_of(position: RowPosition) -> usize {
     (position >> (64 - SHARD_BITS)) as usize
 }
 
-/// Returns the hash under which a shard's hash table stores the rows at this position. The bits are
-/// rotated because the hash table relies on the highest bits, which are the same for all positions
-/// in one shard.
+/// Converts a position to the hash that is used inside a shard's hash table.
+///
+/// All positions in one shard have the same highest bits, but the hash table needs those bits to
+/// vary. The bits are therefore rotated.
 fn shard_hash(position: RowPosition) -> u64 {
     position.rotate_left(32)
 }

@@ -17,13 +17,14 @@ use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 use crate::cluster::node_request::NodeRequest;
 
-/// When this many events are queued, this node stops reading from its connections to other nodes.
+/// Length of the event queue at which this node stops reading from its connections to other nodes.
 /// This is an unmeasured default.
 ///
-/// Events that originate on this node are queued even beyond the limit, but their number is bounded
-/// too. Events for failed deliveries are bounded by the length of the send queues. Events for
-/// changes to this node's ephemeral rows are bounded by the rate limits of the modules that make
-/// the changes.
+/// Events that originate on this node are still queued beyond this length. They have other bounds:
+///
+/// - Failed deliveries are bounded by the length of the send queues.
+/// - Changes to this node's ephemeral rows are bounded by the rate limits of the modules that make
+///   them.
 const WAITING_MAX: usize = 8_192;
 
 /// Event for upper modules.
@@ -94,8 +95,8 @@ pub struct ClusterEvents {
 struct EventBacklog {
     count: AtomicUsize,
     below_limit: Notify,
-    /// Number of calls to [`ClusterEvents::next`] so far. It is also the sequence number of the
-    /// event that upper modules are currently handling or waiting for.
+    /// Sequence number of the event that upper modules are handling or waiting for. Each call to
+    /// [`ClusterEvents::next`] increments it.
     current: AtomicU64,
 }
 

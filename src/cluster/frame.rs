@@ -25,8 +25,8 @@ use super::protocol::Protocol;
 /// connection.
 pub const FRAME_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of bytes in a frame before the body of an envelope. Measured: 78 bytes for a
-/// relayed envelope whose numbers all have their maximum length.
+/// Maximum size in bytes of a frame's header, meaning everything that precedes the body of an
+/// envelope. Measured: 78 bytes for a relayed envelope whose numbers all have their maximum length.
 const HEADER_BYTES_MAX: usize = 128;
 
 /// Maximum size of the body of an [`Envelope`] or a [`FramePayload::UnackedMessage`]. A body of
@@ -36,9 +36,10 @@ pub const ENVELOPE_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 
 const _: () = assert!(STANZA_BYTES_MAX * 3 < ENVELOPE_BYTES_MAX);
 
-/// Maximum size of a frame in bytes before compression; a larger one is neither sent nor accepted.
-/// Rows compress to about a third of their size, so a limit of four times [`FRAME_BYTES_MAX`] is
-/// enough for rows that fill a frame after compression.
+/// Maximum uncompressed size of a frame in bytes. A larger frame is neither sent nor accepted.
+///
+/// The value is four times [`FRAME_BYTES_MAX`]. That is enough because rows compress to about a
+/// third of their size.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 
 /// Frames with rows are compressed if they are larger than this. For smaller frames, compression
@@ -65,9 +66,9 @@ pub enum MeshFrame {
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
-        /// Latest [`Heartbeat::stamp`] that the sender has received from the other end of the link.
-        /// The stamp comes from the receiver's own clock, so it gives the receiver an upper bound
-        /// on the age of this frame.
+        /// The [`Heartbeat::stamp`] of the last heartbeat that the sender got from the receiver of
+        /// this frame. The stamp is a time on the receiver's own clock, and this frame was sent
+        /// after that time. The receiver thus knows how old the frame is at most.
         echo: u64,
         /// The payload.
         payload: FramePayload,
@@ -75,8 +76,8 @@ pub enum MeshFrame {
     /// Payload between two nodes that have no link with each other. A third node, which has links
     /// with both, relays it.
     Relay {
-        /// Latest [`Heartbeat::stamp`] that the sender has received on the link on which it sends
-        /// this frame. The relaying node replaces the stamp before it sends the frame on.
+        /// Like `echo` of a `Direct` frame, but for the current hop only. The relaying node
+        /// replaces it with the latest [`Heartbeat::stamp`] that it has received from `to`.
         echo: u64,
         /// The node that sent the payload.
         from: NodeId,
@@ -169,9 +170,10 @@ pub struct Envelope {
     /// Lowest number of an envelope that the sender still keeps. All earlier envelopes were
     /// acknowledged or returned.
     pub base: u64,
-    /// The delivered message, or empty if the envelope is a placeholder. A placeholder replaces a
-    /// message that was too large for a frame and was returned to its module. It must be sent
-    /// because the receiver accepts no gap in the envelope numbers.
+    /// The delivered message, or empty if the envelope is a placeholder.
+    ///
+    /// A message that is too large for a frame is returned to the module that sent it. The receiver
+    /// accepts no gap in the envelope numbers, so a placeholder is sent with that message's number.
     pub body: Bytes,
 }
 
@@ -181,7 +183,7 @@ pub struct Envelope {
 pub struct EnvelopeAck {
     /// All envelopes up to this number have been received, or were returned to their sender.
     pub received: u64,
-    /// The list `unprocessed` is complete only up to this envelope number. Later envelopes may be
+    /// Highest envelope number that the list `unprocessed` covers. Later envelopes may be
     /// unprocessed even though they are not listed.
     pub known_until: u64,
     /// Numbers of envelopes that were received and are not processed yet, ascending.

@@ -31,9 +31,9 @@ const CLUSTER: &str = "jabiru";
 /// nodes. A node with a longer address is ignored.
 const VALUE_BYTES_MAX: usize = 1024;
 
-/// How often this node reads the results of gossip while no node seems to be lost or new. chitchat
-/// sends its own messages at this interval as well. The results are read earlier if a link is lost,
-/// if an unknown node sends a message, or if this node's state changes.
+/// Interval of gossip while no node seems to be lost or new. At this interval, chitchat sends its
+/// messages, and this node reads what chitchat has learned. This node reads earlier if a link is
+/// lost, if an unknown node sends a message, or if its own state changes.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
@@ -122,8 +122,8 @@ impl Gossip {
 
     /// Returns all other nodes that gossip reports alive.
     ///
-    /// A node counts as dead if it stays silent for too long while this node is asking for
-    /// heartbeats (see `ask`). `asked_for` is the time that this node has spent asking since the
+    /// A node counts as dead if it stays silent for too long. Silence counts only while this node
+    /// is probing other nodes with `ask`. `asked_for` says how long it has been probing since the
     /// previous call of `peers`.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
@@ -199,9 +199,11 @@ impl Gossip {
         own_state.set(key::STATE, state.to_string());
     }
 
-    /// Announces a new address of this node in gossip. The id by which chitchat knows this node
-    /// still contains the old address, so the other nodes redirect datagrams from the old address
-    /// to the new one.
+    /// Announces a new address of this node in gossip.
+    ///
+    /// chitchat keeps addressing this node at the address that it had when it started, because that
+    /// address is part of its id. On the other nodes, `gossip_transport` therefore sends those
+    /// datagrams to the new address.
     pub(super) async fn publish_address(&self, address: SocketAddr) {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;

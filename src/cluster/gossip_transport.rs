@@ -32,10 +32,11 @@ use crate::util::metrics;
 /// Maximum size of a UDP datagram over IPv4.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Gossip is compressed only if at least this many other nodes are alive. With fewer nodes,
-/// chitchat's uncompressed list of nodes (about 60 bytes per node) fits into one Ethernet frame.
-/// Compression is avoided where possible: in measurements, compressing and decompressing took two
-/// thirds of the CPU time of an idle node.
+/// Number of other live nodes at which this node starts to compress gossip.
+///
+/// Compression is expensive: in measurements, compressing and decompressing took two thirds of the
+/// CPU time of an idle node. With fewer nodes it is not needed, because chitchat's list of nodes
+/// (about 60 bytes per node) fits into one Ethernet frame.
 const PLAIN_NODES_MAX: usize = 20;
 
 /// How long this node waits for the codec to encode or decode a message. A limit is needed because
@@ -69,8 +70,8 @@ pub struct GossipAddresses {
 }
 
 impl GossipAddresses {
-    /// Sets the nodes that are alive. `nodes` yields two addresses for each node: the one in its
-    /// gossip id, and its current one. `ids` yields the ids of the same nodes.
+    /// Replaces the list of live nodes. `nodes` yields a pair for each node: the address that it
+    /// had when it started, and its current address. `ids` yields the `NodeId` of each node.
     pub(super) fn set(
         &self,
         nodes: impl Iterator<Item = (SocketAddr, SocketAddr)> + Clone,
@@ -120,14 +121,16 @@ struct SealedSocket {
     sealer: DatagramSealer,
     opener: DatagramOpener,
     codec: Codec,
-    /// The socket that exchanges unencrypted messages with `codec`. It is polled instead of being
-    /// registered with the async runtime, which would wake up for each datagram. The first poll
-    /// usually succeeds, because on loopback the kernel delivers a datagram before the sending call
-    /// returns.
+    /// The socket that exchanges unencrypted messages with `codec`.
+    ///
+    /// It is not registered with the async runtime, because the runtime would then wake up for each
+    /// datagram. `read_encoded` tries to read it in a loop instead. The first try usually succeeds,
+    /// because on loopback the kernel delivers a datagram before the sending call returns.
     loopback: std::net::UdpSocket,
     loopback_address: SocketAddr,
-    /// The senders of the messages that the codec is still decoding, in order. They are stored here
-    /// because a call of `recv` may be cancelled while it waits for the codec.
+    /// Id and network address of the node that sent each message that the codec is still decoding,
+    /// oldest first. This is a field and not a local variable of `recv`, because `recv` may be
+    /// cancelled while it waits for the codec.
     pending_senders: VecDeque<(NodeId, SocketAddr)>,
     buffer: Box<[u8]>,
     refusals: LogRateLimiter,

@@ -1,8 +1,8 @@
 //! Names that modules had in the released version (commit 4ab93df), for log filters that were
 //! written for that version.
 
-/// Maps the name of a module in the released version to each present log target that now emits
-/// messages of that module.
+/// Pairs of a former module name and a present log target that emits that module's messages. A
+/// module that was split has several pairs.
 ///
 /// A module needs no entry if its present name begins with its former name, because filters match
 /// targets by prefix. The same rule applies to the modules inside [`MOVED_FOLDERS`].
@@ -106,11 +106,11 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Present log targets whose debug messages come from a former module, but whose other messages do
-/// not.
+/// Log targets that took over only the debug messages of a former module. Their other messages,
+/// such as warnings, have a different origin.
 ///
-/// A directive that names the former module is applied to these targets only if it enables debug
-/// messages. Otherwise, `FORMER=error` would hide warnings that never came from the former module.
+/// A directive that names the former module applies to these targets only if it enables debug
+/// messages. Otherwise, `FORMER=error` would hide those unrelated warnings.
 ///
 /// `jabiru::component` and `jabiru::s2s` are listed because a directive for a module also applies
 /// to its submodules.

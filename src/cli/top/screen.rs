@@ -72,8 +72,9 @@ pub(super) enum KeyAction {
 /// State of the screen: the last answer of the node, and what the user has chosen.
 pub(super) struct Screen {
     snapshot: TopSnapshot,
-    /// Set while the polled node does not answer. Holds the time of the first failed request, in
-    /// milliseconds since 1970, and the reason for the latest failure.
+    /// The failure to get an answer from the polled node, or `None` if the node answers. Holds the
+    /// time of the first failed request, in milliseconds since 1970, and the reason why the latest
+    /// request failed.
     node_failure: Option<(u64, String)>,
     /// Maps the text of each alarm that may be transient to the time when the alarm was first seen,
     /// in milliseconds since 1970.
