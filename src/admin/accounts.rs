@@ -47,9 +47,10 @@ pub async fn unban(admin: &Admin, account: &str) -> ControlResponse {
     }
 }
 
-/// Builds the response to a command that changes `account`. On success, the response text consists
-/// of the account's address, the phrase `what` (for example "has a new password"), and the number
-/// of nodes that have stored the change.
+/// Builds the response to a command that changes `account`.
+///
+/// `what` describes the change, for example "has a new password". The response to a successful
+/// command also says how many nodes have stored the change.
 fn change_response(
     result: Result<AccountCommandDone, ActionError>,
     account: &str,
@@ -149,8 +150,8 @@ pub fn list_banned(admin: &Admin, from: &str) -> ControlResponse {
     }
 }
 
-/// Sends `command` to the account's home node, and returns the result. The home node is the only
-/// node that may change the account.
+/// Sends `command` to the only node that may change `account`, called its home node. Returns that
+/// node's result.
 pub async fn send_command(
     admin: &Admin,
     account: &BareJid,

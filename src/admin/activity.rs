@@ -131,9 +131,11 @@ pub(super) fn queue_lengths(admin: &Admin) -> [(&'static str, usize); 5] {
     ]
 }
 
-/// Samples this node's counters every `SAMPLE_INTERVAL`. At a longer interval, it also records the
-/// number of sessions on each node. Logs a warning when this machine is about to run out of disk
-/// space, memory or file descriptors. Never returns.
+/// Background task that measures this node's activity. Never returns.
+/// - Every `SAMPLE_INTERVAL`, it samples this node's counters.
+/// - At a longer interval, it records the number of sessions on each node.
+/// - It logs a warning when this machine is about to run out of disk space, memory or file
+///   descriptors.
 pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -160,9 +162,9 @@ pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
     }
 }
 
-/// Restores the history of session counts, which this node loses when it restarts. Fetches the
-/// histories of the other nodes, picks the one that reaches back furthest, and copies its older
-/// samples. Returns whether any node answered.
+/// Restores this node's history of session counts, which is lost in a restart. Asks the other nodes
+/// for their histories, and picks the one that reaches back furthest. From that history, copies the
+/// samples that are older than this node's own. Returns whether any node answered.
 async fn adopt_longest_history(admin: &Admin) -> bool {
     let first = |history: &SessionHistory| history.day.first().map_or(u64::MAX, |first| first.at);
     let reports = request_reports(admin, WITH_HISTORY).await;

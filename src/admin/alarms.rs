@@ -127,8 +127,9 @@ fn resource_alarms(node: &str, machine: &MachineResources) -> Vec<Alarm> {
 /// Logs each alarm of this machine once, when it begins.
 #[derive(Debug, Default)]
 pub(super) struct MachineAlarmLog {
-    /// The alarms that have been logged and are still active. Each is identified by its advice text
-    /// ([`Alarm::cure`]), because its description ([`Alarm::words`]) contains numbers that change.
+    /// The advice texts ([`Alarm::cure`]) of the active alarms that have already been logged. They
+    /// keep an alarm from being logged twice. The description ([`Alarm::words`]) cannot identify an
+    /// alarm, because it contains numbers that change.
     cures: BTreeSet<String>,
 }
 

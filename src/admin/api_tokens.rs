@@ -33,13 +33,15 @@ const PREFIX: &str = "jabiru_";
 /// Number of random bytes in a token's id, which is written as hex.
 const ID_BYTES: usize = 6;
 
-/// Number of random bytes in a token's secret. A secret of this length cannot be guessed from its
-/// hash, so the hash needs no salt and no iterations.
+/// Number of random bytes in a token's secret. Only a hash of the secret is stored. That hash needs
+/// no salt and no iterations, because a secret of this length is too long to guess.
 const SECRET_BYTES: usize = 32;
 
-/// Maximum number of stored tokens. At this limit, creating a token first removes all expired
-/// tokens, and fails if none has expired. This is an unmeasured default, chosen to be higher than
-/// the number of scripts that an operator normally has.
+/// Maximum number of stored tokens. At this limit, the expired tokens are removed to make room for
+/// a new one. If no token has expired, the new one is refused.
+///
+/// This is an unmeasured default, chosen to be higher than the number of scripts that an operator
+/// normally has.
 const TOKENS_MAX: usize = 1_000;
 
 /// Maximum length of a token's name in bytes.

@@ -55,8 +55,10 @@ pub struct CertificateWatch {
     domains: Vec<Domain>,
     /// Trusted certificate authorities of this system; read at the first use.
     roots: OnceLock<Roots>,
-    /// The certificate files that currently have a metric for their remaining validity. When one of
-    /// these files is no longer in use, the next update sets its metric to NaN, so that the stale
+    /// The certificate files that were in use at the last update of the metrics.
+    ///
+    /// Each file has a metric for the time until its certificate expires. The next update uses this
+    /// set to find files that are no longer in use. It sets their metrics to NaN, so that a stale
     /// value does not trigger an alert.
     files_in_metric: Mutex<BTreeSet<String>>,
 }
@@ -98,9 +100,9 @@ impl CertificateWatch {
         faults
     }
 
-    /// Finds the faults of the certificate `chain`, which was read from the file `path`. Returns
-    /// each fault as a message for operators and a flag. The flag is `true` if the fault is that
-    /// the certificate has expired.
+    /// Finds the faults of the certificate `chain`, which was read from the file `path`. Each fault
+    /// is a pair `(message, has_expired)`. The message is for operators. `has_expired` is `true`
+    /// only for the fault that reports an expired certificate.
     fn chain_faults(
         &self,
         path: &Path,
@@ -145,12 +147,14 @@ impl CertificateWatch {
         faults
     }
 
-    /// Whether `chain` lacks an intermediate certificate. This can be detected only if the last
-    /// certificate in the chain contains the URL of its issuer's certificate, as certificates from
-    /// public authorities usually do.
+    /// Whether `chain` lacks an intermediate certificate.
     ///
-    /// The chain is verified as of the time `at`, which must be within the certificate's validity
-    /// period. The current time is not used, because an expired certificate would then fail
+    /// The check works only if the last certificate in the chain has a URL for downloading its
+    /// issuer's certificate. Certificates from public authorities usually have one. Without such a
+    /// URL, the result is `false`.
+    ///
+    /// `at` is the time for which the chain is verified. Pass a time within the certificate's
+    /// validity period, rather than the current time. Otherwise, an expired certificate would fail
     /// verification for an unrelated reason.
     fn lacks_intermediate(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
         let Some(Ok((_, last))) = chain.last().map(|last| parse_x509_certificate(last)) else {

@@ -17,11 +17,11 @@ pub(super) const CLOCK_OFF_MAX: Duration = Duration::from_secs(5);
 
 /// Compares the reports of the nodes, and returns an alarm for each fault, such as clocks or
 /// settings that differ.
-///
-/// `own` is the report of this node, and `received` are the reports of the other nodes. `silent`
-/// lists the nodes that sent no report. Each entry holds the node's name and the time at which data
-/// was last received from that node, in milliseconds since 1970. The time is `None` if there is no
-/// direct connection to the node.
+/// - `own` is the report of this node.
+/// - `received` are the reports of the other nodes.
+/// - `silent` are the nodes that sent no report, as pairs of a name and a time. The time says when
+///   data last arrived from that node, in milliseconds since 1970. It is `None` if there is no
+///   direct connection to that node.
 pub(super) fn faults(
     own: &NodeReport,
     received: &[ReceivedReport],

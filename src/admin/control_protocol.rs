@@ -189,24 +189,27 @@ pub enum ControlRequest {
         /// A bare or full JID.
         address: String,
     },
-    /// Back up all persistent data (the durable rows) to a file. `jabiru backup` opens the file and
-    /// passes its descriptor with this request. Older versions of `jabiru` pass no descriptor; then
-    /// the node opens the file itself.
+    /// Back up all persistent data (the durable rows) to a file.
+    ///
+    /// Normally, `jabiru backup` passes an open file descriptor with this request. Older versions
+    /// of that command do not, so the node then opens `file` itself.
     Backup {
         /// Absolute path of the backup to write.
         file: PathBuf,
     },
-    /// Restore the rows of a backup. `jabiru restore` opens the file and passes its descriptor with
-    /// this request. Older versions of `jabiru` pass no descriptor; then the node opens the file
-    /// itself.
+    /// Restore the rows of a backup.
+    ///
+    /// Normally, `jabiru restore` passes an open file descriptor with this request. Older versions
+    /// of that command do not, so the node then opens `file` itself.
     Restore {
         /// Absolute path of the backup.
         file: PathBuf,
         /// Whether to replace rows that have changed since the backup. Otherwise they stay as they
         /// are.
         overwrite: bool,
-        /// Whether to also restore two kinds of rows: those that were removed since the backup, and
-        /// those that may be outdated (such as offline messages that have since been delivered).
+        /// Whether to also restore the rows that are normally skipped:
+        /// - rows that were removed since the backup;
+        /// - rows that may be outdated, such as offline messages that have since been delivered.
         ///
         /// This field is serialised only if it is `true`, because nodes that run an older version
         /// refuse requests with unknown fields.
@@ -330,9 +333,10 @@ pub enum ControlResponse {
         /// Description of the error.
         message: String,
     },
-    /// The command has not finished yet, and the client must send it again to get the result. This
-    /// happens only when `Join` brings back a removed node: the cluster has admitted the node
-    /// again, but the node still has to start.
+    /// The command has not finished yet: send the same request again to get the result.
+    ///
+    /// Only `Join` gets this response, when it brings back a node that was removed from the
+    /// cluster. The node has been admitted again at this point, but still has to start.
     Again {
         /// Description of the progress.
         message: String,
@@ -422,8 +426,7 @@ pub enum ControlResponse {
     },
     /// Result of an import.
     Imported {
-        /// One result for each entry in the request's `parts`, in the same order. Each of those
-        /// entries holds all or some of the data of one account or chat room.
+        /// The result of importing each entry of the request's `parts`, in the same order.
         taken: Vec<ImportResult>,
     },
     /// Streams from and to other servers.
@@ -801,7 +804,8 @@ pub struct S2sStreamInfo {
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
     /// Whether the other server's certificate was verified as valid for the remote domain. `None`
-    /// if the stream only carries incoming stanzas; see `proof` for such a stream.
+    /// if the stream only carries incoming stanzas. For such a stream, the field `proof` says how
+    /// the other server was authenticated.
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -923,18 +927,18 @@ pub struct ComponentInstanceInfo {
     pub node: String,
     /// Title of the instance in service discovery; may be empty.
     pub title: String,
-    /// The state of the instance: `serving`, `draining` or `standing by`. An instance stands by if
-    /// the domain's traffic is divided into a fixed number of shares ("buckets"), and all of them
-    /// are assigned to other instances.
+    /// The state of the instance: `serving`, `draining` or `standing by`. `standing by` occurs only
+    /// if the domain's traffic is divided into a fixed number of shares ("buckets"). It means that
+    /// the instance has no bucket, because other instances hold all of them.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,
     /// How much of the domain's traffic the instance gets, relative to the weights of the other
     /// instances.
     pub weight: u8,
-    /// Number of buckets that are assigned to the instance. A bucket is a group of senders or
-    /// recipients whose stanzas all go to one instance. The value is `None` if the domain does not
-    /// use buckets.
+    /// Number of buckets that are assigned to the instance. A domain can divide its senders or
+    /// recipients into groups, called buckets. All stanzas of one bucket go to the same instance.
+    /// `None` if the domain does not use buckets.
     pub buckets: Option<usize>,
     /// Details from the instance's node; `None` if that node did not answer.
     pub busy: Option<ComponentInstanceDetails>,
@@ -964,8 +968,9 @@ pub struct ComponentInstanceDetails {
 pub struct ContactSettings {
     /// The contact's name.
     pub name: Option<String>,
-    /// The roster groups that are to contain the contact. An empty list leaves the groups as they
-    /// are. A list with only an empty name removes the contact from all groups.
+    /// The roster groups that are to contain the contact. Two values are special:
+    /// - `[]` leaves the contact's groups unchanged.
+    /// - `[""]` removes the contact from all groups.
     pub groups: Vec<String>,
     /// The state of the subscription: `none`, `to`, `from` or `both`.
     pub subscription: Option<String>,
@@ -991,8 +996,9 @@ pub enum ExportCursor {
     /// The page begins at the offline message with this key. If the key is empty, the page begins
     /// at the first offline message.
     Offline(Vec<u8>),
-    /// The page begins at the first PEP node after the node with this name. If the name is empty,
-    /// the page begins at the very first PEP node.
+    /// The page continues with the published items (PEP). The string names the last PEP node that
+    /// was exported, and the page begins at the next one. It is empty if no PEP node has been
+    /// exported yet.
     Published(String),
     /// The page begins at the archived message with this key, or at the next message if that one
     /// was deleted. If the key is empty, the page begins at the first archived message.

@@ -515,9 +515,10 @@ async fn set_vcard_field(admin: &Admin, account: &str, field: &str, content: &st
     empty_result(account_data::set_vcard(admin, account, &String::from_utf8_lossy(&vcard)).await)
 }
 
-/// Creates a shared group, or changes it if it exists. `label` is the group's name in rosters.
-/// `display` is a list of groups: their members appear in the rosters of this group's members. The
-/// list is separated by `;`, or by `\n` as in older versions of ejabberd.
+/// Creates a shared group, or changes it if it exists.
+/// - `label` is the group's name in rosters.
+/// - `display` lists the groups whose members appear in the rosters of this group's members. The
+///   names are separated by `;`, or by `\n` as in older versions of ejabberd.
 async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> CtlResult {
     let sees = display.split("\\n").flat_map(|names| names.split([';', '\n']));
     let sees: BTreeSet<String> =
@@ -533,8 +534,8 @@ async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> Ct
     without_output(stored)
 }
 
-/// Returns the shared-group member that the command arguments `user` and `host` name. This is the
-/// address `user@host`, or the whole domain `host` if `user` is `@all@`.
+/// Converts the command arguments `user` and `host` to a member of a shared group. The member is
+/// normally the address `user@host`. If `user` is `@all@`, it is the whole domain `host`.
 fn group_member(user: &str, host: &str) -> String {
     if user == "@all@" { host.to_owned() } else { account_address(user, host) }
 }

@@ -130,8 +130,8 @@ fn published_items(pep_store: &PepStore<'_>, node: &str) -> Result<Vec<Element>,
     Ok(items.map(element).collect())
 }
 
-/// Returns the elements on the first page of an account's export. They contain all its data except
-/// messages and PEP items. Returns `None` if the account does not exist.
+/// Returns the elements for the first page of an account's export. This page holds all of the
+/// account's data except messages and PEP items. Returns `None` if the account does not exist.
 fn first_page_elements(admin: &Admin, jid: &BareJid) -> Result<Option<Vec<Element>>, StoreError> {
     let Some(credentials) = admin.modules.accounts.all_credentials(jid)? else { return Ok(None) };
     let mut elements = Vec::new();

@@ -29,11 +29,11 @@ pub struct GoneNode {
     pub address: String,
     /// The last software version of the node.
     pub version: String,
-    /// When the node disappeared, in milliseconds since 1970. Null if the node that gives this
-    /// report did not see it disappear.
+    /// When the missing node disappeared, in milliseconds since 1970. Null if the reporting node
+    /// did not see this happen.
     pub since: Option<u64>,
-    /// Why the node disappeared, for example `stopped`. Empty if the node that gives this report
-    /// did not see it disappear.
+    /// Why the missing node disappeared, for example `stopped`. Empty if the reporting node did not
+    /// see this happen.
     pub how: String,
 }
 
@@ -53,8 +53,8 @@ pub(super) fn gone_nodes(admin: &Admin) -> Vec<GoneNode> {
     gone.collect()
 }
 
-/// Updates the metric that counts missing nodes, once a second. Logs one warning for each node that
-/// has been missing for `WARN_AFTER`. Never returns.
+/// Checks for missing nodes once a second, and updates the metric that counts them. Logs one
+/// warning for each node that has been missing for `WARN_AFTER`. Never returns.
 pub async fn watch(admin: Arc<Admin>) {
     // for each missing node: since when, and whether it was logged
     let mut missing: BTreeMap<String, (Instant, bool)> = BTreeMap::new();

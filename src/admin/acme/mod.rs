@@ -48,8 +48,8 @@ use crate::xmpp::jid::Domain;
 /// Name of the folder with the ordered certificates, in the data directory.
 const FOLDER: &str = "acme";
 
-/// Identifies the type of node-to-node request in which one node tells the others how to answer the
-/// authority's challenges.
+/// Topic (type number) of the node-to-node request that shares ACME challenges. The node that
+/// orders a certificate sends this request, so that every node can answer the challenges.
 const TOPIC: u8 = 31;
 
 /// How often a node checks for new certificates, and for certificates that are to be renewed.
@@ -64,12 +64,12 @@ pub fn folder(config: &Config, data_dir: &Path) -> Option<PathBuf> {
     config.enabled.then(|| data_dir.join(FOLDER))
 }
 
-/// Groups `domains` into certificates: a domain shares one certificate with its subdomains. Returns
-/// a map with one entry per certificate. The key is the parent domain, and the value holds all
-/// names that the certificate covers.
+/// Decides which certificates are needed for `domains`. A domain shares one certificate with its
+/// subdomains. Unrelated domains get separate certificates, so that a name that fails validation
+/// delays only one certificate.
 ///
-/// Unrelated domains get separate certificates. If the authority cannot validate a name, only one
-/// certificate is then delayed.
+/// Returns one entry per certificate. The key is the parent domain, and the value holds all names
+/// that the certificate covers.
 pub fn certificates_for(domains: &[Domain]) -> BTreeMap<String, BTreeSet<String>> {
     let mut names: Vec<String> = domains.iter().filter_map(dns_name).collect();
     names.sort_by_key(String::len);
@@ -100,8 +100,9 @@ pub fn check(config: &Config) -> Result<(), String> {
 }
 
 /// Reads the state of all certificates from the files in the data directory. Use this function when
-/// the node is not running. `domains` are the domains that need a certificate if `config` lists no
-/// domains.
+/// the node is not running.
+///
+/// `domains` is a fallback: it is used only if `config.domains` is empty.
 pub fn installed_certificates(
     config: &Config,
     domains: &[Domain],
@@ -169,8 +170,9 @@ pub struct Acme {
 }
 
 impl Acme {
-    /// Creates the certificate manager. It orders nothing until `order_when_due` runs. `domains`
-    /// are the domains that need a certificate if `config` lists no domains.
+    /// Creates the certificate manager. It orders nothing until `order_when_due` runs.
+    ///
+    /// `domains` is a fallback: it is used only if `config.domains` is empty.
     pub fn new(
         config: &Config,
         domains: &[Domain],
@@ -340,9 +342,11 @@ impl Acme {
     }
 }
 
-/// Handles a request in which another node tells this node how to answer the authority's
-/// challenges. All nodes need this information, because the authority may connect to any of them.
-/// If `request` is about something else, it is returned unhandled.
+/// Stores the ACME challenges that another node has sent in `request`. Every node must be able to
+/// answer them, because the authority may connect to any node.
+///
+/// Returns `None` if the request was handled. A request with a different topic is given back to the
+/// caller.
 pub fn answer(certificates: &Certificates, request: NodeRequest) -> Option<NodeRequest> {
     if request.topic != TOPIC {
         return Some(request);

@@ -39,8 +39,8 @@ use crate::util::error_chain::error_chain;
 /// certificate.
 const POLLS: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(120));
 
-/// When one name has failed validation, this node waits at most this long for the authority to
-/// validate the remaining names of the order. This is an unmeasured default.
+/// Time limit for collecting the validation results of a failed order. When one name fails, the
+/// authority may still be checking the other names. This is an unmeasured default.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often this node asks the authority whether it has checked the names.
@@ -129,9 +129,11 @@ fn failed(error: impl std::fmt::Display) -> AcmeOrderError {
 }
 
 impl Acme {
-    /// Orders a certificate for `names`. `domain` is the domain under which the certificate is
-    /// stored. `replaced` is the present certificate, if there is one. If the authority asks the
-    /// client to wait, the time at which the wait ends is stored in `retry_after`.
+    /// Orders a certificate for `names`.
+    /// - `domain` is the domain under which the certificate is stored.
+    /// - `replaced` is the present certificate, if there is one.
+    /// - `retry_after` is an output. If the authority asks for a pause, it receives the time at
+    ///   which the pause ends.
     pub(super) async fn order(
         &self,
         (domain, names): (&str, &BTreeSet<String>),
@@ -249,8 +251,8 @@ impl Acme {
         Ok(account)
     }
 
-    /// If the stored account credentials are still encrypted with an old cookie, re-encrypts them
-    /// with the cluster's current cookie.
+    /// Re-encrypts the stored credentials of the ACME account after the cluster's cookie has
+    /// changed. Does nothing if they are already encrypted with the current cookie.
     pub(super) async fn reseal_account(&self) -> Result<(), AcmeOrderError> {
         let directory = self.config.directory.as_deref().unwrap_or_default();
         let key = account_key(directory);
@@ -313,8 +315,8 @@ impl Acme {
         }
     }
 
-    /// While the authority checks the names, tells each node that joins the cluster how to answer
-    /// the challenges. Never returns.
+    /// Sends the challenges to all nodes again whenever the cluster's membership changes. A node
+    /// that joins during an order can thus answer them too. Never returns.
     async fn share_challenges_with_new_nodes(&self, challenges: Vec<AcmeChallenge>) -> Infallible {
         let mut members = self.durable.cluster().watch_members();
         loop {

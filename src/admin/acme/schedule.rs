@@ -34,9 +34,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// Time limit for an order. This is an unmeasured default.
 const ORDER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How long the backup node waits for the home node to place an order that is due. After this time,
-/// the backup node places the order itself, because the home node may be running a version without
-/// ACME support.
+/// How long an order must be due before the backup node may place it. Normally the home node places
+/// all orders. But it may be running a version without ACME support, and would then never place
+/// them.
 const HOME_NODE_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// How long the cluster membership must be stable before a node orders certificates. The wait is
@@ -44,9 +44,9 @@ const HOME_NODE_TIME_MAX: Duration = Duration::from_secs(600);
 /// node. This is an unmeasured default.
 const STABLE_MEMBERS_TIME: Duration = Duration::from_secs(2);
 
-/// Minimum time between two requests for the authority's suggested renewal time. Each response says
-/// how long to wait before the next request, and a shorter wait is raised to this value. This is an
-/// unmeasured default.
+/// Minimum time between two requests for the authority's suggested renewal time. The authority says
+/// in each response when to ask again. If it names a shorter wait, this value is used instead. This
+/// is an unmeasured default.
 const ASK_INTERVAL_MIN: Duration = Duration::from_secs(3_600);
 /// Maximum time between two requests for the authority's suggested renewal time. If the authority
 /// asks for a longer wait, this value is used instead. This is an unmeasured default.
@@ -179,7 +179,8 @@ impl Acme {
     /// any. Normally, the new order must wait until [`OrderAttempt::retry_at`]. There is no wait in
     /// two cases:
     /// - The names or the configured authority have changed since the previous attempt.
-    /// - The previous attempt was a first try, and its node crashed before finishing it.
+    /// - The previous attempt was interrupted by a crash of its node. This counts only if no other
+    ///   attempt has failed since the last success.
     ///
     /// `is_alive` returns whether a node is still in the cluster.
     fn may_order(
@@ -265,12 +266,14 @@ impl Acme {
         );
     }
 
-    /// Orders a certificate. If the authority refuses some of the names, places a second order
-    /// without those names. The second order is skipped if it is better to keep the current
-    /// certificate (see [`LeafCertificate::is_better_than_partial`]).
+    /// Orders a certificate, and tries again with fewer names if the authority refuses some of
+    /// them.
     ///
-    /// If the second order succeeds, returns both the new certificate and the error that lists the
-    /// refused names.
+    /// There is no second order if the current certificate is more useful than one without the
+    /// refused names (see [`LeafCertificate::is_better_than_partial`]).
+    ///
+    /// Returns the new certificate and the error. Both are present if the second order succeeds:
+    /// the error then lists the refused names.
     async fn order_without_refused_names(
         &self,
         (domain, names): (&str, &BTreeSet<String>),
@@ -414,12 +417,15 @@ fn reason(
     }
 }
 
-/// Whether an order is urgent enough for the backup node to place it. An order is urgent if there
-/// is no certificate, if the certificate expires soon, or if an operator has requested a new one.
-/// Returns `false` during the pause that follows a failed attempt.
+/// Whether an order is urgent. An order is urgent in three cases:
+/// - There is no certificate.
+/// - The certificate expires soon.
+/// - An operator has requested a new certificate.
 ///
-/// The backup node leaves all other orders to the home node. The two nodes may have different
-/// settings, and would otherwise keep replacing each other's certificates.
+/// No order is urgent during the pause that follows a failed attempt.
+///
+/// The backup node places only urgent orders. Its settings may differ from the home node's, so the
+/// two nodes could otherwise keep replacing each other's certificates.
 ///
 /// `leaf` is the current certificate, whichever authority issued it. `attempt` is the last attempt
 /// to order a certificate.
@@ -444,13 +450,15 @@ impl LeafCertificate {
         self.not_after.saturating_sub(self.lifetime() / 6)
     }
 
-    /// Whether it is better to keep this certificate than to replace it with a partial one. `names`
-    /// are the wanted names. The authority has refused some of them, so a new certificate would
-    /// cover only the names in `rest`. This certificate is kept in two cases:
-    /// - It covers a refused name, which the authority may accept again later. This case applies
-    ///   only until [`Self::latest_renewal`], and never to a revoked certificate.
-    /// - The only reason to replace it is that it lacks names, and the new certificate would not
-    ///   add any of them.
+    /// Whether to keep this certificate after the authority has refused some of the wanted `names`.
+    /// The alternative is a partial certificate, which covers only the remaining names, `rest`.
+    ///
+    /// This certificate is kept in two cases:
+    /// - The partial certificate would lose a name that this one covers. The authority may accept
+    ///   that name again later, so it is worth waiting. The wait ends at [`Self::latest_renewal`].
+    ///   There is no wait if this certificate is revoked.
+    /// - The order was placed only to add missing names, and the partial certificate would add none
+    ///   of them.
     fn is_better_than_partial(
         &self,
         names: &BTreeSet<String>,
@@ -463,9 +471,11 @@ impl LeafCertificate {
         has_lost && may_wait || reason == RenewalReason::MissingNames && rest.is_subset(&self.names)
     }
 
-    /// Whether the authority has probably revoked the certificate, or is about to. This is assumed
-    /// if the `suggested` renewal time falls within the first two fifths of the certificate's
-    /// lifetime. Let's Encrypt normally suggests renewal after half or two thirds of the lifetime.
+    /// Whether the authority has probably revoked the certificate, or is about to.
+    ///
+    /// The sign of this is an unusually early `suggested` renewal time: within the first two fifths
+    /// of the certificate's lifetime. Let's Encrypt normally suggests renewal after half or two
+    /// thirds of the lifetime.
     fn is_probably_revoked(&self, suggested: Option<u64>) -> bool {
         let earliest_usual = self.not_before.saturating_add(self.lifetime() / 5 * 2);
         suggested.is_some_and(|time| time < earliest_usual)

@@ -240,12 +240,13 @@ pub async fn count(modules: &Modules, filter: AccountFilter) -> Result<usize, Ac
     counted.await
 }
 
-/// Visits the accounts that match `filter`, starting at the address `from`. The store is read on a
-/// blocking thread.
+/// Passes each account that matches `filter` to the callback `take`. Starts at the address `from`,
+/// and reads the store on a blocking thread.
 ///
-/// Calls `take(Some(account), false)` for each account. As soon as `take` returns `Some`, the scan
-/// stops and returns that value. After the last account, the scan calls `take(None, true)`, which
-/// must return `Some`.
+/// `take` returns `None` to continue, or `Some(result)` to end the scan with that result. It is
+/// called in two ways:
+/// - `take(Some(account), false)` for each account.
+/// - `take(None, true)` after the last account. This call must return `Some`.
 async fn scan<T: Send + 'static>(
     modules: &Modules,
     filter: AccountFilter,
@@ -277,8 +278,8 @@ async fn scan<T: Send + 'static>(
 }
 
 impl AccountFilter {
-    /// Selects the accounts of `domain`, or of all domains if it is `None`. If `duration` is set,
-    /// selects only those that have had no session for that long.
+    /// Creates a filter for the accounts of `domain` that have been offline for `duration`. If an
+    /// argument is `None`, its condition does not apply.
     pub fn inactive(domain: Option<String>, duration: Option<Duration>) -> Self {
         // if the duration is too long to be subtracted, no account is selected
         let since = |duration| SystemTime::now().checked_sub(duration).unwrap_or(UNIX_EPOCH);
@@ -336,9 +337,10 @@ fn created_at(
 
 /// Creates an account or changes its password. `operation` contains the password.
 ///
-/// If an external service manages the account, `operation` is forwarded to that service. Otherwise,
-/// this node hashes the password, passes the resulting credentials to `command`, and sends the
-/// returned command to the account's home node.
+/// If an external service manages the account, `operation` is forwarded to that service.
+///
+/// Otherwise, this node hashes the password and sends the hashes to the account's home node. The
+/// function `command` wraps the hashes in the `AccountCommand` to send.
 async fn store_password(
     modules: &Modules,
     account: &str,
@@ -355,9 +357,10 @@ async fn store_password(
     send_command(modules, account, command(credentials)).await
 }
 
-/// Converts the result of an account change that was forwarded to an external authentication
-/// service. A successful change is reported as confirmed by all nodes, because all nodes use that
-/// same service.
+/// Converts an external authentication service's answer to the result of an account action.
+///
+/// That result includes how many nodes have confirmed the change. All nodes use the same service,
+/// so a successful change counts as confirmed by all of them.
 fn forwarded_result(
     modules: &Modules,
     account: BareJid,

@@ -279,9 +279,11 @@ fn shared_groups(modules: &Modules) -> &SharedGroups {
     modules.contacts.groups()
 }
 
-/// Reads the group definitions that operators have made with commands, applies `change` to them,
-/// and stores the result. If a command adds members to a configured group or an LDAP group, those
-/// members are part of these definitions too.
+/// Applies `change` to the group definitions that were made by operators' commands, and stores the
+/// result.
+///
+/// These definitions also hold the members that a command has added to a group from the
+/// configuration or from LDAP.
 async fn change_commanded(
     modules: &Modules,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,

@@ -26,20 +26,22 @@ use crate::xmpp::jid::BareJid;
 /// shorter than the timeouts of the `jabiru` command and of HTTP clients.
 const WORK_TIME: Duration = Duration::from_secs(5);
 
-/// Batch size of a purge. [`purge_accounts`] reads at most this many accounts at a time.
-/// [`purge_messages`] searches at most this many accounts and rooms before it checks whether
-/// [`WORK_TIME`] has passed.
+/// Batch size of a purge. It has two uses:
+/// - [`purge_accounts`] reads at most this many accounts at a time.
+/// - [`purge_messages`] searches at most this many accounts and rooms between two checks of its
+///   time limit, [`WORK_TIME`].
 const BATCH_MAX: usize = 100;
 
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// Marks a position ([`PurgeResult::next`]) as belonging to the second phase of an archive purge.
-/// The first phase of [`purge_messages`] searches the replicated archive table. The second phase
-/// searches the archived messages that are stored elsewhere.
+/// Prefix for positions in the second phase of an archive purge.
 ///
-/// The marker is put in front of the position. It is unambiguous, because no address of an account
-/// or room begins with this character.
+/// [`purge_messages`] purges archives in two phases. First it searches the replicated archive
+/// table. Then it searches the archived messages that are stored outside that table. The prefix in
+/// [`PurgeResult::next`] tells the next call to continue in the second phase.
+///
+/// The prefix is unambiguous, because no address of an account or room begins with this character.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.
@@ -76,8 +78,8 @@ pub struct PurgeOptions {
 /// What was deleted, or what a dry run would delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PurgeResult {
-    /// The deleted accounts, or the accounts and rooms whose messages were deleted. If deleting the
-    /// messages of an account or room takes several requests, it is listed in each response.
+    /// The deleted accounts, or the accounts and rooms whose messages were deleted. The same
+    /// address can appear in several responses, if deleting its messages takes several requests.
     pub owners: Vec<String>,
     /// Number of deleted messages; always 0 if accounts were deleted.
     pub messages: u64,
@@ -253,10 +255,10 @@ struct OldMessageSearch {
     muc_domains: BTreeSet<Box<str>>,
 }
 
-/// Result of [`OldMessageSearch::next`], as a pair:
-/// - An account or room that has old messages, with the number of those messages. This is `None` if
-///   the step found no such account or room.
-/// - The key at which the search continues. This is `None` if the search is complete.
+/// Result of one call of [`OldMessageSearch::next`], as a pair:
+/// - The next account or room that has old messages, with the number of those messages. `None` if
+///   this call found none; a later call may still find one.
+/// - The key at which the next call continues. `None` if the search is complete.
 type OldMessageSearchStep = (Option<(String, u64)>, Option<String>);
 
 impl OldMessageSearch {

@@ -39,8 +39,8 @@ const LISTED_MAX: usize = 1_000;
 /// Name of the form value that holds the position at which the next call of a purge command
 /// continues (`PurgeOptions::from`). [`purge_outcome`] sets this value.
 const NEXT_FROM: &str = "next-from";
-/// Name of the form value that holds the part at which the next call of `purge-messages` continues.
-/// The value is an index into the list that [`purge_parts`] returns.
+/// Name of the form value that says with which part `purge-messages` continues. A part is one kind
+/// of message in one domain. The value is an index into the list from [`purge_parts`].
 const NEXT_PART: &str = "next-part";
 /// Name of the form value that counts the accounts or messages that a command has deleted so far,
 /// in all its calls.
@@ -214,11 +214,12 @@ fn number_of(values: &FormValues, var: &str) -> usize {
     value_of(values, var).parse().unwrap_or(0)
 }
 
-/// Returns the chat room domains to which a command for `domain` applies. `served` holds all
-/// account domains, and `muc_domains` holds all room domains.
+/// Returns the chat room domains that a command for the account domain `domain` also covers.
+/// `served` holds all account domains, and `muc_domains` holds all room domains.
 ///
-/// A room domain belongs to its closest parent domain in `served`. If it has no parent there, it
-/// belongs to every account domain.
+/// A room domain is covered by its closest parent among the account domains. For example, a command
+/// for `example.org` covers `rooms.example.org`. A room domain without such a parent is covered by
+/// the commands for every account domain.
 fn room_domains<'a>(
     domain: &str,
     served: &BTreeSet<Box<str>>,
@@ -233,9 +234,8 @@ fn room_domains<'a>(
     muc_domains.iter().map(|name| &**name).filter(belongs).collect()
 }
 
-/// Divides the work of the command `purge-messages` into parts. Each part is a pair of a message
-/// kind and a domain. `messages` is the option that the user chose in the form field of that name,
-/// such as `archives`.
+/// Divides the work of the command `purge-messages` into parts. Each part is one kind of message in
+/// one domain. `messages` says which kinds the user chose to delete, for example `archives`.
 fn purge_parts(
     messages: &str,
     domain: &str,
@@ -256,9 +256,10 @@ fn purge_parts(
     }
 }
 
-/// Deletes the old messages of each of the `parts` in turn (see [`purge_parts`]), starting at the
-/// index `first_part`. Stops early if [`purge::purge_messages`] cannot finish a part within its
-/// time limit. Returns what was deleted, and the index of the last part that was worked on.
+/// Deletes old messages, working through `parts` in order (see [`purge_parts`]). Starts at the
+/// index `first_part`. Stops early if [`purge::purge_messages`] runs out of time in a part.
+///
+/// Returns what was deleted, and the index of the part at which the work stopped.
 async fn purge_messages(
     (modules, archive): (&Modules, &dyn MessageArchive),
     parts: Vec<(StoredMessageKind, String)>,
@@ -385,9 +386,9 @@ async fn add_or_set_password(
     }
 }
 
-/// Applies `task` to each account listed in the form. Returns a note with the number of successes
-/// and the error of each failure. `outcome` is the word that describes a success in that note, such
-/// as `deleted`.
+/// Applies `task` to each account listed in the form. Returns a note for the user, such as "3 users
+/// deleted", followed by the error of each failure. `outcome` is the verb in that note, here
+/// `deleted`.
 async fn for_each(
     modules: &Modules,
     values: &FormValues,

@@ -39,8 +39,8 @@ struct AdHocSession {
     user: Jid,
     node: &'static str,
     started: Instant,
-    /// Set if the command has done only part of its work and has asked the user whether to
-    /// continue. If the user continues, the command runs again with these form values.
+    /// The form values for the next run of a partly finished command. That run happens when the
+    /// user chooses to continue. `None` if the command has not run yet.
     next_values: Option<FormValues>,
 }
 
@@ -119,8 +119,8 @@ impl AdHocSessions {
         }
     }
 
-    /// Records that the command `id` has done only part of its work, and stores the form values for
-    /// its next run. Restarts the time limit for the user's response.
+    /// Stores the form values for the next run of the partly finished command `id`. Also restarts
+    /// the time limit within which the user must choose to continue.
     pub fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(session) = waiting.get_mut(id) {

@@ -321,8 +321,9 @@ async fn unban(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Refuses changes to an administrator's account: otherwise a token with `accounts:write` could be
-/// used to become administrator.
+/// Returns an error if `account` is an administrator's. The API must not change such accounts.
+/// Otherwise, anyone with an `accounts:write` token could set an administrator's password and log
+/// in with it.
 fn refuse_administrator(admin: &Admin, account: &str) -> Result<(), Problem> {
     match admin.administrators.iter().any(|jid| jid.as_str() == account) {
         true => Err(Problem::new(

@@ -60,7 +60,7 @@ struct DrainQuery {
     deadline_seconds: Option<u64>,
 }
 
-/// The node's answer to the request to start or end its drain, as a text for operators.
+/// Result of starting or stopping the draining of a node, as a text for operators.
 #[derive(Serialize, ToSchema)]
 struct DrainResult {
     detail: String,

@@ -35,8 +35,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns a warning for each address in `listen` that other hosts can reach. These addresses
-    /// have no TLS, so clients would send their tokens unencrypted.
+    /// Returns a warning for each address in `listen` that other hosts can reach. `listen` has no
+    /// TLS, so tokens would cross the network unencrypted.
     pub fn notes(&self) -> Vec<String> {
         let plain =
             self.listen.iter().filter(|address| self.enabled && !address.ip().is_loopback());

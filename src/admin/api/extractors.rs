@@ -115,9 +115,10 @@ async fn read_body(mut body: Body) -> Result<Vec<u8>, Problem> {
     Ok(bytes)
 }
 
-/// Converts a deserialisation error to an API error that names the invalid field. If a field is
-/// missing or unknown, its name is taken from serde's error message, because the error's path does
-/// not contain it.
+/// Converts a deserialisation error to an API error that names the invalid field.
+///
+/// The name normally comes from `error.path()`. For a missing or unknown field, it is taken from
+/// the text of serde's error message instead.
 fn field_problem<E: std::fmt::Display>(error: &serde_path_to_error::Error<E>) -> Problem {
     let (path, detail) = (error.path().to_string(), error.inner().to_string());
     let named = detail.starts_with("missing field") || detail.starts_with("unknown field");

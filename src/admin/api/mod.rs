@@ -45,7 +45,8 @@ use crate::net::network;
 /// URL path of the API description; needs no token.
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";
 
-/// Written to the log instead of the token's id if a request from this machine has no token.
+/// Placeholder token id for requests that come from this machine without a token. The log shows it
+/// in place of a real id.
 const LOCAL_TOKEN_ID: &str = "none, from this machine";
 
 /// Default number of entries on a page.
@@ -57,9 +58,11 @@ const LIST_LIMIT_MAX: usize = 1_000;
 /// Maximum value of parameters that are a number of days: a hundred years.
 const DAYS_MAX: u32 = 36_500;
 
-/// The scopes that a request from the status page gets if it comes from this machine and has no
-/// token. They are kept minimal, because any program on this machine can send such a request. Even
-/// a remote host can appear to be local if it connects through a local proxy or port forwarder.
+/// The scopes of a local user of the status page who has no token. "Local" means that the request
+/// comes from this machine.
+///
+/// The scopes are minimal, because any program on this machine can send such a request. So can a
+/// remote host, if it connects through a local proxy or port forwarder.
 const LOCAL_SCOPES: [Scope; 1] = [Scope::ClusterRead];
 
 /// The only scopes that the status page can use. Other scopes of the user's token have no effect on
@@ -81,8 +84,8 @@ struct ApiMiddlewareState {
     admin: Arc<Admin>,
     scopes: RequiredScopes,
     rate_limiter: ApiRateLimiter,
-    /// Who may use the status page, if this middleware serves that page. `None` if the middleware
-    /// serves applications, which always need a token.
+    /// The access rule of the status page. `None` if this middleware checks requests from
+    /// applications rather than from the status page. Applications always need a token.
     page_access: Option<PageAccess>,
 }
 

@@ -56,9 +56,9 @@ impl IntoResponse for Problem {
 }
 
 impl Problem {
-    /// Converts the problem to a response without logging it, whereas `into_response` logs every
-    /// server error. Use this method for expected server errors, for example while the node is
-    /// starting.
+    /// Converts the problem to a response without logging it. Use this method for server errors
+    /// that are expected, for example while the node is starting. The usual conversion,
+    /// `into_response`, logs every server error.
     pub(super) fn unlogged(self) -> Response {
         let body = serde_json::to_vec(&self).unwrap_or_default();
         let mut response = (self.status, body).into_response();

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use crate::units::Span;
 
-/// Size of a burst, expressed as a time: a client may send two seconds' worth of requests at once.
+/// How far a client may exceed its rate limit in a burst. It may send at once as many requests as
+/// the limit allows in this time.
 const BURST: Span = Span::seconds(2);
 
 /// Maximum number of clients that the rate limiter tracks. At this limit, idle clients are removed

@@ -46,8 +46,8 @@ struct RoomList {
     rooms: Vec<RoomSummary>,
     /// First room of the next page; null on the last page.
     next: Option<String>,
-    /// Nodes that did not answer. The persistent rooms of these nodes may be listed with outdated
-    /// data, and their temporary rooms are missing from the list.
+    /// Nodes that did not answer. Temporary rooms on these nodes are missing from the list.
+    /// Persistent rooms on these nodes may be listed with outdated data.
     silent: Vec<String>,
 }
 
