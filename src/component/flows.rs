@@ -34,10 +34,12 @@ pub(super) type ComponentFlows = FlowOrder<u64, Option<SessionRef>>;
 pub(super) type ComponentFlowWaiter = FlowWaiter<u64, Option<SessionRef>>;
 
 impl ComponentFlowId {
-    /// Returns the flow that a stanza for a component belongs to, or `None` if the stanza need not
-    /// stay in order. That is the case for answers, and when the instance is chosen at random. An
-    /// answer must never wait, because the component may need it to finish handling earlier
-    /// stanzas.
+    /// Returns the flow that a stanza for a component belongs to.
+    ///
+    /// Returns `None` for stanzas that need not stay in order:
+    /// - Answers. They must never wait, because the component may need them to finish handling
+    ///   earlier stanzas.
+    /// - Stanzas for which one of several instances is chosen at random.
     pub(super) fn of(stanza: &Stanza, balance: &Balance) -> Option<Self> {
         let policy = balance.policy();
         let is_random = policy.by == BalanceKey::Random && balance.candidates().len() > 1;
@@ -45,8 +47,11 @@ impl ComponentFlowId {
         (!is_random && !stanza.kind.is_answer()).then(|| Self::new(policy, from, to))
     }
 
-    /// Returns the flow of the stanzas that `from` sends to `to`. The resource of an address is
-    /// ignored, unless `policy` chooses the instance by that full JID.
+    /// Computes the id of the flow from `from` to `to`.
+    ///
+    /// A flow is normally identified by the two bare JIDs. If `policy` chooses the instance by the
+    /// full JID of the sender, the resource of `from` counts too. The same holds for the recipient
+    /// and `to`.
     pub(super) fn new(policy: &BalancePolicy, from: &Jid, to: &Jid) -> Self {
         let from = if policy.by == BalanceKey::Source { from.as_str() } else { from.bare_str() };
         let to = if policy.by == BalanceKey::Destination { to.as_str() } else { to.bare_str() };
@@ -55,9 +60,10 @@ impl ComponentFlowId {
         Self(sip.finish())
     }
 
-    /// Returns the name of the queue in which the stanzas of this flow wait. The router has named
-    /// queues that run their jobs one at a time, normally one for each account. A flow uses such a
-    /// queue under a name of its own.
+    /// Returns the name of the router queue in which the stanzas of this flow wait.
+    ///
+    /// A router queue runs its jobs one at a time. Most of these queues belong to an account, but
+    /// this one belongs to the flow.
     pub(super) fn queue_name(self) -> String {
         format!("component {:x}", self.0)
     }

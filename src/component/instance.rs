@@ -113,7 +113,7 @@ pub struct InstanceProperties {
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
     /// The features that the component adds to the disco info of the server and its accounts
-    /// (XEP-0355 §7.2). The key is the disco node under which the component lists them.
+    /// (XEP-0355 §7.2). Maps a disco node of the component to the features listed under that node.
     /// [`ComponentRow::nested`] describes the format.
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
@@ -171,9 +171,11 @@ impl LateComponentStanzas {
         }
     }
 
-    /// Removes and returns the stanzas that were held back for a disconnected instance. The caller
-    /// first reroutes the instance's unhandled stanzas, and then calls this method until the result
-    /// is empty. After that, [`Self::hold`] no longer keeps stanzas for the instance.
+    /// Removes and returns the stanzas that were held back for a disconnected instance.
+    ///
+    /// Call this after the instance's unhandled stanzas have been rerouted. More stanzas may still
+    /// arrive, so repeat the call until the result is empty. From then on, [`Self::hold`] keeps no
+    /// stanzas for the instance.
     pub(super) fn take(&self, instance: &ComponentInstance) -> Vec<UnhandledStanza> {
         let mut taken = Vec::new();
         for (_, number) in &instance.domains {
@@ -325,13 +327,11 @@ impl ComponentInstance {
         lock(&self.presence_senders).take(session)
     }
 
-    /// Removes the pending request that `answer` responds to. Returns the request's delivery token
-    /// and deduplication id, for the answer to take over. If there is no such request, both are
-    /// empty.
-    ///
-    /// The answer takes over the token only if another node keeps a copy of the request while it
-    /// waits for the answer. Otherwise this method ends the responsibility for the request, and
-    /// returns an empty token.
+    /// Removes the pending request that `answer` responds to. Returns the delivery token and the
+    /// deduplication id that the answer inherits:
+    /// - If another node keeps a copy of the request, the answer inherits both.
+    /// - If no node keeps a copy, this method completes the token. The answer inherits only the id.
+    /// - If there is no such request, the token and the id are both empty.
     pub(super) fn match_answer(&self, answer: &Stanza) -> AnswerContext {
         let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
             return AnswerContext::default();
@@ -345,11 +345,12 @@ impl ComponentInstance {
         answer_context
     }
 
-    /// Forgets unanswered requests that are too old, and lets other nodes drop their copies of
-    /// requests that have been waiting for some time.
+    /// Forgets unanswered requests that are too old.
     ///
-    /// At most `instance_requests::LONG_HELD_TOKENS_MAX` such copies are kept longer. This limit is
-    /// divided equally by `instances`, the number of component instances on this node.
+    /// Other nodes keep copies of the requests that they sent here. This method also lets them drop
+    /// the copies of requests that have waited for some time. A few requests are exempt: each
+    /// instance gets an equal share of `instance_requests::LONG_HELD_TOKENS_MAX`. `instances` is
+    /// the number of component instances on this node.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));

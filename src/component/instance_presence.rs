@@ -11,10 +11,12 @@ use crate::xmpp::jid::{FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of pairs of session and recipient address that are recorded for one instance.
-/// Presence beyond the limit is not recorded, so its sender may remain in the component's chat room
-/// after the sender's node is lost. This is an unmeasured default, chosen to be enough for a large
-/// conference service.
+/// Maximum number of (session, recipient address) pairs that are recorded for one instance.
+///
+/// Further pairs are not recorded. If the node of such a session is lost, the component is not told
+/// that the session is gone. A chat service, for example, may then keep the user in a room.
+///
+/// This is an unmeasured default, chosen to be enough for a large conference service.
 const ADDRESSES_MAX: usize = 100_000;
 
 /// The sessions that have sent available presence to a component instance. For each session, it

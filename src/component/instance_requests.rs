@@ -28,19 +28,21 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long another node must keep its copy of an unanswered request. After this time, this node
-/// completes the request's delivery token, so the copy is dropped. As an exception, the oldest
-/// [`LONG_HELD_TOKENS_MAX`] requests keep their tokens.
+/// How long this node holds the delivery token of an unanswered request. It then completes the
+/// token, so the node that sent the request drops its copy. Up to [`LONG_HELD_TOKENS_MAX`] of the
+/// oldest requests keep their tokens longer.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
 /// make the acknowledgements between nodes larger, because they list every request whose copy must
 /// be kept.
 const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of unanswered requests whose copies other nodes keep for longer than
-/// [`TOKEN_TIME_MAX`]. All components on this node share the limit. An acknowledgement between
-/// nodes must list each such request, and has room for 1,024 entries (`cluster/inbound`). These
-/// requests may take a quarter of that room.
+/// Maximum number of unanswered requests that keep their delivery tokens for longer than
+/// [`TOKEN_TIME_MAX`]. All components on this node share the limit.
+///
+/// When this node acknowledges stanzas to another node, it lists the requests whose copies that
+/// node must still keep. The list has room for 1,024 entries (`cluster/inbound`). This limit is a
+/// quarter of that room.
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
@@ -72,8 +74,8 @@ struct ComponentRequest {
     received_at: Instant,
 }
 
-/// The delivery state that an answer inherits from its request. It ensures that the requester
-/// receives exactly one answer, even if a node is lost in the meantime.
+/// The delivery token and deduplication id that are passed on from a request to its answer. With
+/// them, the requester receives exactly one answer, even if a node is lost in the meantime.
 #[derive(Debug, Default)]
 pub(super) struct AnswerContext {
     /// The request's delivery token. If this node is lost before the token is completed, the node

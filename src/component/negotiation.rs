@@ -33,8 +33,9 @@ pub struct ComponentSecret(Zeroizing<String>);
 /// Settings for the negotiation of components' streams, the same for all components.
 #[derive(Debug)]
 pub struct ComponentStreamSettings {
-    /// The domains that this server serves itself. If a stream fails before the component's header
-    /// is accepted, the server uses the first of these domains as the `from` of its own header.
+    /// The domains that this server serves itself. The first one is the fallback `from` of the
+    /// server's stream header. It is used if a stream fails before the component's header is
+    /// accepted.
     pub local_domains: Vec<Domain>,
     /// The secrets of each component domain. A component may use any secret of its domain.
     pub secrets: BTreeMap<Domain, Vec<ComponentSecret>>,
@@ -58,8 +59,8 @@ pub enum ComponentStreamEvent<'a> {
 pub enum ComponentStreamAction {
     /// Write these bytes.
     Send(Bytes),
-    /// The component's handshake was wrong. Log this, and wait before the next action, to slow down
-    /// attempts to guess the secret.
+    /// Log that the component sent a wrong handshake. Then pause before carrying out the next
+    /// action, to slow down attempts to guess the secret.
     WrongProof,
     /// Write these bytes, then close the stream.
     Close(Bytes, StreamError),

@@ -136,9 +136,11 @@ impl PendingComponent {
         self.close(connection, ComponentNegotiationFailure::Refused).await;
     }
 
-    /// Registers the authenticated stream with the cluster, as one of the streams that serve the
-    /// component's domain. The server confirms the handshake only after the registration. The
-    /// component may then send requests at once, and their answers can be routed back to it.
+    /// Registers the authenticated stream with the cluster, as an instance of the component.
+    ///
+    /// The answer to the handshake is queued first, but is written only after the registration. So
+    /// the component can send requests as soon as it sees that answer, and the replies can be
+    /// routed to it.
     fn register(mut self, established: EstablishedComponentStream) -> ComponentStream {
         let EstablishedComponentStream { domain, instance: name } = established;
         let component = self.listener.config.domains.get(&domain);

@@ -21,9 +21,9 @@ use crate::xmpp::jid::{Domain, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// The presence of many sessions is sent to a new instance in batches of this size, with a pause
-/// after each batch. This is an unmeasured default. It allows 5,000 stanzas per second from each
-/// node, far too few to fill the instance's outgoing queue.
+/// Number of sessions whose presence is sent to a new instance in one batch. A pause follows each
+/// batch, so a node sends at most 5,000 stanzas per second. That is far too few to fill the
+/// instance's outgoing queue. This is an unmeasured default.
 const PRESENCE_BATCH_MAX: usize = 500;
 
 /// Pause after each batch of [`PRESENCE_BATCH_MAX`] sessions.
@@ -98,10 +98,10 @@ impl ComponentService {
     /// Sends the presence of this node's sessions to the observer instances on `node`. Each
     /// instance gets the presence of the sessions for which it is responsible.
     ///
-    /// Called when this node comes into contact with `node`, for the first time or after an
-    /// interruption. The instances on `node` lack the presence at that point, for one of two
-    /// reasons. Either other instances were responsible for the sessions until now, or the sessions
-    /// were reported as unavailable when the contact was lost.
+    /// Called when `node` becomes reachable, for the first time or after an interruption. Its
+    /// instances then lack the presence, for one of two reasons:
+    /// - Other instances were responsible for the sessions until now.
+    /// - The sessions were reported as unavailable when the two nodes lost contact.
     pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
@@ -109,13 +109,13 @@ impl ComponentService {
         }
     }
 
-    /// Sends the presence of each local session whose responsible instance has changed, including
-    /// sessions that had none before.
+    /// Sends the presence of each local session that has a new responsible instance. This includes
+    /// sessions that had no responsible instance before.
     ///
-    /// This method compares the current instances of `domain` with those before the change. It
-    /// reconstructs the earlier set from two arguments. `is_unchanged` selects the current
-    /// instances that the change did not affect. `former` is the old state of an instance that has
-    /// changed or disconnected, if any.
+    /// To find these sessions, the method needs the instances that `domain` had before the change.
+    /// They are:
+    /// - the current instances for which `is_unchanged` returns `true`, and
+    /// - `former`, if given: the old state of an instance that has changed or disconnected.
     fn send_moved_presence(
         &self,
         domain: &Domain,

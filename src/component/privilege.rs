@@ -223,9 +223,11 @@ fn privileged_message(message: Stanza, is_local_domain: impl Fn(&str) -> bool) -
     }
 }
 
-/// Builds the reply to a component's privileged `request`. `answer` is the answer that was
-/// addressed to the account on whose behalf the component acted. If `is_wrapped` is true, the reply
-/// carries `answer` inside a `<privilege/>` element.
+/// Builds the reply to a `request` that a component made on behalf of an account.
+///
+/// `answer` is the response that the account itself would have received. If `is_wrapped` is true,
+/// the reply carries it inside a `<privilege/>` element. Otherwise the reply is `answer` itself,
+/// readdressed to the component.
 fn privileged_answer(request: &Stanza, answer: Stanza, is_wrapped: bool) -> Stanza {
     let (from, to, id) = (request.to.clone(), request.from.clone(), request.id.clone());
     if !is_wrapped {

@@ -34,8 +34,9 @@ use crate::util::unix_time::micros;
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::Domain;
 
-/// The lowest number that is assigned to a component instance. It keeps these numbers apart from
-/// those of client sessions, which start at 1 whenever the node starts and never get this high.
+/// The lowest number that is assigned to a component instance. Client sessions are numbered from 1
+/// whenever the node starts, and never get this high. So an instance never has the same number as a
+/// session.
 const FIRST_NUMBER: InstanceNumber = 1 << 56;
 
 /// A component instance that is connecting.
@@ -77,8 +78,8 @@ pub enum PresencePermission {
     Roster,
 }
 
-/// The component instances of this node, and the distribution of stanzas among the instances of all
-/// nodes.
+/// The registry of the component instances that are connected to this node. It also decides which
+/// instance, on any node, receives a stanza.
 #[derive(Debug)]
 pub struct Components {
     cluster: Arc<Cluster>,
@@ -179,8 +180,8 @@ impl Components {
         (instance, unhandled)
     }
 
-    /// Removes an instance from the table of components. The stanzas that the instance has not
-    /// handled stay in its outbox, and must be routed again when the outbox is closed.
+    /// Removes an instance from the component table. This does not reroute the instance's unhandled
+    /// stanzas. They stay in its outbox, and whoever closes the outbox must reroute them.
     pub fn release(&self, instance: &ComponentInstance) {
         let mut was_registered = false;
         for (_, number) in &instance.domains {

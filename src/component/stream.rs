@@ -178,8 +178,10 @@ impl ComponentStream {
     }
 
     /// Returns a timer that fires when reading from the stream may resume, or `None` if the stream
-    /// may be read now. Both flow control and the rate limit can pause reading.
-    /// `rate_limited_until` is the end of the rate limit's pause, if there is one.
+    /// may be read now.
+    ///
+    /// Reading waits for both flow control and the rate limit. The caller passes the end of the
+    /// rate limit's pause, if any, as `rate_limited_until`.
     fn read_pause(&self, rate_limited_until: Option<Instant>) -> ReadPause {
         let slowed = self.flow_control.slowed_until(self.listener.router.congestion());
         let until = slowed.max(self.flow_control.backpressure_until()).max(rate_limited_until);
@@ -227,9 +229,10 @@ impl ComponentStream {
         }
     }
 
-    /// Processes the complete stanzas in the read buffer. Returns `None` if all were processed. If
-    /// the rate limit stops the processing, returns the time at which it may resume. The stream
-    /// must not be read before that time.
+    /// Processes the complete stanzas in the read buffer, as far as the rate limit allows.
+    ///
+    /// Returns `None` if all were processed. Otherwise returns the time at which the rate limit
+    /// allows the next stanza. The stream must not be read before that time.
     fn process_stanzas(
         &mut self,
         connection: &mut StreamConnection<InstanceToken>,

@@ -13,8 +13,9 @@ use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::units::Span;
 use crate::xmpp::jid::Domain;
 
-/// Allowed values of the setting `component_number` in `[domain_balancing]`. It is the number of
-/// groups into which a domain's traffic is divided. ejabberd allows the same values.
+/// Allowed values of the setting `component_number` in `[domain_balancing]`. Despite its name, the
+/// setting counts buckets: a domain's stanzas are divided into buckets, and an instance of the
+/// component is chosen for each bucket. ejabberd allows the same values.
 const COMPONENT_NUMBERS: std::ops::RangeInclusive<u16> = 2..=1_000;
 
 type ConfigFault = (&'static str, String);

@@ -8,9 +8,9 @@ use crate::config::Config;
 use crate::features::config::Setting as _;
 use crate::units::SecretText;
 
-/// Returns the keys whose values differ between two configurations, in alphabetical order. Each key
-/// has the form `section.key`. If any secret differs, the text `a secret` is added as the last
-/// entry.
+/// Returns the keys whose values differ between two configurations, as `section.key` and in
+/// alphabetical order. Secrets are not listed by key: if any of them differ, the list ends with the
+/// literal text `"a secret"`.
 pub fn differing_keys(one: &Config, other: &Config) -> Vec<String> {
     let table = |config: &Config| Table::try_from(config).unwrap_or_default();
     let mut keys = Vec::new();

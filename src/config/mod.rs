@@ -154,9 +154,8 @@ pub struct SaslSection {
     pub mechanisms: Vec<Mechanism>,
     /// How many times a new password is hashed (RFC 7677 §4: at least 4096).
     pub iterations: Iterations,
-    /// Whether to store SCRAM-SHA-512 keys for accounts even though `mechanisms` does not list that
-    /// mechanism. This lets an operator enable the mechanism later, once most accounts have the
-    /// keys.
+    /// Whether to store SCRAM-SHA-512 keys for accounts before that mechanism is offered. An
+    /// operator can then add it to `mechanisms` later, once most accounts have the keys.
     pub prepare_scram_sha_512: bool,
 }
 
@@ -260,8 +259,8 @@ impl Config {
         bounds::limit_warnings(self)
     }
 
-    /// Hashes of the settings that must be the same on all nodes, by section, so that nodes can
-    /// compare them.
+    /// Hashes the settings that must be the same on all nodes. Returns one hash for each such
+    /// section or key. Nodes compare these hashes to detect differences.
     pub fn shared_hashes(&self) -> BTreeMap<String, u64> {
         fn hash(value: &impl Serialize) -> u64 {
             stable_hash(&serde_json::to_vec(value).unwrap_or_default())

@@ -106,8 +106,9 @@ pub(super) fn merge(keys: &mut toml::Table, overrides: toml::Table) {
     }
 }
 
-/// Creates an error about the value of `key`. The error points to the line that sets the key, in
-/// the last source that sets it. If no source sets the key, the error names the first source.
+/// Creates an error about the value of `key`, and finds where the key is set. If several `sources`
+/// set it, the error points to the line in the last of them. If the key is not set anywhere, the
+/// error names the first source and has no line.
 pub(super) fn error_at_key(
     sources: &[ConfigSourceText],
     key: &str,
@@ -130,8 +131,9 @@ fn line_of(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
-/// Returns the key that the line at `offset` sets, with its section. For the header of a section,
-/// returns the name of the section. For a comment, returns `None`.
+/// Returns the key that is set on one line of the TOML `text`, as `section.key`. The line is the
+/// one that contains the byte at `offset`. For a section header, returns the name of the section.
+/// For a comment, returns `None`.
 fn key_at(text: &str, offset: usize) -> Option<String> {
     let before = text.get(..offset)?;
     let start = before.rfind('\n').map_or(0, |end| end + 1);

@@ -80,8 +80,9 @@ const MODERATED_RETRACTION: ExtensionInfo =
 const ROOM_AVATARS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0486: MUC Avatars", ..EMPTY };
 
-/// A user can give others an invitation. If a subscription request to this user contains the
-/// invitation, `router/im/subscriptions` approves the request without asking the user.
+/// A user can invite others to become contacts. The invited person includes the invitation in a
+/// subscription request. `router/im/subscriptions` then approves the request without asking the
+/// user who issued the invitation.
 const PREAUTHENTICATED_SUBSCRIPTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0379: Pre-Authenticated Roster Subscription", ..EMPTY };
 

@@ -32,9 +32,10 @@ pub struct BlockRow {
     pub reason: String,
     /// When the domain or address was blocked, in seconds since 1970.
     pub since: u64,
-    /// When the block expires, in seconds since 1970, or `None` if it never does. Older versions do
-    /// not know this field, so it is encoded separately: if it is set, it is appended after the
-    /// other fields.
+    /// When the block expires, in seconds since 1970, or `None` if it never does.
+    ///
+    /// Serde skips this field, because older versions of the server do not know it. If the block
+    /// has an expiry time, it is appended to the encoding of the other fields.
     #[serde(skip)]
     pub until: Option<u64>,
 }
@@ -133,9 +134,8 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node believes that it is responsible for removing expired blocks. One node of
-    /// the cluster, called the home node, has that job. Other nodes remove a block only later, if
-    /// the home node has not done so.
+    /// Whether this node is the home node of this table, according to its own view of the cluster.
+    /// The home node removes expired blocks. Other nodes step in later if it has not done so.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()

@@ -24,9 +24,9 @@ use crate::xmpp::jid::{BareJid, Domain, Jid};
 /// each new connection is checked against every blocked network. This is an unmeasured default.
 const BLOCKS_MAX: usize = 10_000;
 
-/// How long after a block's expiry any node may remove its row, in seconds. Normally the home node
-/// has removed the row by then, but a home node that runs an older version does not remove expired
-/// rows.
+/// How many seconds after a block's expiry any node may remove its row. Removing the row is
+/// normally the job of its home node. This fallback is needed because older versions of the server
+/// do not remove expired rows.
 const FALLBACK_REMOVAL_SECONDS: u64 = 60;
 
 /// What an operator can block.
@@ -180,9 +180,8 @@ impl OperatorBlocks {
         *indexed_rows = rows;
     }
 
-    /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. The caller
-    /// compares successive results to detect a change, and then closes the sessions of blocked
-    /// clients.
+    /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. When the result
+    /// differs from the previous one, the caller closes the sessions of blocked clients.
     pub(super) fn rows(&self) -> Arc<Rows> {
         Arc::clone(&self.indexed_rows.lock().unwrap_or_else(PoisonError::into_inner))
     }

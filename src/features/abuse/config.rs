@@ -34,9 +34,9 @@ pub struct Config {
     pub files: bool,
     /// Whether the rules for strangers also apply to messages that this server's own accounts send.
     ///
-    /// If the recipient is on another server, its roster cannot be read. In that case, the sender
-    /// counts as a stranger until the recipient requests or approves a subscription, or writes to
-    /// the sender.
+    /// This server cannot read the roster of a recipient on another server. To such a recipient,
+    /// the sender counts as a stranger until the recipient writes to the sender, or requests or
+    /// approves a subscription.
     pub own_accounts: bool,
     /// Accounts and domains to which neither the rules for strangers nor the lists of spammers
     /// apply, as senders or as recipients.
@@ -87,9 +87,9 @@ impl Config {
             || !self.files
     }
 
-    /// Whether the server must record the addresses that each account writes to. This is needed if
-    /// limits for strangers or lists of spammers are configured, because a sender is exempt from
-    /// both once the recipient has written to that sender.
+    /// Whether the server must record the addresses that each account writes to. These addresses
+    /// may write back, regardless of the limits for strangers and the lists of spammers. So the
+    /// record is needed if any such limit or list is configured.
     pub fn needs_contacted_addresses(&self) -> bool {
         self.limits_strangers()
             || !self.spammers_file.as_os_str().is_empty()

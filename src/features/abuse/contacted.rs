@@ -25,9 +25,9 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// person talks to at a time.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
-/// When an account writes to a stored address whose timestamp is older than this (30 days), the
-/// timestamp is renewed. This keeps an address that is still in use from being evicted as one of
-/// the oldest.
+/// The age (30 days) after which the timestamp of a stored address is due for renewal. It is
+/// renewed when the account next writes to the address. This keeps an address that is still in use
+/// from being evicted as one of the oldest.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Maximum number of entries in `ContactedAddresses::cache`. Each entry stands for an account and
@@ -53,8 +53,8 @@ pub(super) struct ContactedAddresses {
 }
 
 impl ContactedAddresses {
-    /// Creates the recorder, and the receiving end of its queue. The queue yields an (account,
-    /// address) pair for each call of `record`. The caller must pass each pair to
+    /// Creates a `ContactedAddresses` with an empty cache. Also returns the receiver of the
+    /// (account, address) pairs that `record` queues. The caller must pass each pair to
     /// [`ContactedAddresses::store`].
     pub(super) fn new(durable: Arc<DurableTables>) -> (Self, mpsc::Receiver<ContactedPair>) {
         let (queue, pairs) = mpsc::channel(QUEUED_PAIRS_MAX);
@@ -63,8 +63,8 @@ impl ContactedAddresses {
     }
 
     /// Whether the cache shows that `account` has written to `other`. The cache is incomplete, so
-    /// the result may be a false negative. [`Self::has_contacted`] also reads the store, but is too
-    /// slow to call for every message.
+    /// `false` only means "unknown". For a definite answer, [`Self::has_contacted`] also reads the
+    /// store. That is too slow to do for every message.
     pub(super) fn is_cached(&self, account: &Jid, other: &Jid) -> bool {
         self.cache.contains(&self.cache_key(account, other))
     }

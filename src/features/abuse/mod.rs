@@ -101,8 +101,8 @@ pub struct AbuseFilter {
     tables: AbuseTables,
 }
 
-/// The configuration, and two sets of addresses that are computed from it: those that are exempt
-/// from the rules, and those that no list of spammers can block.
+/// The section `[abuse]`, with two sets of addresses that are computed from it. The rules do not
+/// apply to the addresses in `exempt`. No list of spammers can block those in `protected`.
 #[derive(Debug)]
 struct AbuseRules {
     config: Config,
@@ -385,16 +385,19 @@ impl AbuseFilter {
         is_known().unwrap_or_else(pass_unreadable)
     }
 
-    /// Whether `remote`, an account on another server, knows `sender`, an account of this server.
-    /// This server cannot read the roster of `remote`, so it decides by the subscriptions in the
-    /// roster of `sender`.
+    /// Whether the account `remote` on another server knows the local account `sender`.
+    ///
+    /// The roster of `remote` cannot be read here, so the roster of `sender` decides. It must show
+    /// that `remote` has requested or approved a subscription.
     fn is_known_to_remote(&self, sender: &Jid, remote: &Jid) -> bool {
         self.has_contact(sender, remote, has_contact_agreed).unwrap_or_else(pass_unreadable)
     }
 
-    /// Whether `account` has a contact entry for `other` that satisfies `is_accepted`. An entry for
-    /// the domain of `other` also counts, because users of a gateway to another network often have
-    /// only the gateway's domain in their roster.
+    /// Whether `account` has `other` as a contact. Only a contact entry that satisfies
+    /// `is_accepted` counts.
+    ///
+    /// The entry may also be for the domain of `other`. The reason is gateways to other networks:
+    /// their users often add only the gateway's domain to the roster, not each address behind it.
     fn has_contact(
         &self,
         account: &Jid,
@@ -486,8 +489,8 @@ fn pass_unreadable(error: StoreError) -> bool {
     true
 }
 
-/// Whether an account knows its contact: the account has put the contact into its roster, or has
-/// requested or approved a subscription.
+/// Whether the owner of a roster knows `contact`. This is so if the owner has added the contact to
+/// the roster, or has requested or approved a subscription.
 fn is_known_contact(contact: &Contact) -> bool {
     let state = contact.subscription.state;
     let is_related = state.has_from() || state.has_to() || state.is_pending_out();

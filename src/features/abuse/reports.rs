@@ -42,8 +42,9 @@ const REASON_BYTES_MAX: usize = 255;
 /// Maximum number of messages in a report; further ones are left out.
 const STANZAS_MAX: usize = 20;
 
-/// Maximum length in bytes of each part of a reported message's stanza id (XEP-0359): the `id` and
-/// the `by` address. If either is longer, the message is left out of the report.
+/// Maximum length in bytes of the `id`, and of the `by` address, in a stanza id (XEP-0359). A
+/// report names the offending messages by their stanza ids. A stanza id that exceeds the limit is
+/// left out of the report.
 const ID_BYTES_MAX: usize = 255;
 
 /// Number of rows that [`AbuseReports::all`] reads from the store at a time.
@@ -53,9 +54,9 @@ const PAGE_ROWS: usize = 256;
 /// The command `jabiru reports` still lists every report. This is an unmeasured default.
 const NOTIFY_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of reported addresses that the administrators are notified about within
-/// `NOTIFY_AGAIN_AFTER`. Reports about further addresses cause no notification. This is an
-/// unmeasured default.
+/// Maximum number of notifications to the administrators within `NOTIFY_AGAIN_AFTER`. Each one is
+/// about a different reported address. Further reports cause no notification. This is an unmeasured
+/// default.
 const NOTIFIED_ADDRESSES_MAX: usize = 30;
 
 /// A report of abuse, in the form in which it is stored. New fields are only ever added at the end,
@@ -255,8 +256,8 @@ impl AbuseReports {
         Ok(())
     }
 
-    /// Whether the caller should notify the administrators of this report. A result of `true` also
-    /// records the notification as sent, for the rate limits.
+    /// Decides whether the administrators are to be notified of this report. If so, counts the
+    /// notification against the rate limits and returns `true`. The caller then sends it.
     pub fn should_notify(&self, report: &AbuseReport, now: Instant) -> bool {
         let mut notified = self.notified.lock().unwrap_or_else(PoisonError::into_inner);
         notified.retain(|_, at| now.saturating_duration_since(*at) < NOTIFY_AGAIN_AFTER);

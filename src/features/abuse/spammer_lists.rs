@@ -44,9 +44,11 @@ const PAGE_ITEMS: usize = 500;
 /// Maximum number of pages of a list that are fetched. The items on further pages are ignored.
 const PAGES_MAX: usize = 200;
 
-/// Maximum number of times in a row that a whole list is fetched. A fetch is repeated if a
-/// notification changed the stored list while the fetch was running, because the fetched pages may
-/// then contain an item that has been removed. This is an unmeasured default.
+/// Maximum number of times in a row that a whole list is fetched.
+///
+/// A notification may remove an item while a fetch is running. The pages fetched so far may still
+/// contain that item. So the fetch is repeated if the stored list changed in the meantime. This is
+/// an unmeasured default.
 const FETCHES_MAX: usize = 5;
 
 /// The time of the next fetch of a list, and how long to wait before a retry if that fetch fails.
@@ -221,8 +223,8 @@ pub(super) fn handle_event(router: &Arc<dyn RouterHandle>, message: &Stanza) -> 
     is_handled
 }
 
-/// Parses one page of a list. Returns the ids of its items, and the id after which the next page
-/// begins. The latter is `None` if there are no further pages.
+/// Parses one page of a list. Returns the item ids on the page, and the cursor for the next page:
+/// the id after which that page begins. The cursor is `None` if there are no further pages.
 fn read_page(answer: &Stanza, node: &str) -> (Vec<String>, Option<String>) {
     let elements = answer.elements().unwrap_or_default();
     let Some(pubsub) = elements.iter().find(|element| element.is("pubsub", PUBSUB)) else {

@@ -34,8 +34,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// total number is logged too.
 const FAULTS_LOGGED_MAX: usize = 10;
 
-/// Maximum number of rows that are changed in one transaction. It keeps a transaction within the
-/// size limit even if every item has the maximum length.
+/// Maximum number of rows that are changed in one transaction. This many rows fit into a
+/// transaction even if every item has the maximum length.
 const ROWS_PER_CHANGE_MAX: usize = 200;
 
 /// Length of a SHA-256 hash.
@@ -213,11 +213,10 @@ impl Spammers {
         self.replace(&self.file, spammers);
     }
 
-    /// Reloads the in-memory entries of the real-time lists from the items that are stored for
-    /// `lists`.
+    /// Reloads the real-time `lists` from the table on disk into memory.
     ///
     /// # Errors
-    /// [`StoreError`]; the entries then stay as they were.
+    /// [`StoreError`]; the entries in memory then stay as they were.
     pub fn read_feeds(
         &self,
         durable: &DurableTables,
@@ -299,10 +298,11 @@ pub async fn change_items(
     Ok(())
 }
 
-/// Updates the stored items of a list with the result of a full fetch. `current` contains the
-/// fetched items. `before` contains the items that were stored when the fetch began. Only the
-/// difference between the two is applied, so changes from notifications that arrived during the
-/// fetch are preserved.
+/// Stores the result of fetching a whole list.
+///
+/// `before` holds the items that were stored when the fetch began, and `current` the fetched items.
+/// Only the difference between them is written. So a change that a notification made during the
+/// fetch is not overwritten.
 ///
 /// # Errors
 /// [`ChangeError`].
@@ -321,9 +321,11 @@ pub async fn replace_items(
     .await
 }
 
-/// Removes all stored items of a list. Makes a write to the table even if no items are stored. A
-/// cluster node that is fetching the list at this time notices that write, and fetches the list
-/// again.
+/// Removes all stored items of a list.
+///
+/// Another cluster node may be fetching the list right now, and must then fetch it again. That node
+/// detects changes by counting writes to the table. So this function writes to the table even if no
+/// items are stored.
 ///
 /// # Errors
 /// [`ChangeError`].

@@ -60,8 +60,8 @@ struct StrangerCounter {
     /// The end of the 24 hours in which the sender's messages to the account are counted.
     until: u64,
     messages: u32,
-    /// Until this time, the recipient is assumed to know the sender. It is 0 if the sender is a
-    /// stranger.
+    /// Caches the finding that the recipient knows the sender: it is valid until this time. The
+    /// time is 0 if the sender is a stranger.
     known_until: u64,
 }
 
@@ -179,7 +179,8 @@ impl StrangerLimits {
     }
 
     /// Whether this node has recently allowed `from` to send `to` a text message or a subscription
-    /// request. Returns `false` once the counter for this pair of addresses has been removed.
+    /// request. "Recently" means that the node still has the `StrangerCounter` for these two
+    /// addresses.
     pub(super) fn has_written(&self, from: &Jid, to: &Jid) -> bool {
         self.pairs.contains_key(&self.key(from.bare_str(), to.bare_str()))
     }
@@ -205,9 +206,11 @@ impl StrangerLimits {
 }
 
 impl HourlyRateLimiter {
-    /// Takes one use from the hourly quota of the address whose hash is `key`. Returns `false` if
-    /// the quota is exhausted. `uses_max` is the size of the quota, where 0 means no limit.
-    /// `seconds` is `now`, expressed in seconds since [`StrangerLimits::started`].
+    /// Counts one use against the hourly quota of an address. Returns `false` if the quota is
+    /// exhausted.
+    /// - `key` is the hash of the address.
+    /// - `uses_max` is the size of the quota; 0 means no limit.
+    /// - `seconds` is the same time as `now`, in seconds since [`StrangerLimits::started`].
     fn try_acquire(&self, key: u64, uses_max: u32, now: Instant, seconds: u64) -> bool {
         if uses_max == 0 {
             return true;

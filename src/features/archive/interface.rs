@@ -27,8 +27,8 @@ use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// An account's archive, locked while one message is being delivered. The lock is on the end of the
-/// archive (its [`Tail`]), so no other message can be appended in the meantime.
+/// An account's archive, locked for the delivery of one message. No other message can be appended
+/// in the meantime, because the end of the archive (its [`Tail`]) is held exclusively.
 struct LockedArchive<'a> {
     store: &'a ArchiveStore,
     account: &'a BareJid,

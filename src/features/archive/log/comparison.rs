@@ -25,10 +25,11 @@ const INTERVAL_MILLIS: u64 = 60_000;
 /// Pause before a failed comparison is repeated, in milliseconds.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// How long a periodic comparison pauses, in milliseconds, after the other node has listed its
-/// changed archives. The pause lets records that are still in transit arrive, so that they are not
-/// fetched needlessly. An urgent comparison, such as the first after a membership change, does not
-/// pause.
+/// Length of the pause in a periodic comparison, in milliseconds.
+///
+/// The other node first lists its changed archives. Some of their records may still be on the way
+/// to this node. The pause lets them arrive, so that they are not fetched needlessly. An urgent
+/// comparison, such as the first after a membership change, does not pause.
 const GRACE_MILLIS: u64 = 3_000;
 
 /// How long the cluster waits for a lost node to return, in milliseconds, before it copies that
@@ -37,9 +38,10 @@ const GRACE_MILLIS: u64 = 3_000;
 const ABSENCE_MILLIS: u64 = 900_000;
 
 impl ReplicationCore {
-    /// Schedules the comparisons that are needed after a change in the cluster membership. Returns
-    /// the nodes that have joined, or have returned after a short absence. The caller asks each of
-    /// these nodes to start its own comparison with this node.
+    /// Schedules the comparisons that are needed after a change in the cluster membership.
+    ///
+    /// Returns the nodes that have just joined or rejoined the cluster. They may lack records too,
+    /// so the caller asks each of them to compare its archives with this node's.
     pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
         let members = &self.members;
         let state = &mut self.comparison;

@@ -19,15 +19,17 @@ use crate::features::archive::log::requests::{ListedOwner, decode};
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
-    /// The nodes across which archives are distributed: the cluster members that are not leaving,
-    /// and lost nodes that may still return.
+    /// The nodes across which archives are distributed, each with the time at which it was lost:
+    /// - Cluster members, except those that are leaving. Their time is `None`.
+    /// - Lost nodes that may still return.
     ///
-    /// For a lost node, the value is the time at which it was lost. For a member, it is `None`.
-    /// Nodes that this node remembers from before its own restart also begin with `None`.
+    /// After a restart, the map is filled with the nodes stored in `marks`. All times start as
+    /// `None`.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
-    /// A snapshot of the cluster members, used to detect the next membership change. The number is
-    /// the member's `ClusterMember::arrival`, which changes when the node leaves and returns. The
-    /// flag says whether the member is eligible to be a home node.
+    /// A snapshot of the cluster members, used to detect the next membership change. For each
+    /// member, it holds:
+    /// - its `ClusterMember::arrival`, a number that changes when the node leaves and returns;
+    /// - whether it is eligible to be a home node.
     pub(super) candidates: BTreeMap<NodeId, (u64, bool)>,
     /// When the next comparison with each of the other members begins.
     pub(super) due: BTreeMap<NodeId, u64>,
@@ -62,8 +64,9 @@ pub(super) struct ArchiveComparison {
     /// The paging cursor for the other node's list of archive owners: the next page begins after
     /// this owner. It is `None` before the first page and after the last.
     pub(super) next: Option<Box<str>>,
-    /// Set while the comparison is paused to let records in transit arrive. Contains the time at
-    /// which the pause ends, and the owners whose archives are to be compared then.
+    /// The current pause, which lets records in transit arrive, or `None` if the comparison is not
+    /// paused. Holds the time at which the pause ends, and the owners whose archives are compared
+    /// then.
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
     /// The comparison must be repeated, for example because the members have changed since it
     /// began.
@@ -86,9 +89,12 @@ impl ComparisonState {
         members.others().all(|member| self.caught_up_with.contains(&member.node.id))
     }
 
-    /// Returns the nodes across which archives are distributed. With at most three nodes, every
-    /// node stores all archives, and the result is an empty list. Nodes can then come and go
-    /// without changing the list, so the results of earlier comparisons stay valid.
+    /// Returns the nodes across which archives are distributed, or an empty list if there are at
+    /// most three.
+    ///
+    /// In such a small cluster, every node stores all archives, so the names do not matter. The
+    /// empty list stays the same when nodes come and go. This keeps the results of earlier
+    /// comparisons valid.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

@@ -63,8 +63,7 @@ pub enum ReplicationEvent {
     Read {
         /// The `read` of the [`ReplicationAction::Read`] that was carried out.
         read: u64,
-        /// The records that this node may be missing, in the form in which they are requested from
-        /// other nodes.
+        /// What to request from other nodes: a description of the records that this node may lack.
         result: Result<Vec<WantedRecords>, StoreError>,
     },
     /// A file of the log was damaged, so this node may have lost any of its records.
@@ -106,9 +105,8 @@ pub enum ReplicationAction {
         write: u64,
         /// The records to store.
         records: Vec<OwnedRecord>,
-        /// Whether the records came from another node. If so, clients may already have received
-        /// newer messages, so `store::late_messages` must check whether the records arrived out of
-        /// order.
+        /// Whether the records came from another node. Such records can arrive late, after clients
+        /// have already received newer messages. `store::late_messages` must check for that.
         is_foreign: bool,
     },
     /// Read the log of this node.
@@ -123,8 +121,8 @@ pub enum ReplicationAction {
     FinishAppend {
         /// The `number` of the [`ReplicationEvent::Append`] that is answered.
         number: u64,
-        /// The smallest number of disks on which any of the records is stored. It is an error if
-        /// some record could not be stored on any disk.
+        /// The number of disks that store each record. If it differs between the records, this is
+        /// the lowest number. The result is an error if some record is on no disk at all.
         result: Result<u32, StoreError>,
     },
     /// Tell the sender of [`ReplicationEvent::Complete`] whether the owner's missing records were

@@ -39,14 +39,13 @@ const FRAME_BYTES: usize = 256 << 10;
 /// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// New padding is added only after a batch of at most this many bytes. A larger batch is usually
-/// followed by more large ones, which would use up the padding at once, so padding would not help.
-/// This is an unmeasured default.
+/// Size of the largest batch after which new padding is added. A larger batch is usually followed
+/// by more large ones, which would use up the padding at once. This is an unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// When a whole journal is read into memory, the size of the buffer is rounded up to a multiple of
-/// this many bytes. Full journals are all about the same size, so the rounding lets the buffer be
-/// reused for the next journal.
+/// The buffer for reading a whole journal is sized in multiples of this many bytes. Full journals
+/// differ only slightly in size. Rounding up therefore lets the same buffer be reused for the next
+/// journal.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -110,9 +109,10 @@ pub(super) struct JournalWriter {
     /// Whether a write or a sync has failed. If so, the next batch goes to a new journal, because a
     /// later sync of this file could report success even though data was lost.
     pub(super) has_failed: bool,
-    /// When the log's periodic maintenance first saw this journal, in microseconds since 1970, or
-    /// `None` if it has not yet. The maintenance measures the journal's age from this time, and
-    /// begins a new journal when this one is too old.
+    /// The time from which the journal's age is measured, in microseconds since 1970.
+    ///
+    /// It is `None` until the log's periodic maintenance sets it, in its first run for this
+    /// journal. When the journal is too old, the maintenance begins a new one.
     pub(super) begun: Option<u64>,
     /// The size of the file, with the padding.
     file_bytes: u64,
@@ -231,13 +231,15 @@ impl JournalFile {
         Some(content.freeze())
     }
 
-    /// Reads records like [`Self::records_from`], but skips damaged records instead of failing.
-    /// `content` is the result of [`Self::read_content`]. If it is `None`, each record is read from
-    /// the file.
+    /// Reads records like [`Self::records_from`], but skips damaged records instead of failing. The
+    /// records are taken from `content`, the result of [`Self::read_content`]. Without `content`,
+    /// each record is read from the file.
     ///
-    /// Returns the intact records, a flag that says whether any record was damaged, and the id of
-    /// the last record examined. The caller can continue after that id. The id is `None` if the
-    /// owner has no records at or after `from`.
+    /// Returns:
+    /// - the intact records;
+    /// - whether any record was damaged;
+    /// - the id of the last record examined, after which the caller can continue. It is `None` if
+    ///   the owner has no records at or after `from`.
     pub(super) fn intact_records_from(
         &self,
         content: Option<&Bytes>,
@@ -411,9 +413,11 @@ impl JournalWriter {
     }
 }
 
-/// Appends padding to an encoded batch, if padding is needed. `end` is the file offset at which the
-/// batch's records end. `file_bytes` is the size of the file before the batch is written. Returns
-/// the size that the file will have afterwards.
+/// Appends padding to an encoded batch, if padding is needed. Returns the size that the file will
+/// have once the batch is written.
+///
+/// `file_bytes` is the current size of the file. `end` is the file offset at which the batch's
+/// records will end.
 fn add_padding(batch: &mut Vec<u8>, salt: u32, end: u64, file_bytes: u64) -> u64 {
     let (records_bytes, header_end) = (batch.len(), end + HEADER_BYTES as u64);
     if file_bytes <= end && records_bytes > PADDED_BATCH_BYTES {

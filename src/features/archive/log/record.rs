@@ -21,8 +21,8 @@ pub const VALUE_BYTES_MAX: usize = 512 << 10;
 /// Encoded in place of the value's size if the record is a removal, which has no value.
 pub(super) const REMOVED: u32 = u32::MAX;
 
-/// The encoding overhead of a group with one record, in bytes: everything except the owner's name
-/// and the value.
+/// The bytes that a group with one record needs besides the owner's name and the value. They hold
+/// the length of the name, the number of records, the two halves of the id, and the value's size.
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
 /// The id of a record. The upper half is the time of the record in microseconds since 1970, the
@@ -32,7 +32,7 @@ const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 )]
 pub struct RecordId(u128);
 
-/// A record without its owner: a value, or the removal of the record with the same id.
+/// An archived message, or the removal of one. It does not say to whose archive it belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogRecord {
     /// The id of the record; for a removal, the id of the record that it removes.
@@ -121,12 +121,13 @@ impl LogRecord {
     }
 }
 
-/// Hashes a record's id together with the flag that says whether the record is a removal. Nodes
-/// compare a range of records by the sum of these hashes, so the order of the records does not
-/// matter.
+/// Hashes a record's id, and whether the record is a removal.
 ///
-/// The hash need not be cryptographic, because clients cannot choose the random half of an id. It
-/// is part of the protocol between nodes and of the file format.
+/// To find out whether they have the same records, nodes add up these hashes and compare the sums.
+/// The order of the records therefore does not matter.
+///
+/// The hash need not be cryptographic, because clients cannot choose the random half of an id. The
+/// hash function is part of the protocol between nodes and of the file format.
 pub(super) fn record_digest(id: RecordId, is_removed: bool) -> u64 {
     // the finalizer of SplitMix64 (Steele, Lea and Flood, 2014)
     let mix = |mut word: u64| {
