@@ -54,8 +54,8 @@ impl ClientCaps {
         (name.len() <= NAME_BYTES_MAX).then_some(Self { name, node })
     }
 
-    /// Hash algorithm and hash of the client's features: equal for all clients with the same
-    /// features.
+    /// A key that identifies the client's set of features. It consists of the hash algorithm, a
+    /// space and the hash. Clients with the same features have the same key.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -66,9 +66,11 @@ impl ClientCaps {
     }
 }
 
-/// Verifies a client's capabilities hash: returns whether hashing `text` gives the hash in `name`.
-/// `text` is the result of [`hash_input`]. `name` is the algorithm and the hash, as returned by
-/// [`ClientCaps::name()`]. Returns `false` if the algorithm is unknown.
+/// Checks that a client's features match the hash that it has announced.
+///
+/// `text` describes the features, and comes from [`hash_input`]. `name` holds the announced
+/// algorithm and hash, and comes from [`ClientCaps::name()`]. Returns `false` if the algorithm is
+/// unknown.
 pub fn has_hash(text: &str, name: &str) -> bool {
     match name.split_once(' ') {
         Some(("sha-1", hash)) => STANDARD.encode(Sha1::digest(text)) == hash,
@@ -77,11 +79,11 @@ pub fn has_hash(text: &str, name: &str) -> bool {
     }
 }
 
-/// Returns the PEP nodes for which a client wants notifications. `text` is the result of
-/// [`hash_input`] for the client's disco#info answer.
+/// Returns the PEP nodes for which a client wants notifications.
 ///
-/// The nodes are read from `text` rather than from the answer, because the hash vouches only for
-/// `text`. A forged answer could list different features and still produce the same text.
+/// `text` is the client's disco#info answer, flattened by [`hash_input`]. Different answers can
+/// flatten to the same text, so an attacker could forge an answer that has the right hash but other
+/// features. The nodes are therefore read from the text, which the hash does protect.
 pub fn notified_nodes(text: &str) -> BTreeSet<Box<str>> {
     let mut bytes_left = NOTIFIED_BYTES_MAX;
     let nodes = text.split('<').filter_map(|part| part.strip_suffix(NOTIFY));

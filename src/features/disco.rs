@@ -121,11 +121,12 @@ fn form_type(form: &Element) -> Option<&Element> {
     form.elements().next()
 }
 
-/// Adds to `info` the features of the components to which this server delegates namespaces
-/// (XEP-0355 §7.2). `prefix` is `h` to add the features announced for the server, or `a` to add
-/// those announced for accounts.
+/// Adds the features of components to the disco#info answer `info` (XEP-0355 §7.2).
 ///
-/// These features are left out of the capabilities hash, so that the hash does not depend on which
+/// A component that handles a delegated namespace has two lists of features. `prefix` selects one:
+/// `h` for answers about the server, or `a` for answers about an account.
+///
+/// The server's capabilities hash omits these features, so that it does not depend on which
 /// components are connected.
 fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> Element {
     let mut lines: BTreeSet<String> = BTreeSet::new();
@@ -150,10 +151,14 @@ fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> E
     })
 }
 
-/// The server's disco#items answer, in which clients look for the upload service. It lists the
-/// components connected to any node, the chat room domains, and the subdomains that extensions
-/// serve. If an extension's subdomain is already taken by another service, the extension is listed
-/// under the server's own domain instead.
+/// Builds the server's disco#items answer. Clients use it to find the upload service, for example.
+///
+/// The answer lists:
+///
+/// - the components that are connected anywhere in the cluster,
+/// - the chat room domains,
+/// - each extension that serves a subdomain. If another service already has that subdomain, the
+///   server's own domain is given as the extension's address.
 fn host_items(cx: &IqContext<'_>) -> Element {
     let mut names: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
     cx.modules.cluster.tables().components.for_each(|entry| {

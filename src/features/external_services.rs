@@ -134,9 +134,11 @@ impl ExternalServices {
     }
 }
 
-/// The standard port and transport for a type of service (RFC 8489 §18.6), or `None` if the type is
-/// neither STUN nor TURN. They are announced if the configuration gives none, because clients
-/// ignore services without a port and a transport.
+/// Returns the standard port and transport of a STUN or TURN service (RFC 8489 §18.6), or `None`
+/// for any other `kind` of service.
+///
+/// Clients ignore a service that has no port and transport. So if the configuration gives none, the
+/// server announces these defaults.
 fn standard_transport(kind: &str) -> Option<(u16, &'static str)> {
     match kind {
         "stun" | "turn" => Some((3_478, "udp")),

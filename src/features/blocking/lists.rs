@@ -28,10 +28,11 @@ pub(super) struct AccountBlockList(Arc<[Box<str>]>);
 #[derive(Debug)]
 pub(super) struct AccountBlockLists {
     cache: AccountRowCache<Box<str>>,
-    /// Caches whether the table of blocked addresses is empty. The lowest bit is 1 if the table was
-    /// empty at the last check. The other bits hold the table's write count at that check, and the
-    /// cached result is valid only while the count stays the same. The value is `u64::MAX` before
-    /// the first check.
+    /// The cached result of `are_all_empty`, or `u64::MAX` before the first call.
+    ///
+    /// - The lowest bit is 1 if the table of blocked addresses was empty.
+    /// - The other bits hold the number of writes to that table at the time. When the number
+    ///   changes, the result is out of date.
     last_search: AtomicU64,
 }
 

@@ -274,11 +274,12 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
     interested.filter_map(push).collect()
 }
 
-/// Returns the contacts that a change of the block list has blocked or unblocked. Each contact
-/// comes with the affected address, which is either its bare JID or one of its full JIDs.
+/// Returns the contacts that the block list `more` blocks, but the block list `less` does not.
 ///
-/// `changed` holds the addresses that were blocked or unblocked. `more` is the block list with
-/// these addresses, and `less` is the block list without them.
+/// The two lists differ by the addresses in `changed`. When addresses are blocked, `more` is the
+/// new list. When they are unblocked, `more` is the old list.
+///
+/// Each contact is paired with the affected address: its bare JID or one of its full JIDs.
 fn newly_covered(
     modules: &Modules,
     account: &BareJid,

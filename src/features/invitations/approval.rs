@@ -36,9 +36,10 @@ enum Decision {
     Refused,
 }
 
-/// A registration as it is stored. Do not add fields to this struct: [`Self::encode`] appends the
-/// SCRAM-SHA-512 keys to the encoded struct, and a new field would shift them. Store new data after
-/// those keys.
+/// A registration as it is stored.
+///
+/// Do not add fields. [`Self::encode`] writes this struct first and the SCRAM-SHA-512 keys after
+/// it. In existing rows, the keys would be misread as the new field. Store new data after the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RegistrationRow {
     decision: Decision,

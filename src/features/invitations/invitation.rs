@@ -28,8 +28,7 @@ const ID_BYTES: usize = 6;
 #[derive(Clone, PartialEq, Eq)]
 pub struct InvitationToken(Zeroizing<String>);
 
-/// What an invitation is mainly for. Its link tells the app what to do: add a contact or create an
-/// account.
+/// What an invitation's link tells the invited person's app to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkPurpose {
     /// Becoming a contact of the inviter.

@@ -44,9 +44,9 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// Number of invitations in the cluster at which users cannot create any more. Operators can
-/// continue until there are twice as many. All invitations are cached in memory, which takes about
-/// 3 MB (not measured).
+/// Limit for the total number of invitations in the cluster. At this limit, users cannot create
+/// more. For operators, the limit is twice as high. All invitations are cached in memory, which
+/// takes about 3 MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
@@ -56,14 +56,20 @@ pub const LIFETIME_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// This is an unmeasured default.
 const EXPIRED_RETENTION_SECONDS: u64 = 7 * 86_400;
 
-/// How long after using an invitation a client may repeat the same registration with it. A client
-/// does so if it never received the result, because the node it was connected to was killed. This
-/// is an unmeasured default.
+/// How long a client may repeat a registration, counted from its first use of the invitation.
+///
+/// If the client's node is killed during the registration, the client gets no result and tries
+/// again with the same invitation. This is an unmeasured default.
 const REPEATABLE_SECONDS: u64 = 3_600;
 
-/// Assumed maximum clock difference between two nodes, in seconds. An inviter's account may appear
-/// to be this much newer than its invitation without making the invitation invalid. The value
-/// equals `AHEAD_MAX`, which limits how far in the future the timestamp of a stored row may be.
+/// Assumed maximum clock difference between two nodes, in seconds.
+///
+/// An invitation is invalid if it is older than the inviter's account, because it then came from an
+/// earlier account of the same name. The two creation times may come from different nodes, so the
+/// comparison allows this tolerance.
+///
+/// The value equals `AHEAD_MAX`, which limits how far in the future the timestamp of a stored row
+/// may be.
 const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
 
 /// Rules for registration; the same on all nodes.
@@ -118,8 +124,8 @@ pub struct InviteOptions {
     pub domain: String,
     /// The inviting account, or `None` if an operator creates the invitation.
     pub inviter: Option<BareJid>,
-    /// Whether the main purpose of the link is to become a contact of the inviter, and not to
-    /// create an account.
+    /// Whether the link asks the invited person to add the inviter as a contact. If `false`, the
+    /// link asks them to create an account.
     pub is_for_contact: bool,
     /// Whether the invitation allows the creation of an account.
     pub allows_registration: bool,
@@ -257,11 +263,12 @@ impl Invites {
         &self.policy
     }
 
-    /// Returns whether an invitation is optional or required for registration.
+    /// Returns the part that invitations currently play in registration.
     ///
-    /// Returns `Off` if the configuration does not let invitations create accounts, or if no
-    /// unexpired invitation can create one. Clients can then register only if registration is open
-    /// to everyone.
+    /// - `Off`: no invitation can create an account. Either the configuration forbids it, or no
+    ///   unexpired invitation allows it. Registration without an invitation may still be open.
+    /// - `Optional`: people can register with or without an invitation.
+    /// - `Required`: people can register only with an invitation.
     pub fn registration_mode(&self) -> InvitationRequirement {
         let registers = self.policy.config.accounts != Inviters::Nobody
             && self.cached().registers_until > now_seconds();
@@ -403,11 +410,12 @@ impl Invites {
         domain.ok_or_else(|| InviteError::Domain(name.to_owned()))
     }
 
-    /// Checks the username that an invitation reserves, and returns it in normalised form.
+    /// Checks the username that an inviter has chosen for the new account. Returns it normalised.
     ///
-    /// An operator may choose any name that is not taken. A user may not choose a name that the
-    /// configuration reserves. If a user chooses the name of an existing account, no error is
-    /// returned, so that users cannot find out which accounts exist.
+    /// An operator may choose any name that is not taken.
+    ///
+    /// A user may choose any name that the configuration does not reserve. Even the name of an
+    /// existing account is accepted, because an error would reveal that the account exists.
     fn check_username(
         &self,
         name: &str,

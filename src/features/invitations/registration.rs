@@ -32,9 +32,11 @@ use crate::util::unix_time::now_seconds;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 
-/// Interval of the maintenance task, which finishes abandoned registrations and removes expired
-/// invitations and registrations. Only one node does this work: the home node of the rows that
-/// record the uses of invitations.
+/// How often the maintenance task runs. The task finishes abandoned registrations, and removes
+/// expired invitations and registrations.
+///
+/// Only one node does this work. It is the node through which all uses of invitations are written
+/// (see the module `uses`).
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A registration with an invitation counts as abandoned if it is unfinished after this many
@@ -427,10 +429,11 @@ impl Invites {
         }
     }
 
-    /// Whether a subscription request from `contact` to `account` is approved automatically. That
-    /// requires `token`, taken from the request, to belong to an invitation that `account` created
-    /// (XEP-0379 §3.5). If the invitation's purpose is to add a contact, this call also records it
-    /// as used.
+    /// Decides whether to approve a subscription request automatically (XEP-0379 §3.5).
+    ///
+    /// `contact` has sent the request to `account`, and has included `token`. Approval requires
+    /// that the token belongs to an invitation from `account`. If the invitation's purpose is to
+    /// add a contact, this call also marks the invitation as used.
     pub async fn approves_subscription(
         &self,
         token: &str,
@@ -567,9 +570,11 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether the registration `used` has created its account, and the user has since changed the
-    /// password. Without this check, the different credentials would suggest that another person
-    /// has taken the username.
+    /// Whether the registration `used` has created its account, and the password has changed since.
+    ///
+    /// A registration can be interrupted after it has created the account. The user may then change
+    /// the password before the registration is resumed. The credentials no longer match, which
+    /// would otherwise look as if another person had taken the username.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

@@ -47,9 +47,10 @@ pub(super) enum Progress {
     Void,
 }
 
-/// One use of an invitation, as it is stored. Do not add fields to this struct: [`Self::encode`]
-/// appends the SCRAM-SHA-512 keys to the encoded struct, and a new field would shift them. Store
-/// new data after those keys.
+/// One use of an invitation, as it is stored.
+///
+/// Do not add fields. [`Self::encode`] writes this struct first and the SCRAM-SHA-512 keys after
+/// it. In existing rows, the keys would be misread as the new field. Store new data after the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationUse {
     /// Bare JID of the new account, or of the new contact.
@@ -57,8 +58,8 @@ pub(super) struct InvitationUse {
     pub(super) progress: Progress,
     /// When the use began, in seconds since 1970.
     pub(super) began_at: u64,
-    /// Credentials for the new account; `None` after the account was created, or if the invitation
-    /// was used by a new contact.
+    /// The credentials with which to create the account. They are removed once the account exists.
+    /// Always `None` if the invitation was used only to add a contact.
     pub(super) credentials: Option<Credentials>,
 }
 
@@ -247,9 +248,11 @@ impl Invites {
     }
 }
 
-/// The key under which one use of the invitation `id` is stored. `slot` is the account's bare JID
-/// if the invitation is reusable, and empty otherwise. `number` is the count of earlier, void uses
-/// ([`Progress::Void`]) with the same `slot`.
+/// Builds the key under which one use of the invitation `id` is stored.
+///
+/// A slot has room for one valid use. A single-use invitation has one slot, whose name `slot` is
+/// empty. A reusable invitation has a slot for each account, named by its bare JID. `number` counts
+/// the earlier uses of the slot, all of which are void ([`Progress::Void`]).
 fn key(id: &str, slot: &str, number: u8) -> Vec<u8> {
     key_of(NAME, &[id.as_bytes(), &[0], slot.as_bytes(), &[0, number]].concat())
 }

@@ -89,8 +89,8 @@ pub enum RoomAdminAction {
 pub enum RoomAdminOutcome {
     /// The action was carried out.
     Done,
-    /// Nothing was changed, because another node is the room's home node. The sender tries again
-    /// there.
+    /// Nothing was changed, because the command reached a node that is not the room's home node.
+    /// The requesting node sends the command again, to the current home node.
     Elsewhere,
     /// Nothing was changed; the value says why.
     Refused(RoomError),

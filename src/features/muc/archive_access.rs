@@ -8,9 +8,11 @@ use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 
 impl RoomHandler<'_> {
-    /// Checks whether the sender of a request may read the room's archive. The sender need not be
-    /// an occupant. On success, sets the field `archive_access` to what the sender may see: the
-    /// authors' real addresses, or only their nicknames.
+    /// Checks that the sender of a request may read the room's archive. The sender need not be an
+    /// occupant.
+    ///
+    /// Also decides whether the sender may see the real addresses of the messages' authors, or only
+    /// their nicknames. This decision is stored in `self.archive_access`.
     pub(super) fn handle_archive_query(&mut self) -> Result<(), StanzaError> {
         if !matches!(self.context.archive, RoomArchiveState::On(_)) {
             return Err(StanzaCondition::ServiceUnavailable.into());

@@ -30,8 +30,8 @@ pub struct ClosedRoom {
     successor: Option<Jid>,
 }
 
-/// Decodes the persistent room in a row of the table of rooms; `None` if the row only records that
-/// the room was closed.
+/// Decodes a row of the table of rooms. Returns `None` if the row holds no persistent room, for
+/// example because it holds the record of a closed room.
 pub fn persistent_room(stored: &[u8]) -> Option<StoredRoom> {
     StoredRoom::decode(stored).filter(|room| room.settings.is_persistent)
 }
@@ -42,8 +42,11 @@ impl ClosedRoom {
         Self { closed_at, reason: reason.unwrap_or_default().into(), successor }
     }
 
-    /// Encodes the record as a row of the table of rooms. The row begins with an empty,
-    /// non-persistent room, so older server versions conclude that the room does not exist.
+    /// Encodes the record as a row of the table of rooms.
+    ///
+    /// Older server versions expect a room in every row. So the record is preceded by a
+    /// placeholder: an empty, non-persistent room. Those versions read only the placeholder, and
+    /// conclude that the room does not exist.
     pub fn encode(&self) -> Vec<u8> {
         let settings = RoomSettings { is_public: false, ..RoomSettings::default() };
         let empty_row = StoredRoom { settings, ..StoredRoom::default() }.encode();

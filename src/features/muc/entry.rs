@@ -19,8 +19,8 @@ use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::namespaces::MUC;
 
-/// The maximum number of sessions that one account may have under one nickname; further ones are
-/// refused. This is also the default limit for all sessions of an account.
+/// The maximum number of sessions that one account may have under one nickname. Further sessions
+/// cannot enter. The value matches the server's default limit of sessions per account.
 const SESSIONS_PER_OCCUPANT_MAX: usize = 10;
 
 /// How long a new room stays locked while its owner configures it. After that, the default
@@ -34,8 +34,8 @@ const ID_DIGITS: usize = 32;
 /// Which of an occupant's own sessions get the new presence from [`RoomHandler::send_presence`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SelfPresence {
-    /// All sessions except the one that is entering: it gets the presence in
-    /// [`RoomOutput::Welcome`].
+    /// One of the occupant's sessions is entering the room. Only its other sessions get the
+    /// presence now. The entering session gets it as part of [`RoomOutput::Welcome`].
     InWelcome,
     /// All sessions of the occupant: none of them is entering the room.
     Separate,
@@ -280,14 +280,14 @@ impl RoomHandler<'_> {
 }
 
 impl RoomState {
-    /// Returns everything that the session `jid` receives on entering the room (§7.1): the presence
-    /// of the other occupants, its own presence, the history and the subject.
+    /// Builds the stanzas that the session `jid` receives on entering the room (§7.1). These are
+    /// the presence of the other occupants, its own presence, the history and the subject.
     ///
-    /// A room numbers the events that it processes. `step` is the number of the event
-    /// ([`RoomStep`](crate::features::muc::step::RoomStep)) in which the session entered.
-    ///
-    /// `codes` and `id` are the additional status codes and the stanza id for the session's own
-    /// presence. `history` is the part of the history that the session has requested.
+    /// - `step` says when the session entered. It is the number of that event
+    ///   ([`RoomStep`](crate::features::muc::step::RoomStep)) in the room's sequence of events.
+    /// - `codes` are additional status codes for the session's own presence.
+    /// - `id` is the stanza id of that presence.
+    /// - `history` says how much history the session has requested.
     pub fn welcome_stanzas(
         &self,
         (jid, step): (&Jid, u64),

@@ -13,9 +13,11 @@ use crate::session_manager::dedup::DedupId;
 use crate::session_manager::session::SessionRef;
 use crate::xmpp::namespaces::STANZA_ERRORS;
 
-/// Error conditions that only mean that a client has refused one message, so its session stays in
-/// the room. Any other condition is taken to mean that the session is unreachable, because servers
-/// report that in many different ways (XEP-0045 §18.1.2).
+/// The error conditions for which a session is not removed from the room.
+///
+/// They mean that the client is reachable, but has refused one message. Servers report an
+/// unreachable session in many different ways, so every condition that is not listed here counts as
+/// such a report (XEP-0045 §18.1.2).
 const MESSAGE_REFUSALS: [&str; 9] = [
     "bad-request",
     "conflict",

@@ -19,16 +19,19 @@ use crate::xmpp::jid::BareJid;
 /// The maximum total size, in bytes, of the former affiliations that a fork remembers. This is
 /// enough even if nearly all affiliations of a full room change.
 ///
-/// If one side of a split exceeds the limit, the merge uses the other side's fork. If both sides
-/// exceed it, the room keeps the settings, affiliations and subject that it has on its home node
-/// (the node that handles its stanzas). A persistent room then still gets the changes that the
-/// other side has written to disk.
+/// A fork that exceeds the limit forgets all former values. The merge then uses the fork from the
+/// other side of the split. If both forks have exceeded the limit, the settings, affiliations and
+/// subject are not merged: the copy on the room's home node wins. (That node handles the room's
+/// stanzas.) A persistent room still gets the changes that the other side has written to disk.
 const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 
-/// Marker byte at the start of an encoded [`Fork`] that no longer knows the room's former state,
-/// because too much has changed. Older server versions fail to decode such a fork, and merge
-/// nothing. The marker is unambiguous: any other encoded fork begins with the length of a node
-/// name, which is at most 63.
+/// The first byte of an encoded [`Fork`] that is incomplete.
+///
+/// A fork is incomplete if so much has changed that it has forgotten the room's former state. Older
+/// server versions fail to decode such a fork, and merge nothing.
+///
+/// A complete fork cannot start with this byte. It starts with the length of a node name, which is
+/// at most 63.
 const INCOMPLETE: u8 = 0xFF;
 
 /// The state that a room had at the moment when a node with a copy of the room was lost. Add new
@@ -60,9 +63,10 @@ impl Fork {
     }
 }
 
-/// The values that a room's settings, affiliations and subject had when the two copies of the room
-/// were last identical. Only values that have changed since then are included. An affiliation is
-/// `None` if the account had none at that time.
+/// The old values of the settings, affiliations and subject that have changed since a fork began.
+///
+/// Restoring them gives the last state that both copies of the room had in common. In
+/// `affiliations`, `None` means that the account had no affiliation in that state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PreviousValues {
     settings: Option<RoomSettings>,
@@ -106,8 +110,8 @@ impl PreviousValues {
         Some(base)
     }
 
-    /// Remembers the value in `stored` that `change` is about to replace. If the same value has
-    /// changed before, the value from before its first change is kept.
+    /// Saves the old value of the settings, subject or affiliation that `change` modifies. `stored`
+    /// is the room before the change. An old value that is already saved is never overwritten.
     pub(super) fn record(&mut self, stored: &StoredRoom, change: &RoomChange) {
         match change {
             _ if self.is_incomplete => {}

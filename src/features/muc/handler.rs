@@ -40,13 +40,16 @@ pub struct RoomContext<'a> {
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// The owner's choice to turn the archive on (`true`) or off (`false`). A stanza that makes
-    /// this choice is handled twice. In the first pass, this field is `None`, and the room asks the
-    /// room service to store the choice ([`RoomStep::archive_choice`]). In the second pass, this
-    /// field holds the stored choice.
+    /// Whether the archive is now on or off, after the owner's request to switch it was stored.
+    ///
+    /// Such a request is handled twice:
+    ///
+    /// 1. With `None` here. The room asks the room service to store the owner's choice
+    ///    ([`RoomStep::archive_choice`]).
+    /// 2. Once the choice is stored, with that choice here (`true` for on).
     pub stored_archive_choice: Option<bool>,
-    /// The archived message that the stanza asks to retract: see
-    /// [`requested_id`](crate::features::muc::retraction::requested_id).
+    /// If the stanza is a retraction request, the message to retract, as read from the archive.
+    /// [`requested_id`](crate::features::muc::retraction::requested_id) gives that message's id.
     pub archived_message: Option<&'a Bytes>,
     /// The room's vCard, if the stanza needs it: see
     /// [`needs_vcard`](crate::features::muc::vcard::needs_vcard).
@@ -76,8 +79,8 @@ pub(super) struct RoomHandler<'a> {
     outputs: Vec<RoomOutput>,
     /// Stanzas that are sent after those in `outputs`.
     last_outputs: Vec<RoomOutput>,
-    /// Set if the owner asks to turn the archive on (`true`) or off (`false`): see
-    /// [`RoomStep::archive_choice`].
+    /// The owner's request to turn the archive on (`true`) or off (`false`), if the stanza contains
+    /// one. See [`RoomStep::archive_choice`].
     pub(super) archive_choice: Option<bool>,
     // these fields become the fields of `RoomStep` with the same names
     pub(super) archive_access: Option<SenderVisibility>,
@@ -147,9 +150,12 @@ pub fn handle_stanza(
     finish_step(state, step, was_persistent)
 }
 
-/// Completes a step whose changes were already applied to `state`. Records the step's deduplication
-/// id, so that a repeated stanza is recognised, and decides whether the room must be written to
-/// disk or removed from it. `was_persistent` says whether the room was persistent before the step.
+/// Does the bookkeeping at the end of a step. The step's changes must already be applied to
+/// `state`.
+///
+/// Remembers the step's deduplication id, so that a repeated stanza is recognised. Also decides
+/// whether the room must be written to disk or removed from disk. `was_persistent` says whether the
+/// room was persistent before the step.
 pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent: bool) -> RoomStep {
     if step.is_replicated() {
         state.record_step(step.dedup_id);

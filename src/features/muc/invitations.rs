@@ -196,8 +196,8 @@ impl RoomHandler<'_> {
 struct MediatedInvitation {
     to: Jid,
     reason: Option<String>,
-    /// Set if the invitation continues a one-to-one conversation in the room (§7.9). The value is
-    /// the conversation's thread id, or empty if it has none.
+    /// The thread id of the one-to-one conversation that is to be continued in the room (§7.9).
+    /// Empty if that conversation has no thread id. `None` if no conversation is continued.
     thread: Option<String>,
 }
 

@@ -129,9 +129,10 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Builds the id for a request that the room forwards to an occupant's bare JID. The id includes
-/// the occupant's nickname, so that the room can tell which occupant the answer is from: one
-/// account may have several nicknames in the room.
+/// Adds an occupant's nickname to the id of a request that the room forwards to that occupant.
+///
+/// This is needed for requests that go to the occupant's bare JID. One account may have several
+/// nicknames in the room, so the answer's `from` does not identify the occupant. Its id does.
 fn add_nick_to_id(nick: &str, id: &str) -> String {
     format!("{}:{nick}:{id}", nick.len())
 }

@@ -66,12 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Builds an artificial previous row ([`RoomStep::row_before`]) for writing `merged` after a
-/// network split. `ours` and `theirs` are the rows that the two sides have on disk.
+/// Builds a made-up previous row that makes a write of `merged` overwrite both sides of a split.
 ///
-/// A write stores only the fields that differ from the previous row. To overwrite both sides, it
-/// must store each field in which `ours` or `theirs` differs from `merged`. The returned row
-/// therefore differs from `merged` in all these fields.
+/// A write stores only the fields that differ from the previous row ([`RoomStep::row_before`]).
+/// After a network split there are two previous rows on disk, `ours` and `theirs`. A field must be
+/// stored if either of them differs from `merged`. So the returned row differs from `merged` in
+/// every such field.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,
@@ -122,8 +122,10 @@ fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSetting
     )
 }
 
-/// Applies to `state` the changes that the other side of a network split has written to the room's
-/// row. `row` is the row with these changes, and `known` the row before them.
+/// Merges changes from the room's row on disk into `state`, the room in memory.
+///
+/// The other side of a network split has made these changes. `known` is the row before them, and
+/// `row` is the row after them.
 pub fn merge_row(
     state: &mut RoomState,
     known: &StoredRoom,
@@ -158,9 +160,10 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
 }
 
-/// Marks `step` to write the room's row if `row`, the version on disk, differs from `state`.
-/// Returns `step` unchanged if the room is not persistent, or if `step` already writes or removes
-/// the row.
+/// Makes `step` write the room to disk if the disk is out of date.
+///
+/// `row` is the room as it is on disk, and `state` is the room in memory. `step` is returned
+/// unchanged if the room is not persistent, or if `step` already writes or removes the row.
 pub(super) fn rewrite_if_different(
     state: &RoomState,
     step: RoomStep,

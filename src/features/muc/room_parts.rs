@@ -37,8 +37,9 @@ pub struct OccupantSession {
     pub jid: Jid,
     /// Identifies the session within this cluster. `None` if the session is on another server.
     pub session_ref: Option<SessionRef>,
-    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) in which the session
-    /// entered the room. The session receives the room's broadcasts only from later steps.
+    /// When the session entered the room, as the number of that
+    /// [`RoomStep`](crate::features::muc::step::RoomStep). The session receives only the broadcasts
+    /// of later steps.
     pub entry_step: u64,
     /// The payload of the session's presence, without the elements that only the room may add.
     pub presence: Bytes,
@@ -135,9 +136,9 @@ impl StoredRoom {
 
     /// Whether the two rooms share an owner, or both have no owner.
     ///
-    /// An import checks this when the imported room has the address of an existing room. If the
-    /// result is `false`, the rooms must not be treated as the same room: the owner of one could
-    /// then read the archive of the other.
+    /// An imported room may have the address of an existing room. The import treats them as the
+    /// same room only if this check passes. Otherwise the owner of one room could read the archive
+    /// of the other.
     pub fn has_common_owner(&self, other: &Self) -> bool {
         let is_owner = |account: &BareJid| self.owners().any(|owner| owner == account);
         let is_without_owner = |room: &Self| room.owners().next().is_none();

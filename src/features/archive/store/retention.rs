@@ -62,13 +62,14 @@ fn failed(error: JoinError) -> ChangeError {
     ChangeError::Store(error.to_string())
 }
 
-/// Finds the oldest message to keep if an archive is trimmed to its newest `messages_max` messages.
-/// Returns the position of that message, in microseconds since 1970, or `None` if the archive has
-/// fewer messages.
+/// Finds where to cut an archive so that only its newest `messages_max` messages remain.
 ///
-/// `first` and `last` are the ids between which to search. The function does a binary search for
-/// `number`, the sequence number that the wanted message should have. If the sequence numbers turn
-/// out to be unreliable, it counts the messages instead.
+/// Returns the time of the oldest message to keep, in microseconds since 1970. Returns `None` if
+/// counting shows that the archive has fewer messages.
+///
+/// `number` is the sequence number that this message should have. A binary search looks for it
+/// between the ids `first` and `last`. If the sequence numbers turn out to be unreliable, the
+/// function counts the messages instead.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -216,8 +217,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Maps the name of each removed account to the record id that corresponds to the time of its
-    /// removal. Messages with lower ids belong to the removed account and are no longer needed.
+    /// Returns the time at which each removed account was removed, by account name.
+    ///
+    /// The time is given as a record id of the log, because these ids are ordered by time. Messages
+    /// with lower ids belong to the removed account and are no longer needed.
     fn removed_accounts(&self) -> Result<HashMap<Box<str>, RecordId>, StoreError> {
         let (mut from, mut removed) = (Vec::new(), HashMap::new());
         loop {
@@ -236,15 +239,14 @@ impl ArchiveStore {
         }
     }
 
-    /// Deletes a removed account's messages from the log. Its messages are those with ids below
-    /// `removed_at`.
+    /// Deletes a removed account's messages from the log: those with ids below `removed_at`.
     ///
-    /// The record of the account's removal (its tombstone) already hides these messages, but that
-    /// record expires. The messages would then reappear in backups, and in the archive of an
-    /// externally managed account of the same name.
+    /// At first, these messages are hidden by the account's tombstone, which records the removal.
+    /// But tombstones expire. Any messages left in the log would then reappear in backups. They
+    /// would also be visible to an externally managed account of the same name.
     ///
-    /// Returns `false`, and deletes nothing, if this node is not the account's home node. The
-    /// caller must then try again later, because this node may take over if the home node is lost.
+    /// Only the account's home node deletes them. On other nodes, the function returns `false`. The
+    /// caller must then try again later, because this node may become the home node.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,

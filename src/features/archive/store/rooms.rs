@@ -58,9 +58,11 @@ impl ArchiveStore {
         Some(preferences.default != ArchivePolicy::Never)
     }
 
-    /// Calls `handle` once, to process a stanza that was sent to a room. If the room is archived,
-    /// `handle` is given the next free position in the archive. It returns that position if the
-    /// stanza is to be archived. Implements `MessageArchive::with_room_archive`.
+    /// Lets `handle` reserve a position in a room's archive while it processes a stanza. Implements
+    /// `MessageArchive::with_room_archive`.
+    ///
+    /// `handle` is called exactly once. If the room is archived, its argument contains the next
+    /// free position. To reserve that position for the stanza, `handle` returns it.
     pub fn with_room_archive(
         &self,
         room: &BareJid,

@@ -56,8 +56,10 @@ pub(super) struct ArchiveWrite {
     /// written.
     pub(super) record: ArchiveRecord,
     /// A number that distinguishes the account from earlier accounts of the same name
-    /// (`AccountIncarnation::tag`). It is `None` if it could not be read. In that case the message
-    /// goes to the durable table, which looks up the number itself when it writes the row.
+    /// (`AccountIncarnation::tag`).
+    ///
+    /// `None` if the number could not be read. The message is then written to the durable table
+    /// rather than to the log, and the number is looked up during that write.
     pub(super) incarnation: Option<u32>,
     pub(super) token: DeliveryToken,
 }
@@ -70,8 +72,10 @@ impl ArchiveWrite {
         ENCODING_BYTES + self.owner.as_str().len() + with.len() + message.len()
     }
 
-    /// Converts the message to a record of the log. `owner` is the same address as [`Self::owner`].
-    /// It is passed as an `Arc` so that all records of one archive share one allocation.
+    /// Converts the message to a record of the log.
+    ///
+    /// `owner` must equal [`Self::owner`]. The caller supplies it so that all records of one
+    /// archive can share one `Arc`.
     pub(super) fn to_logged(&self, owner: &Arc<str>) -> OwnedRecord {
         let value = encode_logged(self.incarnation.unwrap_or_default(), &self.record);
         let record = LogRecord { id: record_id(self.id), value: Some(value.into()) };
@@ -139,8 +143,8 @@ impl ArchiveWriteQueue {
         first.into_iter().chain(further).collect()
     }
 
-    /// Records that a batch of `count` messages with a total size of `bytes` is on disk. Batches
-    /// must be finished in the order in which they were taken.
+    /// Marks a batch as stored on disk, and frees its space in the queue. The batch has `count`
+    /// messages with a total size of `bytes`. Finish batches in the order in which they were taken.
     pub(super) fn finish(&self, count: usize, bytes: usize) {
         let mut waiting = self.lock();
         waiting.bytes = waiting.bytes.saturating_sub(bytes);

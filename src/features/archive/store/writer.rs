@@ -103,10 +103,13 @@ impl ArchiveStore {
         }
     }
 
-    /// Waits for each running batch to finish, in the order in which the batches were started. If
-    /// the log did not accept a batch, its messages are written to the durable table, also in that
-    /// order. The order matters: a client that read a later message first would never ask for the
-    /// earlier one.
+    /// Completes the running batches one by one, oldest first.
+    ///
+    /// For each batch, waits for its write to the log. Messages that the log did not accept are
+    /// then written to the durable table.
+    ///
+    /// The order matters for clients that fetch everything after the last message they have seen.
+    /// If a later message became readable first, they would never ask for the earlier one.
     async fn end_batches(&self, mut running: mpsc::Receiver<RunningBatch>) {
         while let Some(RunningBatch { logging, count, bytes }) = running.recv().await {
             if let Some(logging) = logging {
@@ -150,10 +153,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Assigns sequence numbers to new messages of one archive, and returns `true`.
+    /// Assigns sequence numbers to new messages of one archive. Returns whether it has done so.
     ///
-    /// The numbers continue from the archive's last message. If that message has not been read from
-    /// the log yet, the function does nothing and returns `false`, unless `is_forced` is set.
+    /// The numbers continue from the archive's last message, which must first be read from the log.
+    /// Until then, the function does nothing. Set `is_forced` to assign numbers anyway.
     fn assign_numbers(
         &self,
         owner: &BareJid,

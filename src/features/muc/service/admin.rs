@@ -80,8 +80,9 @@ struct RoomPageRequest {
     limit: usize,
 }
 
-/// A partial page: the rooms from one source (a node's memory, or the disk), and the address of the
-/// first room that did not fit. The address is `None` if all rooms fit.
+/// A page of rooms from a single source: a node's memory, or the disk.
+///
+/// The second element is the address of the first room that did not fit, or `None` if all fit.
 type RoomPagePart = (Vec<RoomSummary>, Option<String>);
 
 impl MucService {
@@ -190,7 +191,8 @@ impl MucService {
         result.map_or_else(RoomAdminOutcome::Refused, |()| RoomAdminOutcome::Done)
     }
 
-    /// Stores the row of a new room. The room is loaded from it when the first user enters.
+    /// Creates a persistent room by writing it to disk. The room is not loaded into memory until
+    /// the first user enters.
     async fn create_room_here(&self, room: &BareJid, owner: Option<&str>) -> Result<(), RoomError> {
         if self.may_room_exist_elsewhere(room) {
             let text = "a node that may have this room does not answer; try again in a minute";
@@ -334,11 +336,14 @@ fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePar
     (summaries, None)
 }
 
-/// Merges partial pages into one page. The first element of `parts` lists the rooms on this node's
-/// disk. Each further element lists the rooms in the memory of one home node.
+/// Merges pages of rooms from several sources into one page.
 ///
-/// If a room is listed twice, the home node's entry is used, because only the home node knows the
-/// occupants. If any partial page was cut short, the merged page ends at the earliest such cut.
+/// The first page in `parts` comes from this node's disk. Each further page comes from the memory
+/// of one home node. If a room is listed twice, the entry from memory wins, because only that entry
+/// includes the occupants.
+///
+/// A source may have more rooms than fit on its page. So that none of them is skipped, the merged
+/// page ends before the first room that any source has left out.
 fn merge_pages(parts: Vec<RoomPagePart>, limit: usize) -> RoomPagePart {
     let end = parts.iter().filter_map(|(_, next)| next.clone()).min();
     let summaries = parts.into_iter().flat_map(|(summaries, _)| summaries);

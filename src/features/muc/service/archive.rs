@@ -34,9 +34,10 @@ const WAITING_MAX: usize = 1_000;
 /// page may have about 256 KiB.
 const READING_MAX: usize = 32;
 
-/// How long a room waits for disk writes when too many of its messages are not stored yet. After
-/// this time, the room continues anyway. Messages can then be lost if this node fails, because the
-/// room's backup node keeps only the most recent unstored messages.
+/// The longest time that a room pauses to let archive writes catch up (see `wait_for_disks`).
+///
+/// After this time, the room continues anyway. Its backup node keeps only the newest of the
+/// messages that are not on disk yet, so the older ones can be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between attempts to delete an archive if the disks fail.
@@ -138,9 +139,10 @@ impl MucService {
         }
     }
 
-    /// Deletes the archive stored under a room's name, and retries until that succeeds. Called when
-    /// a room is removed, and before a new room is created, because the new occupants must not see
-    /// the messages of an earlier room with the same name.
+    /// Deletes a room's archive, and retries until that succeeds.
+    ///
+    /// Called when a room is removed, and also before a room is created. The occupants of a new
+    /// room must not see the messages of an earlier room with the same name.
     pub(super) async fn clear_archive(&self, name: &BareJid) {
         while let Err(error) = self.router.archive().clear_room(name).await {
             warn!(%error, room = %name, "cannot delete the archive of a room; trying again");
@@ -148,9 +150,10 @@ impl MucService {
         }
     }
 
-    /// Waits for pending archive writes if too many of the room's messages are not stored yet. This
-    /// is necessary because the room's backup node keeps only a limited number of unstored
-    /// messages.
+    /// Pauses a room if too many of its messages are still waiting to be written to the archive.
+    ///
+    /// Until a message is on disk, the room's backup node keeps it in case this node fails. The
+    /// backup node can keep only a limited number of such messages.
     pub(super) async fn wait_for_disks(&self, name: &BareJid) {
         let is_behind = match self.replicas.get(name.as_str()).as_deref() {
             Some(RoomReplica::Home(home)) => home.is_behind(),

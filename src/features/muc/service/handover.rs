@@ -41,8 +41,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// reminds the new one to fetch the room.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of times that a new home node is reminded to fetch a room. A limit is needed
-/// because some server versions never confirm the hand-over of a room that they already had.
+/// Maximum number of times that a new home node is reminded to fetch a room.
+///
+/// Without a limit, the reminders might never end: with some server versions, a new home node that
+/// already has the room never confirms the hand-over.
 const REMINDERS_MAX: usize = 5;
 
 /// How long this node keeps an offered room available for fetching in parts. This is an unmeasured
@@ -52,21 +54,23 @@ const OFFER_TIME_MAX: Duration = Duration::from_secs(60);
 /// Size of each part of a large room.
 const PART_BYTES: usize = 512 << 10;
 
-/// Marker byte at the start of the answer to a [`HAND_OVER`] request, which says that the replica
-/// is too large for one answer and must be fetched in parts. The id of the offer and the size
-/// follow.
+/// The first byte of an answer to [`HAND_OVER`] if the replica must be fetched in parts.
+///
+/// This answer is sent if the replica is too large for one answer. The byte is followed by the id
+/// of the offer and the size of the replica.
 ///
 /// An ordinary answer is an encoded `Option`, so it starts with 0 or 1. Server versions that cannot
-/// fetch parts fail to decode the marker, and behave as if there was no answer.
+/// fetch parts fail to decode this byte, and behave as if there was no answer.
 const IN_PARTS: u8 = 2;
 
 /// A node's replica of a room, as the node sends it to the room's new home node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// For a backup copy, the home node from which it was copied. `None` if the replica is the room
-    /// itself. A room that is being handed over counts as the room itself until the new home node
-    /// confirms the hand-over.
+    /// The home node from which this backup copy was made, or `None` if this is not a backup copy.
+    ///
+    /// During a hand-over, the old home node's replica does not count as a backup copy until the
+    /// new home node has confirmed the hand-over.
     pub(super) copy_of: Option<NodeId>,
 }
 

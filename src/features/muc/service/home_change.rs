@@ -114,9 +114,11 @@ impl MucService {
         }
     }
 
-    /// Makes this node's sessions check whether they are still occupants of the rooms whose home
-    /// node was lost. Each session sends a presence probe to the room's new home node. If the
-    /// backup node was lost too, the answer tells the client that it is no longer in the room.
+    /// Checks that this node's sessions are still in the rooms whose home node was lost.
+    ///
+    /// For each session in such a room, a presence probe is sent to the room's new home node. If
+    /// the room's backup node was lost too, the list of occupants is gone. The answer to the probe
+    /// then tells the client that it is no longer in the room.
     ///
     /// `before` and `now` are the cluster members before and after the loss.
     fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
@@ -158,12 +160,13 @@ impl MucService {
         }
     }
 
-    /// Brings this node's replica of a room in line with the current cluster membership.
+    /// Does what a room needs from this node after the cluster's members have changed.
     ///
-    /// If another node is the room's home node, tells that node about the replica where necessary.
-    /// If this node is the home node, it takes over the room, merges other replicas into it, and
-    /// removes the sessions of lost nodes. `replica_node` is set if another node has reported that
-    /// it has a replica too.
+    /// - If this node is the room's home node, it takes over the room and merges other replicas
+    ///   into it. It also removes the sessions of lost nodes.
+    /// - Otherwise, it tells the home node about its own replica, if necessary.
+    ///
+    /// `replica_node` names another node that has reported having a replica of the room, if any.
     async fn check_room(&self, name: &BareJid, replica_node: Option<NodeId>) {
         let members = self.modules.cluster.members();
         let (home, me) = (members.home_node(name.as_str().as_bytes()), self.router.me());
@@ -296,9 +299,11 @@ impl MucService {
         self.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
     }
 
-    /// Asks all other nodes for their replicas of a room. Returns these replicas and this node's
-    /// replica `own`, sorted with the best first. A backup copy is left out if the home node that
-    /// it was copied from has answered.
+    /// Collects the replicas of a room from all nodes, sorted with the best first. `own` is this
+    /// node's replica.
+    ///
+    /// A backup copy is only a substitute for the home node from which it was made. If that node
+    /// has answered, the copy is left out.
     async fn find_room_replicas(
         &self,
         name: &BareJid,
@@ -341,9 +346,10 @@ impl MucService {
         FoundReplicas { replicas, senders, may_exist_elsewhere }
     }
 
-    /// Restores a room from a snapshot, with this node as its home node. First delivers again the
-    /// recent changes that may not have reached all occupants. Deduplication ensures that no
-    /// occupant receives a change twice.
+    /// Starts running a room from a snapshot, with this node as its home node.
+    ///
+    /// The stanzas of the room's most recent events may not have reached all occupants, so they are
+    /// sent again. Deduplication ensures that no occupant receives a stanza twice.
     fn resume_room(&self, name: &BareJid, snapshot: RoomSnapshot) {
         self.router.archive().take_over_room(name);
         let mut home = HomeReplica::new(snapshot.state.rebuild_indexes(), snapshot.epoch + 1);
@@ -451,7 +457,7 @@ impl MucService {
         }
     }
 
-    /// Records that no replica from the other side of a network split remains to be merged.
+    /// Stops waiting to merge the room with a replica from the other side of a network split.
     fn end_fork(&self, name: &BareJid) {
         if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.end_fork();

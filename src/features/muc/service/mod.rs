@@ -115,9 +115,10 @@ pub struct MucService {
     rooms_max_warning: Mutex<LogRateLimiter>,
 }
 
-/// State that this node holds while a stanza is in transit to a room's home node. The first field
-/// is the stanza's delivery token. The second is an optional guard from [`MucService::routes`],
-/// which makes later stanzas take the same route.
+/// What this node holds while a stanza is on its way to a room's home node.
+///
+/// The first field is the stanza's delivery token. The second is an optional guard: as long as it
+/// exists, later stanzas for the room go to the same node (see [`MucService::routes`]).
 #[derive(Debug)]
 struct RoomEnvelopeToken(
     DeliveryToken,
@@ -486,13 +487,13 @@ impl MucService {
         (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
     }
 
-    /// Returns two counts for the limits on room creation. `total` is the number of rooms that this
-    /// node has in memory as their home node. `owned` is the number of this node's rooms that
-    /// `account` owns, including persistent rooms that are only on disk.
+    /// Counts this node's rooms, to check the limits on room creation.
     ///
-    /// If a room lists a whole domain as an owner, the room does not count as owned by the accounts
-    /// of that domain. Otherwise one user could exhaust the limit of all those accounts, by making
-    /// their domain an owner of many rooms.
+    /// - `total` counts the rooms that this node runs in memory as their home node.
+    /// - `owned` counts the rooms that `account` owns, including persistent ones only on disk.
+    ///
+    /// An owner can make a whole domain an owner too. Such ownership is not counted. Otherwise one
+    /// user could add a domain to many rooms, and so use up the limit of all its accounts.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
@@ -523,8 +524,8 @@ impl MucService {
         HashFunction::Sha256.hmac(&*self.secret.secret(), b"urn:xmpp:occupant-id:0")
     }
 
-    /// Whether this node has the room itself, not only a backup copy. A former home node has the
-    /// room until it is handed over to the new one.
+    /// Whether this node runs the room, as opposed to having only a backup copy or nothing. A
+    /// former home node keeps running the room until it has handed it over.
     fn has_home_replica(&self, name: &BareJid) -> bool {
         matches!(self.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_)))
     }
@@ -535,8 +536,10 @@ impl MucService {
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.is_idle())
     }
 
-    /// Whether the room may exist on another node. This is the case if some node did not answer the
-    /// request for its replica when this node became the room's home node.
+    /// Whether another node may have the room too.
+    ///
+    /// When this node became the room's home node, it asked all other nodes for their replicas.
+    /// Returns `true` if one of them did not answer.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
         let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.may_exist_elsewhere)
