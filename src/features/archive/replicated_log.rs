@@ -79,22 +79,24 @@ const GARBAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// trusted.
 const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 
-/// Largest backward step of the clock that is compensated for when the log is opened, in
-/// microseconds.
+/// How far in the future the newest record may be and still be trusted, in microseconds. This is
+/// checked when the log is opened.
 ///
-/// If the newest record is at most this far in the future, the clock is assumed to have been set
-/// back, and new messages get positions after that record. If the record is further in the future,
-/// its time is assumed to be wrong and is ignored.
+/// Within this limit, the clock is assumed to have been set back since the record was written. New
+/// messages then get positions after that record. Beyond the limit, the record's time is assumed to
+/// be wrong and is ignored.
 const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
-/// How long new messages continue to go to the durable table after the cluster loses a node that
-/// runs an older version. If that node returns with the same version, it can read only the durable
-/// table. If it returns with a version that has the log, the wait ends at once. This is an
-/// unmeasured default, chosen to be longer than an upgrade takes, including a rollback.
+/// How long the cluster waits for a lost node that ran an older version, without the log.
+///
+/// That node may return with the same version, and could then read only the durable table. New
+/// messages therefore keep going to that table during the wait. The wait ends at once if the node
+/// returns with a version that has the log. This is an unmeasured default, chosen to be longer than
+/// an upgrade takes, including a rollback.
 const OLD_NODE_TIME: Duration = Duration::from_secs(3_600);
 
-/// Records that expire within this many microseconds are not compared with those of other nodes. If
-/// the clock of another node is ahead, it may have deleted them already.
+/// How long before its expiry a record stops being compared with other nodes, in microseconds. A
+/// node whose clock is ahead may already have deleted such a record.
 const EXPIRY_MARGIN_MICROS: u64 = 600_000_000;
 
 /// Maximum number of requests from other nodes that this node serves from its disk concurrently.
@@ -112,19 +114,21 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 /// [`CATCH_UP_TIME_MAX`] catching up and then to read from its disk.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Time limit for [`ReplicatedLog::complete`], which fetches the missing records of an archive. The
-/// account's messages wait for that call, so a hanging disk must not block it forever. This is an
-/// unmeasured default, chosen to be longer than the timeout of a single request during the fetch
-/// (`READ_TIME_MAX` in `log::replication`, 10 seconds).
+/// Time limit for fetching the missing records of an archive ([`ReplicatedLog::complete`]).
+/// Messages of the archive's owner wait for the fetch, so a hanging disk must not block it forever.
+///
+/// This is an unmeasured default. It is longer than the timeout of a single request during the
+/// fetch (`READ_TIME_MAX` in `log::replication`, 10 seconds).
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How long [`ReplicatedLog::flush`] waits before it retries if the write queue is full.
 const FLUSH_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Capacity of the queue in which batches of records from other nodes wait to be checked for late
-/// messages. A message is late if clients may already have received newer ones, and is then moved
-/// to the end of its archive (`store::late_messages`). If the queue is full, further batches are
-/// not checked and their late messages are not moved.
+/// Maximum number of received batches of records that wait to be checked for late messages.
+///
+/// A message from another node is late if clients may already have received newer ones. It is then
+/// moved to the end of its archive (`store::late_messages`). Batches beyond this limit are not
+/// checked, so their late messages stay where they are.
 const RECEIVED_MAX: usize = 1_024;
 
 /// The name that identifies the log in error messages. It is also used when this node tells other
@@ -143,12 +147,11 @@ pub trait RetentionPolicy: Send + Sync {
     /// deleted. Returns [`RecordId::MIN`] if nothing was deleted. Reads from the disk.
     fn first_kept(&self, owner: &str) -> RecordId;
 
-    /// Returns the id from which an owner's records must stay on the disk. File maintenance may
-    /// drop records with smaller ids. The id may be smaller than [`Self::first_kept`], in which
-    /// case some deleted records stay on the disk.
+    /// Returns the smallest id of an owner's records that file maintenance must keep on the disk.
     ///
-    /// This method is called for many owners, so it reads from the disk only if the owner has
-    /// deleted records.
+    /// This is a cheaper variant of [`Self::first_kept`], because maintenance asks about many
+    /// owners. It reads from the disk only for an owner with deleted records. Its result may be
+    /// smaller than that of `first_kept`, and some deleted records then stay on the disk.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
@@ -189,19 +192,22 @@ struct LogMembers {
     has_old_node: bool,
 }
 
-/// The clock that decides when records expire. It lags one to two hours behind the system clock,
-/// and stops while the system clock looks wrong. This way, a briefly wrong system clock does not
-/// delete archives. A clock can be wrong, for example, after boot and before the first contact with
-/// a time server.
+/// The clock that decides when records expire.
+///
+/// The system clock can be briefly wrong, for example between boot and the first contact with a
+/// time server. That must not delete archives. This clock therefore lags one to two hours behind
+/// the system clock, and stops while the system clock looks wrong.
 #[derive(Debug)]
 struct ExpiryClock {
     /// When the system clock was last compared with the monotonic clock.
     checked_at: Instant,
     /// The time of the system clock at `checked_at`, in microseconds since 1970.
     time: u64,
-    /// The time against which expiry is measured, in microseconds since 1970. It is a reading of
-    /// the system clock from one to two hours ago, which the following check found plausible. It is
-    /// 0 until there is such a reading, so nothing expires before then.
+    /// The time against which expiry is measured, in microseconds since 1970.
+    ///
+    /// The system clock is read once an hour. A reading is trusted only an hour later, if the clock
+    /// has not jumped forward in between. Until the first reading is trusted, this is 0 and nothing
+    /// expires.
     trusted_time: u64,
 }
 
@@ -371,8 +377,10 @@ impl ReplicatedLog {
     }
 
     /// The time of the newest record on this node's disk, in microseconds since 1970. New messages
-    /// must get later positions than this. Using the current time is not enough, because this
-    /// node's clock may have gone back, or a former home node's clock may have been ahead.
+    /// must get later positions than this.
+    ///
+    /// It can be later than the current time. This node's clock may have gone back, or the record
+    /// may come from a former home node whose clock was ahead.
     pub fn last_micros(&self) -> u64 {
         self.last_micros.load(Ordering::Relaxed)
     }
@@ -462,8 +470,8 @@ impl ReplicatedLog {
         self.has_caught_up.load(Ordering::Relaxed)
     }
 
-    /// Whether [`Self::has_caught_up`] was true at any time since this node began to serve. If so,
-    /// an archive on this node lacks at most its latest records.
+    /// Whether this node has caught up ([`Self::has_caught_up`]) at least once since it became able
+    /// to be a home node. If so, an archive on this node lacks at most its latest records.
     pub fn was_caught_up(&self) -> bool {
         self.was_caught_up.load(Ordering::Relaxed)
     }
@@ -534,8 +542,8 @@ impl ReplicatedLog {
         }
     }
 
-    /// Divides all archives of the cluster by home node. Returns each home node together with a
-    /// selector for its archives, to be used in requests to that node.
+    /// Returns each home node with its share of the archives. The share is put into a request to
+    /// that node, to ask for just the archives whose home it is.
     pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
         self.update_members();
         let members = Arc::clone(&lock(&self.members).with_log);

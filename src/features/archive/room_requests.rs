@@ -51,10 +51,11 @@ pub(super) async fn answer(
     Ok(stanzas)
 }
 
-/// Adapts the `with` filter of a query to a room's archive. If the filter is an address in the
-/// room, such as `ROOM/NICKNAME`, the query is changed to search by nickname. Any other address is
-/// refused if the requester may see only nicknames, because the results would reveal the real
-/// address behind a nickname (XEP-0313 §4.1.1).
+/// Adapts the `with` filter of a query to a room's archive.
+///
+/// - An address in the room, such as `ROOM/NICKNAME`, becomes a search by nickname.
+/// - An address outside the room is a search by real address. It is refused if the requester may
+///   see only nicknames, because the results would reveal who is behind one (XEP-0313 §4.1.1).
 fn visible_query(
     mut query: ArchiveQuery,
     room: &BareJid,

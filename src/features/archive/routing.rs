@@ -68,9 +68,9 @@ pub(super) struct ArchiveRouter {
     this: Weak<Self>,
     /// For each account, the home node to which its messages are in flight.
     ///
-    /// This keeps messages in order when the home node changes: new messages wait until the earlier
-    /// ones have reached the former home node. If the former home node has died, new messages wait
-    /// until the earlier ones have been resent to the new home node.
+    /// This keeps messages in order when the home node changes. New messages are held back until
+    /// those in flight have reached the former home node. If that node has died, the wait lasts
+    /// until they have been resent to the new home node.
     transfers: Arc<FlowOrder<BareJid, NodeId>>,
     /// Messages that were sent to an archive again and may be in it already, by account.
     retries: DashMap<Box<str>, ArchiveRetries>,
@@ -242,9 +242,10 @@ impl ArchiveRouter {
         }
     }
 
-    /// Handles a message that cannot be archived because a queue is full. If `party` is the
-    /// recipient, the message is not delivered, and its sender gets an error. Otherwise the message
-    /// is still delivered, and is only missing from this archive.
+    /// Handles a message that cannot be archived because a queue is full. The outcome depends on
+    /// whose archive it is (`party`):
+    /// - The recipient's: the message is not delivered, and its sender gets an error.
+    /// - Anyone else's: the message is still delivered, and is only missing from that archive.
     fn refuse_archive(
         &self,
         router: &Router,
@@ -312,9 +313,10 @@ impl ArchiveRouter {
     }
 
     /// Archives and delivers an account's resent messages, without archiving any of them twice.
-    /// This node or a former home node may have archived a message without acknowledging it. The
-    /// function therefore first waits for pending writes to this node's disk, and then checks which
-    /// of the messages are already in the archive.
+    ///
+    /// A resent message may already be in the archive: this node or a former home node may have
+    /// added it without acknowledging it. To find out, this method waits for pending writes to this
+    /// node's disk, and then looks the messages up in the archive.
     fn process_archive_retries(&self, router: &Router, account: BareJid) {
         let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
         let name = account.clone();

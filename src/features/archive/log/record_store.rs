@@ -17,8 +17,8 @@ use crate::store::engine::StoreError;
 /// can later ask for only the archives that have changed since.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorePosition {
-    /// A random number that the store chooses each time it is opened. It identifies the run to
-    /// which this position belongs.
+    /// Identifies the run of the store in which this position was taken. A run lasts from opening
+    /// the store to closing it, and gets a random number.
     pub epoch: u64,
     /// The number of the journal, which is the file to which the store was writing.
     pub journal: u64,
@@ -58,12 +58,13 @@ pub trait RecordStore {
     /// after the returned position.
     fn position(&self) -> StorePosition;
 
-    /// Returns one page of the owners whose archives have changed since the position `since`. The
-    /// page may also contain unchanged owners. If `since` is `None` or unknown to this store, all
-    /// owners count as changed.
+    /// Lists the owners whose archives have changed, one page at a time and sorted by name. The
+    /// list may also contain unchanged owners.
     ///
-    /// Owners are sorted by name. The page begins after the name `after` and has at most `limit`
-    /// entries.
+    /// - `since` is the position after which changes count. If it is `None` or unknown to this
+    ///   store, all owners are listed.
+    /// - `after` is the name after which the page begins.
+    /// - `limit` is the maximum number of owners on the page.
     ///
     /// # Errors
     /// [`StoreError`].

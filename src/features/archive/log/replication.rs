@@ -34,10 +34,12 @@ const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time allowed for all nodes to learn that a node has joined or left the cluster, in milliseconds.
-/// Such a change can give an archive a new home node. Until the former home node learns of the
-/// change, it may still confirm records that the new home node lacks. This is an unmeasured
-/// default, chosen to be longer than the news usually takes to reach all nodes.
+/// Time allowed for all nodes to learn that a node has joined or left, in milliseconds.
+///
+/// Such a change can give an archive a new home node. The former home node goes on confirming
+/// records until it learns of the change. During this time, the new home node therefore does not
+/// assume that it has all records. This is an unmeasured default, chosen to be longer than the news
+/// usually takes to reach all nodes.
 const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper bound on the time that a record waits in this node's write queue, in milliseconds. The
@@ -51,10 +53,11 @@ const QUEUED_MILLIS_MAX: u64 = 120_000;
 /// throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
-/// If more than this many milliseconds pass between two events, the process must have been stalled,
-/// because a [`ReplicationEvent::Tick`] is due every half second. This node then compares its
-/// archives with those of all other nodes. After a shorter stall, it starts an extra comparison
-/// only if another node asks for one ([`LogRequest::Compare`]).
+/// Longest gap between two events that does not count as a stall of the process, in milliseconds. A
+/// [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
+///
+/// After a longer gap, this node compares its archives with those of all other nodes. After a
+/// shorter gap, it starts an extra comparison only on request ([`LogRequest::Compare`]).
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -160,13 +163,13 @@ impl PendingAppend {
         group.stored + usize::from(self.is_written)
     }
 
-    /// Returns the result of the append, or `None` if it is not finished yet. The result is the
-    /// smallest number of disks that any of the records is on. If a record is on no disk, the
-    /// result is an error.
+    /// Returns how many disks have the records, or `None` if the append is not finished yet. The
+    /// record on the fewest disks decides. If a record is on no disk, the result is an error.
     ///
-    /// The append is finished when all nodes have answered. It finishes earlier if every record is
-    /// on [`DISKS_MIN`] disks and the home nodes have answered. Their answers are required because
-    /// a new home node must have every record that the former home node has confirmed.
+    /// The append is finished in either of these cases:
+    /// - All nodes that were sent the records have answered.
+    /// - Every record is on [`DISKS_MIN`] disks, and the home nodes have answered. A new home node
+    ///   is waited for because it must have every record that the former one has confirmed.
     fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
         if self.is_unwritten && self.homes.contains(&me) {
             return None;
@@ -297,20 +300,20 @@ impl ReplicationCore {
         self.comparison.has_caught_up(&self.members)
     }
 
-    /// Whether this node is sure to have every archive for which it is the home node. Returns
-    /// `false` until it has fetched its missing records from the other members.
-    ///
-    /// Also returns `false` if the cluster has more than three nodes, and at least three of them
-    /// are lost or cannot be home nodes. Those nodes may hold all three copies of an archive.
+    /// Whether this node is sure to have every archive for which it is the home node. This requires
+    /// both of the following:
+    /// - This node has fetched its missing records from the other members.
+    /// - Fewer than three nodes are lost or unable to be home nodes. Three such nodes might hold
+    ///   all three copies of an archive. This matters only in a cluster of more than three nodes.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
         self.has_caught_up() && names.iter().filter(is_missing).count() < COPIES
     }
 
-    /// Whether this node may have become the home node of further archives within the last
-    /// `QUEUED_MILLIS_MAX` milliseconds. If so, the last records that their former home node has
-    /// sent may not be on this node's disk yet.
+    /// Whether this node may recently have taken over archives from another home node. "Recently"
+    /// means within the last `QUEUED_MILLIS_MAX` milliseconds. During that time, the last records
+    /// from the former home node may still be waiting to be written to this node's disk.
     pub fn has_new_homes(&self) -> bool {
         self.now < self.comparison.changed_at + QUEUED_MILLIS_MAX
     }
@@ -464,9 +467,10 @@ impl ReplicationCore {
         self.finish_append(append, out);
     }
 
-    /// Sends the records of a pending append to any other nodes that need them. A home node gets
-    /// the records if they have not been sent to it yet. If failures have left fewer than
-    /// [`DISKS_MIN`] disks that can still store the records, additional nodes get them too.
+    /// Sends the records of a pending append to further nodes, if necessary. They go to:
+    /// - each home node that has not been sent them yet;
+    /// - substitutes for nodes that failed to store them, so that [`DISKS_MIN`] disks can still be
+    ///   reached.
     fn ask_further_nodes(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();

@@ -63,10 +63,11 @@ const READ_RECORDS: usize = 256;
 /// read.
 const FIRST_RECORDS: usize = 4;
 
-/// Number of ranges that each get their own digest in a request for missing records. The local
-/// store splits an archive into ranges of records, and only the newest ones are described singly.
-/// Older ranges are combined to keep the request short: the next digest covers two ranges, then
-/// four, then eight, and so on.
+/// Number of an archive's newest ranges that are compared one by one.
+///
+/// The local store splits an archive into ranges of records. A request for missing records has one
+/// digest for each of the newest ranges. Older ranges share digests to keep the request short:
+/// going back in time, a digest covers two ranges, then four, then eight, and so on.
 const SINGLE_RANGES: usize = 4;
 
 /// The answer to [`LogRequest::Store`] if the records are on the disk.
@@ -75,10 +76,11 @@ pub const STORED: Bytes = Bytes::new();
 /// The answer to [`LogRequest::Store`] if the records could not be stored.
 pub const NOT_STORED: Bytes = Bytes::from_static(b"not stored");
 
-/// The empty answer that a node sends if it cannot answer a request or has nothing to report, so
-/// that the requesting node does not wait for a timeout. It is never sent for
-/// [`LogRequest::Store`], where an empty answer means [`STORED`]. For all other requests, a real
-/// answer is never empty.
+/// The answer of a node that cannot serve a request or has nothing to report. It saves the
+/// requesting node from waiting for a timeout.
+///
+/// This answer is empty, so it must not be sent for [`LogRequest::Store`]: there, an empty answer
+/// means [`STORED`]. No other request has a real answer that is empty.
 pub const NO_ANSWER: Bytes = Bytes::new();
 
 /// A request to another node.
@@ -99,8 +101,7 @@ pub enum LogRequest {
     Compare,
 }
 
-/// Selects all archives that have a given home node. Which node is an archive's home depends on the
-/// set of candidate nodes, so this set is included.
+/// One node's share of all archives: those for which it is the home node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveShare {
     /// The home node of the selected archives.
@@ -117,9 +118,9 @@ pub struct ExportRequest {
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// Selects further archives to send after the archive of `owner`. Archives are sent in the
-    /// order of their owners' names, and names up to `owner` are skipped. If this is `None`, only
-    /// the archive of `owner` is sent.
+    /// Selects further archives to send after the archive of `owner`. Of this share, the archives
+    /// whose owners' names sort after `owner` are sent, in that order. If this is `None`, only the
+    /// archive of `owner` is sent.
     pub share: Option<ArchiveShare>,
 }
 
@@ -218,9 +219,9 @@ pub struct WantedRecords {
 pub struct FetchedRecords {
     /// The encoded records.
     pub records: Bytes,
-    /// Where the next request must continue, or `None` if the answer is complete. The pair is an
-    /// index into the requested list of [`WantedRecords`], and the id of the first record of that
-    /// archive that was not sent.
+    /// Where the next request must continue, or `None` if the answer is complete. The pair holds:
+    /// - the archive, as an index into the requested list of [`WantedRecords`];
+    /// - the id of the first record of that archive that was not sent.
     pub next: Option<(u32, RecordId)>,
 }
 
@@ -234,9 +235,10 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// A function that returns the smallest id that is still kept in an owner's archive. Older records
-/// have expired or were deleted. Comparisons leave them out, because some nodes may still have them
-/// while others do not.
+/// A function that returns the smallest id that is still kept in an owner's archive.
+///
+/// Records with smaller ids have expired or were deleted. They may still be on the disks of some
+/// nodes but not of others, so comparisons ignore them.
 pub type FirstKept<'a> = &'a dyn Fn(&str) -> RecordId;
 
 /// Answers another node's request from this node's log. Returns `None` for requests that do not
@@ -314,8 +316,9 @@ pub fn find_missing(
     Ok(wanted)
 }
 
-/// Builds a request for the records that this node lacks in an owner's archive, starting at the id
-/// `from`.
+/// Builds a request for the records that this node lacks in an owner's archive. The request
+/// describes, by digests, which records this node has from the id `from` onwards. From that, the
+/// other node works out what to send.
 ///
 /// # Errors
 /// [`StoreError`].

@@ -39,7 +39,8 @@ pub(super) struct JournalStream {
     has_damage: bool,
 }
 
-/// A stream, and the records that were read from it but not merged yet. They all belong to `owner`.
+/// One input of a merge: a stream and its next records. `records` have been read from the stream
+/// but not merged yet, and all belong to `owner`.
 #[derive(Debug)]
 struct StreamHead {
     stream: RecordStream,

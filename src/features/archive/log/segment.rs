@@ -144,8 +144,9 @@ impl SegmentName {
         (name.file_name() == file_name && first <= last).then_some(name)
     }
 
-    /// Whether this segment has been merged into the segment `other`, and is therefore no longer
-    /// needed.
+    /// Whether this segment has been merged into `other`, and is therefore no longer needed. The
+    /// names show this: both have the same time span, and `other` covers a wider range of journal
+    /// numbers that includes this segment's range.
     pub(super) fn is_part_of(&self, other: &Self) -> bool {
         self.numbers != other.numbers
             && self.partition == other.partition
@@ -307,9 +308,10 @@ impl SegmentFile {
         Ok(garbage_bytes as f64 / self.bytes.max(1) as f64)
     }
 
-    /// Calls `on_part` for each part in ascending order, until it returns `false`. The scan starts
-    /// at the part where the id `from` of `owner` belongs, or a few parts earlier. `on_part` must
-    /// ignore those earlier parts.
+    /// Calls `on_part` for each part in ascending order, until it returns `false`.
+    ///
+    /// `owner` and the record id `from` say roughly where to start. The scan begins with the first
+    /// part of an index frame, so it may begin a few parts too early. `on_part` must ignore those.
     fn visit_parts(
         &self,
         owner: &str,

@@ -53,8 +53,8 @@ struct MemoryLog(RefCell<MemoryLogState>);
 struct MemoryLogState {
     archives: Archives,
     changes: u64,
-    /// One entry for each start of the node: the id of that run, and the number of changes made
-    /// before it.
+    /// The runs of this node, one for each start. An entry holds the run's id and the value of
+    /// `changes` when the run began.
     epochs: Vec<(u64, u64)>,
 }
 
@@ -181,9 +181,9 @@ struct Run {
     writes: (u64, u64),
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
-    /// The running fetches of missing records ([`ReplicationEvent::Complete`]), by number. Each
-    /// entry has the archive's owner and the ids that this node must have after the fetch: those of
-    /// all confirmed records that cluster members had when the fetch began.
+    /// The unfinished fetches of missing records ([`ReplicationEvent::Complete`]), by number. An
+    /// entry holds the archive's owner and the record ids that this node must have afterwards.
+    /// These are the confirmed records that any member had when the fetch began.
     completions: BTreeMap<u64, (Arc<str>, BTreeSet<RecordId>)>,
     next_number: u64,
 }
@@ -362,8 +362,8 @@ impl ArchiveRun {
         }
     }
 
-    /// Stops expecting the records that were confirmed with only one disk and are no longer on any
-    /// disk.
+    /// Excuses the loss of records that had only one disk when they were confirmed. If such a
+    /// record is now on no disk, it is removed from `confirmed`, so the checks no longer expect it.
     fn forget_single_copies(&mut self) {
         let has = |machine: &&Machine, (owner, id): &(Arc<str>, RecordId)| {
             let state = machine.log.0.borrow();

@@ -13,9 +13,11 @@ use crate::features::archive::log::frame::{
 };
 use crate::store::backup::replace_file;
 
-/// The initial value of the checksums in a state file. The other files of the log use a random
-/// value, so that a client cannot send text that looks like a valid frame. State files contain no
-/// text from clients, so a constant is enough.
+/// The initial value of the checksums in a state file.
+///
+/// Other files of the log contain text from clients, which could be crafted to look like a valid
+/// frame. They prevent this with a random initial value. State files contain no such text, so a
+/// constant is enough.
 const SALT: u32 = 0;
 
 /// Reads the content of a state file. Returns `None` if the file is missing or damaged.

@@ -58,12 +58,12 @@ const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 /// in-memory index, which takes about 32 bytes per record.
 const JOURNAL_RECORDS_MAX: usize = 500_000;
 
-/// Number of full journals that may wait to be rewritten before writers are throttled. Without
-/// throttling, the indexes of these journals could fill the memory.
+/// Limit on the backlog of journals that wait to be rewritten. Above it, writers are slowed down,
+/// because the indexes of these journals could otherwise fill the memory.
 ///
-/// Above this limit, a writer pauses before each batch, for one [`CATCH_UP_PAUSE`] per excess
-/// journal. For this purpose, every [`JOURNAL_RECORDS_MAX`] records in journals count as one full
-/// journal.
+/// The backlog is measured in records: every [`JOURNAL_RECORDS_MAX`] records count as one full
+/// journal. Before each batch, a writer pauses for one [`CATCH_UP_PAUSE`] per journal over the
+/// limit.
 const FULL_JOURNALS_MAX: usize = 5;
 
 /// How long a writer pauses before a batch, for each full journal in excess of
@@ -116,11 +116,11 @@ const EPOCHS_FILE: &str = "epochs";
 /// The name of the file with the marks: the results of comparisons with other nodes.
 const MARKS_FILE: &str = "marks";
 
-/// The name of an empty file that says that this node may have lost records. Because it is on the
-/// disk, the loss is still known after a crash.
+/// The name of an empty file whose presence means that this node may have lost records. It keeps
+/// the loss from being forgotten in a crash.
 ///
-/// The loss file is created before a damaged log file is replaced. It is deleted when the
-/// replication has handled the loss and saved new marks.
+/// The file is created before a damaged log file is replaced. It is deleted when the replication
+/// has handled the loss and saved new marks (its results of comparing records with other nodes).
 const LOSS_FILE: &str = "loss";
 
 /// The extension that is appended to a file's name if the disk could not read all of the file.
@@ -152,7 +152,8 @@ pub struct ArchiveLog {
     maintenance: Mutex<JournalMemory>,
     has_loss: AtomicBool,
     marks: Mutex<MarksState>,
-    /// Files that the disk could not read in earlier runs, and that this run has not tried yet.
+    /// Files that were set aside before the log was opened, because the disk could not read them.
+    /// Each is retried once and then leaves this list.
     unreadable: Mutex<Vec<PathBuf>>,
 }
 
@@ -165,8 +166,8 @@ struct JournalMemory {
     used_at: u64,
 }
 
-/// Decides which marks may be saved. Marks made before a loss of records are refused, because they
-/// would claim that this node still has the lost records.
+/// Keeps outdated marks from being saved. Marks are the results of comparing records with other
+/// nodes. A loss of records outdates them, because they claim that this node has those records.
 #[derive(Debug, Default)]
 struct MarksState {
     /// Each version of the marks has a sequence number. Versions with a lower number than this are
@@ -187,9 +188,8 @@ enum LossState {
     Reported,
 }
 
-/// One run of the log, from opening to closing. It has a random id and the number of the first
-/// journal that it created. A [`StorePosition`], a point in the log's write history, names its
-/// epoch by this id.
+/// One run of the log, from opening to closing. `first_journal` is the number of the first journal
+/// created in the run. `id` is random, and appears in each [`StorePosition`] taken during the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct Epoch {
     id: u64,
@@ -520,8 +520,8 @@ impl ArchiveLog {
         in_segments.map(|bytes| bytes + in_journals).map_err(|error| self.failed(&error))
     }
 
-    /// Returns `true` once for each loss of records caused by a damaged file. If the loss may not
-    /// have been handled before a restart, it is reported again.
+    /// Whether a damaged file has caused a loss of records since the last call. A loss that may not
+    /// have been handled before a restart is reported again after the restart.
     ///
     /// After `true`, the caller must fetch the records from other nodes and call
     /// [`Self::accept_marks`]. Until that call, [`Self::save_marks`] has no effect.
@@ -758,9 +758,11 @@ impl ArchiveLog {
         Ok(free >= bytes.saturating_add(FREE_BYTES_MIN))
     }
 
-    /// Rewrites either one journal or some segments of the same time span. The new segments replace
-    /// these files and contain only the records that `retention` keeps. `journal` is the journal
-    /// together with the result of [`JournalFile::read_content`].
+    /// Replaces one journal, or some segments of the same time span, with new segments. Only the
+    /// records that `retention` keeps are copied.
+    ///
+    /// To rewrite a journal, pass its file and the result of [`JournalFile::read_content`] as
+    /// `journal`. To rewrite segments, pass them as `segments`.
     fn rewrite(
         &self,
         retention: &Retention<'_>,
@@ -894,9 +896,8 @@ impl ArchiveLog {
         StoreError { place: Arc::clone(&self.place), reason: error.to_string().into() }
     }
 
-    /// Whether `position`, which another node has remembered, is a point in this log's write
-    /// history. That may not be the case if the log's files have since been replaced, for example
-    /// by an older copy.
+    /// Whether `position` is a point in this log's write history. Another node may present a
+    /// position that is not, for example if this log's files have been replaced by an older copy.
     fn is_known(&self, position: &StorePosition) -> bool {
         let at = self.epochs.iter().position(|epoch| epoch.id == position.epoch);
         let Some(at) = at else { return false };
@@ -1050,13 +1051,13 @@ fn partition_micros(kept: u64) -> u64 {
     (kept / 8).max(3_600_000_000)
 }
 
-/// Chooses the time span in which a record with the time `micros` is stored, and returns the start
-/// of that span. Both times are in microseconds since 1970.
+/// Returns the start of the time span in which a record with the time `micros` is stored. Both
+/// times are in microseconds since 1970.
 ///
-/// Normally this is the span that contains `micros`. Two exceptions keep the number of files
-/// bounded. Records from the future, which only a wrong clock produces, all go to the span that
-/// contains `u64::MAX`. Imported records that have already expired go to the oldest span that is
-/// still kept.
+/// Normally this is the span that contains `micros`. Two exceptions limit the number of files:
+/// - Records from the future all go to the last possible span, which contains `u64::MAX`. Only a
+///   wrong clock produces such records.
+/// - Imported records that have already expired go to the oldest span that is still kept.
 fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     let span = partition_micros(retention.kept);
     let start_of = |time: u64| time / span * span;
@@ -1069,9 +1070,9 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
 /// Chooses segments to merge. They cover the same time span and have about the same size. Returns
 /// `None` if there are not enough such segments.
 ///
-/// The chosen segments must be adjacent when the segments of their span are sorted by journal
-/// number. A segment that was skipped would later be mistaken for an input of the merge and be
-/// deleted (see `SegmentName::is_part_of`).
+/// The choice must leave no gap in the order of journal numbers. A merged segment is named after
+/// the whole range of journals that its inputs came from. A segment left out of the middle of that
+/// range would look as if it had been merged too, and be deleted (see `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
     sorted.sort_unstable_by_key(|segment| segment.name);

@@ -51,9 +51,9 @@ impl ArchiveStore {
     /// stored, which the caller must write to the durable tables. Implements
     /// `MessageArchive::store_imported`.
     ///
-    /// The returned rows include the messages that would be hidden in the log. For a chat room,
-    /// these are the messages from before an earlier room of the same name was closed. For an
-    /// account that was removed and created again, these are all messages.
+    /// Messages are also returned if an earlier deletion would hide them in the log:
+    /// - If a chat room of the same name was closed, the messages from before that are returned.
+    /// - If the account was removed and created again, all messages are returned.
     ///
     /// Repeating an import does not change the log, and does not restore messages that were deleted
     /// from it.

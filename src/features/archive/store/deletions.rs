@@ -24,12 +24,14 @@ use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 
-/// The bytes between the owner and the id in a mark's key. A message's key has a timestamp in this
-/// place, which is always smaller, so marks sort after all messages of their owner.
+/// The bytes that identify a row as a mark. In the key, they stand between the owner and the id.
 ///
-/// The prefix also makes the key too long for a message's key. Older server versions, which have no
-/// log, therefore never return a mark as a message. Their cleanup does read the value of a mark:
-/// see `mark_value`.
+/// A message's key has a timestamp in this place, which is always smaller. Marks therefore sort
+/// after all messages of their owner.
+///
+/// These bytes also make a mark's key longer than a message's key. That keeps older server
+/// versions, which know no marks, from returning a mark as a message. They do still read a mark's
+/// value when they remove old messages: see `mark_value`.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
 /// Number of rows that are read at a time to find the latest mark. The search runs backwards from
@@ -56,11 +58,10 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// The value is encoded like a message with the sequence number 0, to keep older server versions
-/// from deleting messages. Their cleanup takes an archive's last row for the newest message,
-/// without checking the key, and that row may be a mark. The cleanup then removes the messages
-/// whose sequence numbers are far below the number in that row. No number is below 0, so only
-/// expired messages are removed.
+/// The value looks like a message with the sequence number 0. This protects the archive from older
+/// server versions, which know no marks. To trim an archive, they read the sequence number in its
+/// last row and remove the messages numbered far below it. They do not check the key, so that row
+/// may be a mark. No number is below 0, so they then remove only expired messages.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
@@ -78,8 +79,8 @@ impl DeletionMarks {
     }
 
     /// Returns the smallest id that is kept in the log for this archive. Normally this is the id in
-    /// the archive's mark. If the account was removed and has not been created again, messages from
-    /// before the removal are excluded as well.
+    /// the archive's mark. For an account that is currently removed, it is the first id at the time
+    /// of the removal, if that is greater.
     ///
     /// # Errors
     /// [`StoreError`].

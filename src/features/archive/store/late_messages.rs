@@ -59,10 +59,9 @@ const WAITING_MAX: usize = 2_000_000;
 /// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// Since when this node has been able to detect late messages in this archive, in microseconds
-    /// since 1970 (`Tail::followed_since`). If that time changed while the ids were collected, this
-    /// is the earliest value. `ArchiveStore::is_ordering_node` uses it to decide which node moves
-    /// the messages.
+    /// The position after which this node can detect late messages in this archive. It is copied
+    /// from `Tail::followed_since` whenever an id is queued, and the smallest value is kept.
+    /// `ArchiveStore::is_ordering_node` uses it to decide which node moves the messages.
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
     /// Messages that are not late, but are duplicates of messages that this node has archived.
@@ -372,12 +371,13 @@ impl ArchiveStore {
         Ok((rows, records))
     }
 
-    /// Whether this node is responsible for moving an account's late messages. Normally the
-    /// account's home node is responsible.
+    /// Whether this node is responsible for moving an account's late messages.
     ///
-    /// `followed_since` is the time since which this node has been able to detect late messages in
-    /// the archive. A home node that was started after that time cannot tell which messages are
-    /// late. In that case the previous home node is responsible too.
+    /// The account's home node is always responsible. But a newly started home node cannot tell
+    /// which messages are late, so the previous home node is then responsible too.
+    ///
+    /// The home node counts as newly started if it started after `followed_since`. That is the time
+    /// since which this node has been able to detect late messages in the archive.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

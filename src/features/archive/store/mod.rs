@@ -74,10 +74,12 @@ const TAILS_MAX: usize = 100_000;
 /// written to disk yet, so the [`Tail`] of its archive is not evicted from memory.
 const RECENT_MICROS: u64 = 600_000_000;
 
-/// Maximum length of [`Tail::own_ids`], the list of ids that this node has recently assigned in an
-/// archive. Until a message is on disk, its id can be found only in this list. The limit is
-/// therefore higher than the usual number of unwritten messages of one archive. If the list is
-/// full, [`ArchiveStore::recent_ids`] waits for pending writes to finish.
+/// Maximum number of recently assigned ids that this node remembers per archive
+/// ([`Tail::own_ids`]).
+///
+/// Until a message is on disk, its id can be found only in that list. The limit is thus chosen to
+/// exceed the usual number of unwritten messages of one archive. A full list may have dropped such
+/// an id, so [`ArchiveStore::recent_ids`] then waits for pending writes to finish.
 const OWN_IDS_MAX: usize = 1_024;
 
 /// Capacity of the cache of [`OwnerSettings`], enough for 50,000 accounts or rooms: the cache
@@ -107,9 +109,11 @@ pub struct ArchiveStore {
     log: Option<Arc<ReplicatedLog>>,
     /// The error from opening the log. `None` if the log is open or archives are turned off.
     log_error: Option<StoreError>,
-    /// Whether the log is not open but its files exist on this node. If so, closing a chat room
-    /// must still record that the room's messages are deleted (see `deletions`). Otherwise any of
-    /// its messages in these files would reappear when the log is opened again.
+    /// Whether this node has log files on its disk although the log is not open.
+    ///
+    /// These files may hold messages of a chat room. When such a room is closed, its messages must
+    /// still be marked as deleted (see `deletions`). Otherwise they would reappear the next time
+    /// the log is opened.
     has_closed_log: bool,
     /// The channel that reports log records received from other nodes. `None` if there is no log,
     /// or after [`Self::start_tasks`] has taken the channel.
@@ -146,9 +150,9 @@ struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// The latest position that this node or another home node has given to a new message. Clients
-    /// may already have received that message, so a message that arrives with an earlier position
-    /// can be late (see `late_messages`).
+    /// The latest position that clients may already have received. It was given to a new message by
+    /// this node or by another home node. A message that arrives with an earlier position can be
+    /// late (see `late_messages`).
     last_assigned: u64,
     /// The ids that this node has recently assigned in this archive. Another node may write one of
     /// these messages to disk on this node's behalf and then replicate it back. The list lets this
@@ -163,9 +167,9 @@ pub struct Tail {
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// How many messages the write queue had accepted, for all archives together, when this
-    /// archive's latest message was added. Once the queue has written that many, this archive has
-    /// no unwritten messages. It is 0 if no message of this archive has been queued.
+    /// The place of this archive's latest message in the write queue, or 0 if none was queued. The
+    /// queue is shared by all archives and counts every message that it accepts. Once it has
+    /// written this many messages, this archive has no unwritten ones.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
@@ -173,11 +177,11 @@ pub struct Tail {
     /// Where this archive's messages begin in the durable table. `None` if that has not been read
     /// yet.
     table_start: Option<TableStart>,
-    /// This node can detect late messages only after this position. A message is late if it arrives
+    /// The position after which this node can detect late messages. A message is late if it arrives
     /// after newer messages that clients may already have received (see `late_messages`).
     ///
-    /// The field is `None` until this node has fetched all messages from the other nodes. It is
-    /// then set to the end of the archive.
+    /// It is `None` until this node has fetched all messages from the other nodes. It is then set
+    /// to the position of the archive's last message.
     followed_since: Option<u64>,
 }
 
@@ -389,9 +393,9 @@ impl ArchiveStore {
         self.write_queue.flush().await;
     }
 
-    /// Waits until this node can read the whole archive. First waits for the messages queued on
-    /// this node to be written to disk, for at most `STORED_TIME_MAX`. Then fetches the messages
-    /// that only other nodes have.
+    /// Waits until this node can read the whole archive. The messages queued on this node must
+    /// reach the disk first, which is awaited for at most `STORED_TIME_MAX`. Then the messages that
+    /// only other nodes have are fetched.
     pub async fn wait_until_complete(&self, owner: &BareJid) {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner)).await.is_err() {
@@ -455,11 +459,14 @@ impl ArchiveStore {
         Ok(row.and_then(|row| postcard::from_bytes(&row).ok()))
     }
 
-    /// Returns the cached settings of an account or a room, as a list with one entry. If the
-    /// preferences cannot be read, the returned settings archive all messages.
+    /// Returns the cached settings of an account or a room. The result is a list because the cache
+    /// stores lists, but it has just one entry. If the preferences cannot be read, the returned
+    /// settings archive all messages.
     ///
-    /// The cache entry is refreshed when the account or its preferences change, when the database
-    /// is reopened after a failure, and when a damaged row is replaced.
+    /// The settings are read again when:
+    /// - the account or its preferences change;
+    /// - the database is reopened after a failure;
+    /// - a damaged row is replaced.
     fn settings(&self, owner: &BareJid) -> Arc<[OwnerSettings]> {
         let changes = self.durable.write_count_of_owner(Table::Archive, owner.as_str());
         self.settings.get_or_read(owner.as_str(), changes, || {
@@ -581,8 +588,8 @@ impl Tail {
         self.own_ids.push_back(id);
     }
 
-    /// Records a message that another node has stored, and returns whether it is in the right place
-    /// in the archive.
+    /// Updates the tail for a message that has arrived from another node. Returns whether that
+    /// message is in the right place, is late, or is a duplicate.
     fn note_replicated(&mut self, id: ArchiveId) -> ReplicatedPlace {
         self.last_position = self.last_position.max(id.micros);
         if self.own_ids.contains(&id) {

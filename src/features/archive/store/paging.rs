@@ -87,9 +87,10 @@ pub struct ArchivePage {
     /// Whether there are no more matching messages after this page, or before it if the query pages
     /// backwards ([`RsmPosition::Last`] and [`RsmPosition::Before`]).
     pub is_last: bool,
-    /// The total number of matching messages on all pages, or `None` if they were not counted. For
-    /// a query that filters by address or id, counting can require reading the whole archive. That
-    /// is done only if the query's `max` is 0, which asks for just the count.
+    /// The total number of matching messages on all pages, or `None` if they were not counted.
+    ///
+    /// With a filter by address or id, counting can require reading the whole archive. Such an
+    /// expensive count is made only if the query asks for nothing else (`max` is 0).
     pub count: Option<u64>,
 }
 

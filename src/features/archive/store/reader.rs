@@ -28,8 +28,8 @@ use crate::store::{DurableTables, Table};
 use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
-/// Minimum number of rows read at once. It is greater than 1, because the limit of a read also
-/// counts removed rows, which are not returned.
+/// Minimum number of rows read at once. Removed rows count towards the size of a read but are not
+/// returned, so a read of a single row could come back empty.
 const READ_ROWS_MIN: usize = 8;
 
 /// The number of rows read at once if many are needed.
@@ -43,8 +43,8 @@ const DUPLICATE_AGE_MICROS_MAX: u64 = 600_000_000;
 pub(super) struct ArchiveReader<'a> {
     durable: &'a DurableTables,
     account: &'a str,
-    /// Messages in the durable table from before this time, in microseconds since 1970, are left
-    /// out: they were removed, have expired, or the caller does not need them.
+    /// The time at which reading of the durable table starts, in microseconds since 1970. Earlier
+    /// messages were removed, have expired, or are not needed by the caller.
     start_position: u64,
     /// The reader for messages in the log. If it is `None`, only the durable table is read.
     log: Option<LogReader<'a>>,
@@ -64,7 +64,7 @@ struct LogReader<'a> {
 /// Some messages from the log or from the durable table, in the order of reading.
 struct EntryList {
     entries: Vec<ArchiveEntry>,
-    /// The id of the last entry if more messages may follow it. `None` if the list is complete.
+    /// Where this list was cut off: the id of its last entry. `None` if no more messages follow.
     end: Option<ArchiveId>,
 }
 
@@ -206,9 +206,10 @@ impl ArchiveStore {
         self.durable.cluster_time_millis().saturating_mul(1_000)
     }
 
-    /// Creates the [`Tail`] of an archive from its first and last message in the durable table. The
-    /// log is not read here, because that would delay the delivery of a message too long.
-    /// [`Self::read_log_end`] later updates the tail from the log.
+    /// Creates the [`Tail`] of an archive from its first and last message in the durable table.
+    ///
+    /// A message may be waiting for this call before it is delivered, and reading the log would
+    /// take too long. [`Self::read_log_end`] therefore adds the log's part later.
     pub(super) fn read_tail(&self, account: &BareJid) -> Result<Tail, StoreError> {
         let is_numbered = self.log.is_none();
         let Some((first, last)) = self.table_reader(account, 0).first_and_last()? else {
@@ -247,10 +248,10 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Returns a reader for the messages of an account. The reader skips messages that are older
-    /// than `archive.keep`, even if they have not been removed yet. In the durable table, it also
-    /// skips messages from before the time `start`, in microseconds since 1970. Pass 0 for no such
-    /// limit.
+    /// Returns a reader for the messages of an account. The reader skips:
+    /// - messages that are older than `archive.keep`, even if they have not been removed yet;
+    /// - messages in the durable table from before `start`, in microseconds since 1970. Pass 0 for
+    ///   no such limit.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -53,8 +53,8 @@ pub struct LoggedMessage {
     pub record: ArchiveRecord,
 }
 
-/// The bit that marks an imported message. [`LoggedMessage::encode`] sets it in the `u32` that
-/// holds the field `incarnation`. The bit is free, because that number uses only 24 bits.
+/// The bit that marks an imported message. [`LoggedMessage::encode`] stores it in the same `u32` as
+/// the field `incarnation`, which needs only 24 of the bits.
 const IMPORTED: u32 = 1 << 31;
 
 /// Maximum overhead of an encoded message in the log, in bytes, on top of its address and its
@@ -96,11 +96,10 @@ impl LoggedMessage {
     }
 
     /// Whether the message belongs to the current account, rather than to a removed account of the
-    /// same name. `account` is the incarnation of the current account, and `id` is the id of the
-    /// message's record.
+    /// same name. `id` is the id of the message's record.
     ///
-    /// `account` is `None` for a room, or for an account without an incarnation. The result is then
-    /// always `true`.
+    /// `account` is the incarnation of the current account. Rooms and accounts of older server
+    /// versions have no incarnation. For them, pass `None`, and the result is always `true`.
     pub fn belongs_to(&self, account: Option<AccountIncarnation>, id: RecordId) -> bool {
         account.is_none_or(|account| {
             self.incarnation == account.tag()
