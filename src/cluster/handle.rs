@@ -72,12 +72,13 @@ pub struct Cluster {
     pub(super) flush_due: Notify,
     /// Whether `flush_due` was notified, and the flush has not begun yet.
     is_flush_requested: AtomicBool,
-    /// Notified to wake the cluster thread when frames become due before its next scheduled
+    /// Wakes the cluster thread early, when a frame must be sent before the thread's next scheduled
     /// wake-up.
     pub(super) plan_changed: Notify,
     /// Notified when gossip must ask other nodes whether they are alive.
     pub(super) gossip_due: Notify,
-    /// Notified when this node must check whether its host still has the announced address.
+    /// Wakes the task that watches this node's address. The task checks whether the host still has
+    /// the IP address that this node announces to other nodes.
     pub(super) address_check_due: Notify,
     /// Number of other nodes' deliveries that this node has not acknowledged yet.
     pub(super) unacknowledged: AtomicUsize,
@@ -99,8 +100,9 @@ pub struct Cluster {
 #[derive(Debug, Default)]
 struct ProcessedDeliveries {
     list: Vec<ProcessedDelivery>,
-    /// Whether the cluster thread is going to send an acknowledgement soon. If so, a newly
-    /// processed delivery does not need a flush of its own ([`ClusterCore::is_ack_planned`]).
+    /// Whether the cluster thread will soon send an acknowledgement anyway
+    /// ([`ClusterCore::is_ack_planned`]). If so, a delivery that is added to `list` can wait until
+    /// then, and need not trigger a flush.
     is_ack_planned: bool,
 }
 
@@ -359,12 +361,11 @@ impl Cluster {
         lock(&self.state).core.announced_state()
     }
 
-    /// Tells the other nodes that this node is leaving, and closes each connection once its send
+    /// Tells the other nodes that this node is leaving. Each connection is closed once its send
     /// queue has been written.
     ///
-    /// The other nodes then stop treating this node as a member. They may have sent envelopes that
-    /// this node has not acknowledged. Each node returns those envelopes to its own modules as
-    /// undeliverable.
+    /// The other nodes then stop treating this node as a member. Envelopes that this node has not
+    /// acknowledged come back as undeliverable to the modules that sent them.
     pub(super) fn say_goodbye(self: &Arc<Self>) {
         // first acknowledge what upper modules have just processed
         self.flush_now();
@@ -406,8 +407,9 @@ impl Cluster {
         state
     }
 
-    /// Wakes the cluster thread if frames have become due before its next scheduled wake-up, for
-    /// example the acknowledgement of an envelope that has just arrived.
+    /// Wakes the cluster thread if it would otherwise sleep too long to send a frame in time. For
+    /// example, an envelope has just arrived, and must be acknowledged before the thread's next
+    /// scheduled wake-up.
     fn check_plan(&self, state: &State) {
         if state.core.next_wakeup() < state.next_flush {
             self.plan_changed.notify_one();
@@ -498,8 +500,10 @@ impl Cluster {
         self.process_event(state, now, event);
     }
 
-    /// Sends the messages that were waiting for a route to their destination node. These are
-    /// answers to requests, and requests that must be repeated because the route has changed.
+    /// Sends the answers and requests that were waiting for a route to their destination node:
+    ///
+    /// - answers that could not be sent earlier, because there was no route;
+    /// - requests that must be repeated, because they may have been lost when the route changed.
     pub(super) fn send_late_messages(self: &Arc<Self>) {
         let messages = {
             let state = lock(&self.state);
@@ -513,11 +517,11 @@ impl Cluster {
         }
     }
 
-    /// Returns the nodes that gossip must check for liveness, because they may have been lost, may
-    /// be new, or may have returned.
+    /// Returns which nodes the gossip protocol must check for liveness:
     ///
-    /// An empty set means that gossip must contact some nodes, but it does not matter which. `None`
-    /// means that no check is needed.
+    /// - `None`: no check is needed.
+    /// - An empty set: gossip must contact some nodes, but it does not matter which.
+    /// - Any other set: these nodes may have been lost, may be new, or may have returned.
     pub(super) fn needs_gossip(&self) -> Option<BTreeSet<NodeId>> {
         let state = lock(&self.state);
         state.core.needs_gossip(self.now())

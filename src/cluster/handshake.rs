@@ -97,8 +97,10 @@ impl Handshaker {
     }
 
     /// Performs the handshake on a connection that the peer has opened. `decide` returns whether to
-    /// admit the peer. If the peer is admitted but did not ask for a link, this function sends it
-    /// the answer and returns [`HandshakeError::InquiryOnly`].
+    /// admit the peer.
+    ///
+    /// A peer may only want to know whether it would be admitted, without asking for a link. If the
+    /// verdict is yes, this function tells the peer so and returns [`HandshakeError::InquiryOnly`].
     pub(super) async fn accept(
         &self,
         tcp: TcpStream,

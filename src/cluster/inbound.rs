@@ -16,11 +16,12 @@ use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
 /// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, the
-/// acknowledgement ends at the last listed envelope, and the sender keeps all later ones for now.
+/// acknowledgement does not say which of the later envelopes are processed. The peer then keeps all
+/// of those in its queue for now.
 ///
-/// This is an unmeasured default. Many envelopes can be unprocessed, because an envelope with a
-/// stanza for a client stays unprocessed until the client acknowledges the stanza (XEP-0198), and
-/// some clients never do.
+/// This is an unmeasured default. Unprocessed envelopes can pile up: an envelope with a stanza for
+/// a client stays unprocessed until the client acknowledges the stanza (XEP-0198), and some clients
+/// never do.
 const UNPROCESSED_MAX: usize = 1_024;
 
 /// Minimum time between two acknowledgements to one peer, unless the peer is waiting for one. Each
@@ -34,13 +35,15 @@ pub(super) const ACK_INTERVAL: Duration = Duration::from_millis(20);
 /// frames, which is cheaper than sending it alone. This is an unmeasured default.
 const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Maximum time before the peer is told that an envelope has been received, even if the envelope is
-/// still unprocessed. If the envelope holds a client's stanza, the peer needs this receipt before
-/// it can acknowledge the stanza to that client.
+/// Maximum time between receiving an envelope and confirming its receipt to the peer.
 ///
-/// The value was not measured. Most envelopes are processed within it, and clients wait seconds for
-/// their acknowledgements. The value is longer than [`ACK_INTERVAL`], so that one acknowledgement
-/// can report both received and processed envelopes.
+/// The confirmation is sent even if the envelope is still unprocessed, because one of the peer's
+/// clients may be waiting. The peer acknowledges a client's stanza only after this node has
+/// confirmed the envelope that carries it.
+///
+/// The value was not measured. Most envelopes are processed within this time, and clients wait
+/// seconds for their acknowledgements. The value is longer than [`ACK_INTERVAL`], so that one
+/// acknowledgement can report both received and processed envelopes.
 const ACK_DELAY: Duration = Duration::from_millis(25);
 
 /// Records which envelopes have arrived from a peer, and which must be acknowledged. The state
@@ -60,8 +63,8 @@ pub(super) struct InboundEnvelopes {
     ack_due: Option<Moment>,
     /// When the last acknowledgement was sent.
     acked_at: Moment,
-    /// Whether the last two acknowledgements were sent in quick succession. If so, another one will
-    /// probably be needed after [`ACK_INTERVAL`].
+    /// Whether another acknowledgement will probably be needed after [`ACK_INTERVAL`]. This is
+    /// assumed if the last two were sent in quick succession.
     is_busy: bool,
 }
 
@@ -134,7 +137,7 @@ impl InboundEnvelopes {
         self.ack_due = Some(self.ack_due.map_or(time, |due| due.min(time)));
     }
 
-    /// Whether the last acknowledgement was sent so recently that the next one has to wait.
+    /// Whether the last acknowledgement was sent less than `ACK_INTERVAL` ago.
     pub(super) fn was_just_acked(&self, now: Moment) -> bool {
         now.since(self.acked_at) < ACK_INTERVAL
     }
@@ -145,9 +148,10 @@ impl InboundEnvelopes {
         self.ack_due.or((self.is_busy && expected > now).then_some(expected))
     }
 
-    /// Returns the acknowledgement to send now, or `None` if none is due. `is_shared` says that
-    /// other frames are being sent to the peer anyway. In that case an acknowledgement may be
-    /// returned before it is due, so that it can go out with those frames.
+    /// Returns the acknowledgement to send now, or `None` if none is due.
+    ///
+    /// Pass `true` for `is_shared` if other frames are being sent to the peer anyway. The
+    /// acknowledgement may then be returned early, so that it can travel with those frames.
     pub(super) fn take_ack(&mut self, now: Moment, is_shared: bool) -> Option<EnvelopeAck> {
         let since_last = now.since(self.acked_at);
         let is_early = is_shared && since_last >= SHARED_ACK_INTERVAL;

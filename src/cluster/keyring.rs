@@ -26,9 +26,11 @@ const FINGERPRINT_DIGITS: usize = 8;
 /// Length of the random nonce before a sealed secret.
 const NONCE_BYTES: usize = 24;
 
-/// Keys derived from the valid cookies. Each list has one key per cookie, in the order of the
-/// cookies. This node uses the first key of a list itself, and accepts any of the keys from other
-/// nodes.
+/// Keys derived from the valid cookies.
+///
+/// There is one list of keys for each purpose, such as gossip or dialback. A list has one key per
+/// cookie, in the order of the cookies. This node uses the first key itself, and accepts any key of
+/// the list from other nodes.
 pub struct CookieKeys {
     pub(super) mesh: Vec<Zeroizing<[u8; 32]>>,
     pub(super) gossip: Vec<XChaCha20Poly1305>,
@@ -44,8 +46,8 @@ pub struct CookieKeys {
 pub struct OpenedSecret {
     /// The decrypted secret.
     pub secret: Zeroizing<Vec<u8>>,
-    /// Whether the secret was encrypted with a cookie that is still valid but is no longer the
-    /// first one. If so, the caller should encrypt the secret again.
+    /// Whether the caller should encrypt the secret again. This is the case if it was encrypted
+    /// with a valid cookie other than the first.
     pub is_old: bool,
 }
 

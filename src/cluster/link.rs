@@ -28,9 +28,10 @@ pub(super) struct NodeLink {
     pub(super) round_trip: RoundTrip,
 }
 
-/// How far the setup of a connection has progressed. During setup the two nodes exchange hello
-/// frames, in which they agree on the connection's `order`. This is a sequence number that
-/// increases with each new connection between the two nodes.
+/// How far the setup of a connection has progressed.
+///
+/// The connections between two nodes are numbered in increasing order. During setup, the two nodes
+/// exchange hello frames to agree on this connection's number, which is called `order`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeLinkStage {
     /// This node has opened the connection and sent its hello, and waits for the peer's answer.
@@ -93,9 +94,11 @@ impl NodeLinks {
     }
 
     /// Returns the links that must be closed because nothing has been received on them for too
-    /// long. For a link in use, the time limit depends on its round-trip time. A link that is still
-    /// being set up carries no heartbeats yet, so it gets the same limit as the slowest possible
-    /// link.
+    /// long.
+    ///
+    /// For a link in use, the time limit grows with the link's round-trip time. A link that is
+    /// still being set up carries no heartbeats yet, so it gets the longest limit that any link can
+    /// have.
     pub(super) fn silent(&self, now: Moment, settings: &CoreSettings) -> Vec<LinkId> {
         let limit = |link: &NodeLink| match link.stage {
             NodeLinkStage::Open { .. } => link.round_trip.silence_max(settings),

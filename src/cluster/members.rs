@@ -27,9 +27,11 @@ pub struct ClusterMembers {
     is_store_writable: bool,
 }
 
-/// Returns the state that a node announces to the other nodes. This is normally `state`. But a
-/// serving or draining node that cannot write to its disk announces `Joining`, so that it stays a
-/// member and is avoided as a home node. Nodes of all versions treat `Joining` that way.
+/// Returns the state that a node announces to the other nodes. This is normally `state`.
+///
+/// The exception is a serving or draining node that cannot write to its disk. It should stay a
+/// member, but should not be chosen as a home node. It therefore announces `Joining`, which has
+/// exactly this effect on nodes of all versions.
 pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> NodeState {
     match state {
         NodeState::Serving | NodeState::Draining if !is_store_writable => NodeState::Joining,

@@ -31,9 +31,10 @@ use super::peer::{
 /// and the queues of envelopes accordingly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MembershipChange {
-    /// The node has become a member, so its ephemeral rows must be made visible. If the node was a
-    /// member before, the duration says how long its rows were hidden. It is `None` if no rows were
-    /// kept for the node.
+    /// The node has become a member, so its ephemeral rows must be made visible.
+    ///
+    /// The second field says how long the rows of a returning member were hidden. It is `None` if
+    /// the node is new, or if its rows were not kept.
     Show(NodeId, Option<Duration>),
     /// The node is no longer a member: hide its ephemeral rows, and return the envelopes that it
     /// has not acknowledged to their senders.
@@ -92,8 +93,10 @@ impl Membership {
         }
     }
 
-    /// Returns the age limit to announce in a heartbeat, in milliseconds. This node refuses
-    /// envelopes that are older than the limit. `stamp` is the timestamp of that heartbeat.
+    /// Computes and records the age limit that the next heartbeat announces. This node refuses
+    /// envelopes that are older than this limit.
+    ///
+    /// `stamp` is the timestamp of that heartbeat. Returns the limit in milliseconds.
     pub(super) fn announce_age_limit(&mut self, stamp: u64) -> u64 {
         let trips = self.links.iter_open().map(|(_, link)| &link.round_trip);
         self.age_limit.announce(stamp, trips, &self.settings)
@@ -109,8 +112,8 @@ impl Membership {
         }
     }
 
-    /// Handles a stall of this process: the time for which each other node has been silent is
-    /// counted from zero again. Those nodes may have sent data that this process has not read yet.
+    /// Restarts the silence timers of all other nodes after this process was stalled. Those nodes
+    /// may only seem silent, because this process has not yet read what they sent.
     pub(super) fn handle_stall(&mut self, now: Moment, counts: &mut CoreCounts) {
         counts.stalls += 1;
         self.stall_guard_until = now.after(self.settings.stall_guard);
@@ -303,8 +306,11 @@ impl Membership {
         changes
     }
 
-    /// Forgets the nodes that gossip does not report and that have no connection with this node.
-    /// Members are always kept, and former members are kept until their rows are deleted.
+    /// Forgets the nodes of which there is no trace any more. A node is kept if any of these holds:
+    ///
+    /// - Gossip reports it.
+    /// - It has a connection with this node.
+    /// - It is a member, or a former member whose rows have not been deleted yet.
     fn drop_unknown_peers(&mut self) {
         let links = &self.links;
         self.peers.retain(|id, peer| {
@@ -361,9 +367,9 @@ impl Membership {
         self.peers.iter().filter(move |(_, peer)| is_doubtful(peer)).map(|(id, _)| *id)
     }
 
-    /// Returns the next time at which gossip must check a neighbour for liveness, if no more data
-    /// arrives. That is when the first link has been silent for `CoreSettings::doubt_after`.
-    /// Returns `None` if there are no links.
+    /// Returns the earliest time at which a link will have been silent for
+    /// `CoreSettings::doubt_after`, if no more data arrives. Gossip must then check whether the
+    /// node at the other end is alive. Returns `None` if there are no links.
     pub(super) fn next_doubt(&self) -> Option<Moment> {
         let peers = self.peers.values().filter(|peer| peer.departure.is_none());
         let links = peers.filter_map(|peer| self.links.get(peer.link?));
@@ -473,9 +479,9 @@ impl Membership {
         self.peers.get(&id).is_some_and(PeerNode::is_visible)
     }
 
-    /// Returns the member with the lowest id, not counting this node, or `None` if this node is the
-    /// only member. The caller needs it because all nodes synchronise their heartbeats with those
-    /// of the node with the lowest id.
+    /// Returns the lowest id among the other members, or `None` if this node is the only member.
+    /// This is used to time heartbeats: all nodes send theirs in step with the node that has the
+    /// lowest id in the cluster.
     pub(super) fn first_member(&self) -> Option<NodeId> {
         self.peers.iter().find(|(_, peer)| peer.is_visible()).map(|(id, _)| *id)
     }

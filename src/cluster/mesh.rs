@@ -33,9 +33,11 @@ const LENGTH_BYTES: usize = 4;
 /// is empty.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
-/// Sending half of a connection to another node. A thread that queues frames also writes them,
-/// because that is cheaper than waking another thread. The connection's writing task has only two
-/// jobs: it writes the remaining data after the socket was full, and it ends the connection.
+/// Sending half of a connection to another node.
+///
+/// Frames are normally written by the thread that queued them, because that is cheaper than waking
+/// another thread. Each connection also has a writing task. That task takes over when the socket
+/// was full, and it ends the connection.
 struct LinkOutput {
     link: LinkId,
     protocol: Protocol,
@@ -193,11 +195,12 @@ fn write(cluster: &Arc<Cluster>, output: &Mutex<LinkOutput>) {
 }
 
 impl LinkOutput {
-    /// Writes the queued frames.
+    /// Writes the queued frames. Returns:
     ///
-    /// Returns `Pending` while the connection stays open. Either all frames were written, or the
-    /// socket is full and will wake the writing task later. Returns `Ready(Ok)` once the queue is
-    /// closed and all its frames are written, and `Ready(Err)` if the connection has failed.
+    /// - `Pending` if all frames were written and the connection stays open;
+    /// - `Pending` also if the socket is full, in which case it wakes the writing task later;
+    /// - `Ready(Ok)` if the queue is closed and all its frames are written;
+    /// - `Ready(Err)` if the connection has failed.
     fn poll_write(&mut self, cluster: &Arc<Cluster>) -> Poll<io::Result<()>> {
         if let Some(failure) = self.failure {
             return Poll::Ready(Err(failure.into()));
@@ -239,8 +242,11 @@ impl LinkOutput {
         }
     }
 
-    /// Encodes queued frames into the buffer. Returns `None` if it stopped because the buffer is
-    /// full. Otherwise the result says whether the queue is empty or closed.
+    /// Encodes queued frames into the buffer, and returns why it stopped:
+    ///
+    /// - `None`: the buffer is full.
+    /// - `Some(Empty)`: no more frames are queued at the moment.
+    /// - `Some(Disconnected)`: no more frames are queued, and the queue is closed.
     fn fill_buffer(&mut self, cluster: &Arc<Cluster>) -> Option<TryRecvError> {
         let length = self.buffer.len();
         let end = loop {

@@ -158,9 +158,9 @@ pub struct GossipPeer {
     pub address: SocketAddr,
     /// State that the node announces.
     pub state: NodeState,
-    /// Time at which the node began to announce its present state, in milliseconds on its own clock
-    /// (as in [`Heartbeat::stamp`](super::frame::Heartbeat::stamp)). It is `None` if the node runs
-    /// an older version, which does not announce this time.
+    /// When the peer began to announce its present state, or `None` if it runs an older version
+    /// that does not report this. The time is in milliseconds on the peer's own clock, as in
+    /// [`Heartbeat::stamp`](super::frame::Heartbeat::stamp).
     pub state_since: Option<u64>,
     /// Heartbeat counter of gossip. It grows while the node is alive; its value has no other
     /// meaning.

@@ -28,9 +28,9 @@ const ANSWER_CHANNEL: u8 = 1;
 /// node of an older version ignores this message, and its request times out.
 const TOO_LONG_CHANNEL: u8 = 2;
 
-/// The request number that every notice carries. A notice is a request that expects no answer
-/// ([`Cluster::notify`]). No other request gets this number, so an answer to a notice matches no
-/// waiting request and is dropped.
+/// Request number reserved for notices, which are requests that expect no answer
+/// ([`Cluster::notify`]). If a node answers a notice anyway, no waiting request has this number, so
+/// the answer is dropped.
 const NOTICE_NUMBER: u64 = 0;
 
 /// Maximum size of a request or an answer in bytes, less than the maximum size of a frame.
@@ -50,8 +50,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// size takes 34 seconds at 250 kbit/s.
 const LONG_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How often this node checks whether the answer to a [`RequestKind::LongAnswer`] request is still
-/// arriving. The checks begin when the caller's own time limit has passed.
+/// Interval between checks whether a long answer is still arriving. A [`RequestKind::LongAnswer`]
+/// request may outlast the caller's time limit, but only as long as these checks succeed.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of answers that wait for a path. At this limit, a new answer is dropped, and the
@@ -95,7 +95,8 @@ struct NodeRequestMessage {
     body: Bytes,
 }
 
-/// Requests of this node that wait for an answer, and answers of this node that wait for a path.
+/// This node's unfinished exchanges with other nodes. These are its requests that have not been
+/// answered yet, and its answers that cannot be sent until the asking node is reachable.
 #[derive(Debug, Default)]
 pub(super) struct NodeRequests {
     waiting: Mutex<PendingRequests>,
@@ -210,9 +211,11 @@ impl NodeRequests {
         repeated
     }
 
-    /// Handles a request or an answer that could not be sent because there is no path to the node
-    /// `to`. An answer is kept for [`ANSWER_TIME_MAX`], in case a path appears. A request fails,
-    /// unless an earlier change of path has marked it to be sent again.
+    /// Handles a message that could not be sent because there is no path to the node `to`.
+    ///
+    /// - An answer is kept for [`ANSWER_TIME_MAX`], in case a path appears.
+    /// - A request keeps waiting if `path_changed` has marked it to be sent again.
+    /// - Any other request fails.
     pub(super) fn handle_unsent(&self, to: NodeId, channel: u8, body: Bytes) {
         if channel != REQUEST_CHANNEL {
             let mut unsent_answers =

@@ -34,8 +34,8 @@ pub(super) struct OutboundEnvelopes {
     bytes: usize,
     /// The peer is known to have received all envelopes up to this number.
     received: u64,
-    /// All envelopes up to this number were written on the current path. Never less than
-    /// `received`.
+    /// Number of the last envelope that need not be sent on the current path. All envelopes up to
+    /// it were either sent on this path or confirmed as received. Never less than `received`.
     written: u64,
     /// All envelopes up to this number were written at least once, on any path.
     ever_written: u64,
@@ -46,9 +46,10 @@ pub(super) struct OutboundEnvelopes {
     /// When an envelope was last written, or the peer last confirmed that it has received further
     /// envelopes.
     progress_at: Moment,
-    /// How long the queue has made no progress: envelopes are waiting, and the peer has confirmed
-    /// receipt of none of them. Each periodic check adds only a limited amount to this time, so a
-    /// stall of this process hardly counts.
+    /// How long envelopes have been waiting without the peer confirming receipt of any of them.
+    ///
+    /// The time is added up in limited steps, one for each periodic check. A stall of this process
+    /// therefore hardly counts.
     head_age: Duration,
     /// Whether the queue was blocked at the last periodic check. A queue is blocked if it has made
     /// no progress for the time `CoreSettings::blocked_after`.
@@ -64,8 +65,8 @@ pub(super) struct QueuedEnvelope {
 }
 
 impl QueuedEnvelope {
-    /// Whether this envelope is an empty placeholder. A placeholder keeps the numbering free of
-    /// gaps after an oversized envelope was returned to its sender.
+    /// Whether this envelope is an empty placeholder. When an envelope proves too large to send, a
+    /// placeholder takes its number, so that the numbering has no gap.
     fn is_void(&self) -> bool {
         self.body.is_empty()
     }
@@ -150,9 +151,10 @@ impl OutboundEnvelopes {
         self.envelopes.last_key_value().is_none_or(|(last, _)| *last <= self.received)
     }
 
-    /// Number of envelopes that the peer is not known to have received. An envelope that is
-    /// received but not yet processed does not count: both nodes have it, so it is lost only if
-    /// both die.
+    /// Number of envelopes whose receipt the peer has not confirmed.
+    ///
+    /// Envelopes that are received but still unprocessed are not counted. This node and the peer
+    /// each have a copy of those, so they are lost only if both nodes die.
     pub(super) fn unreceived(&self) -> usize {
         self.envelopes.range(self.received.saturating_add(1)..).count()
     }
@@ -198,11 +200,13 @@ impl OutboundEnvelopes {
         self.probe(now)
     }
 
-    /// Returns an envelope to send as a probe if envelopes may have been lost and the queue has
-    /// made no progress for `probe_after`. The caller must call this method regularly.
+    /// Returns an envelope to send as a probe, if one is needed. Call this method regularly.
     ///
-    /// Envelopes may have been lost if an earlier probe is still unanswered, or if the path is
-    /// `lossy` and some written envelopes are unconfirmed.
+    /// A probe is needed when the queue has made no progress for `probe_after`, and one of these
+    /// holds:
+    ///
+    /// - An earlier probe is still unanswered.
+    /// - The path can lose envelopes (`lossy`), and some written envelopes are unconfirmed.
     pub(super) fn tick(
         &mut self,
         now: Moment,
@@ -215,8 +219,10 @@ impl OutboundEnvelopes {
         if due { self.probe(now) } else { None }
     }
 
-    /// Processes an acknowledgement, and returns the envelope to send again, if any. The caller
-    /// must then call [`Self::due`], because the acknowledgement may allow more envelopes to be
+    /// Processes an acknowledgement from the peer. If the peer reports that it has missed an
+    /// envelope, this method may return an envelope to send again as a probe.
+    ///
+    /// Call [`Self::due`] afterwards, because the acknowledgement may allow more envelopes to be
     /// sent.
     pub(super) fn handle_ack(&mut self, now: Moment, ack: &EnvelopeAck) -> Option<Envelope> {
         if ack.received >= self.next || ack.known_until > ack.received {

@@ -23,8 +23,8 @@ use super::node::{ClusterNode, LinkId, NodeId, NodeState};
 pub(super) struct PeerNode {
     pub(super) node: ClusterNode,
     pub(super) state: NodeState,
-    /// The latest time at which the peer is known to have been in `state`, in milliseconds on the
-    /// peer's own clock.
+    /// Timestamp of the report from which `state` was taken, in milliseconds on the peer's own
+    /// clock. Reports with an older timestamp are ignored.
     state_stamp: u64,
     /// Whether the peer runs the first release of this program, according to gossip.
     pub(super) is_of_first_release: bool,
@@ -155,8 +155,8 @@ pub(super) enum VisibilityDecision {
 pub(super) struct NeighbourEvidence {
     /// Whether a neighbour currently reports a link with the peer.
     pub(super) has_witness: bool,
-    /// Whether this node has a neighbour other than the peer. If not, no node could report a link
-    /// with the peer.
+    /// Whether this node has a neighbour other than the peer. Without one, the lack of reports
+    /// about the peer proves nothing.
     pub(super) has_neighbours: bool,
 }
 
@@ -188,12 +188,12 @@ impl PeerNode {
         }
     }
 
-    /// Records that the peer was in `state` at the time `stamp` on its own clock. The call is
-    /// ignored if a more recent state is known.
+    /// Updates the peer's state, unless a more recent state is already known. `stamp` is a time at
+    /// which the peer was in `state`, on the peer's own clock.
     ///
-    /// This check is needed because gossip may deliver an old state long after a link has delivered
-    /// a newer one. If the peer seemed to be `Joining` again, chat rooms would move their backup
-    /// copies to other nodes.
+    /// Reports can arrive out of order: gossip may deliver an old `Joining` long after a link has
+    /// delivered `Serving`. Accepting the old state would make chat rooms move their backup copies
+    /// from the peer to other nodes.
     pub(super) fn record_state(&mut self, state: NodeState, stamp: u64) {
         if stamp >= self.state_stamp {
             (self.state, self.state_stamp) = (state, stamp);

@@ -48,8 +48,8 @@ pub(super) enum HandshakeError {
     InquiryOnly,
 }
 
-/// The side that sends the proof. The HMAC includes the role, so that an attacker cannot send a
-/// proof back to its sender as the answer.
+/// Which side of the connection sends a proof. The HMAC covers the role. Otherwise an attacker
+/// could pass the handshake by sending a node's own proof back to it.
 #[derive(Clone, Copy)]
 pub(super) enum HandshakeRole {
     Dialer = 1,
@@ -63,8 +63,8 @@ pub(super) enum HandshakeRequest {
     Link,
     /// Only ask whether the dialing node would be admitted.
     Inquire,
-    /// Ask for admission as with [`Self::Inquire`], and also ask to rejoin. If the dialing node was
-    /// removed from the cluster, the listening node revokes the removal.
+    /// Ask to rejoin the cluster after being removed from it. The listening node revokes the
+    /// removal, if there is one. Otherwise this works like [`Self::Inquire`].
     Return,
 }
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::warn;
 
-/// Why this node does not serve yet, and whether an operator has declared it the first node of a
-/// new cluster.
+/// State of this node's wait to serve clients. It holds the problem, if any, that keeps the node
+/// from serving. It also records whether an operator has declared this node the first node of a new
+/// cluster.
 #[derive(Debug)]
 pub struct Readiness {
     obstacle: watch::Sender<Option<Arc<str>>>,

@@ -104,10 +104,11 @@ impl ReliableDelivery {
     }
 
     /// Removes the envelope with this number from the queue to `to`, because it is too large for a
-    /// frame.
+    /// frame. Returns `None` if the envelope is no longer in the queue.
     ///
-    /// Returns the removed envelope, together with the envelope that the caller must now send as a
-    /// probe, if any. Returns `None` if the envelope is no longer in the queue.
+    /// The peer has refused all later envelopes, because this number was missing. Sending must
+    /// therefore restart with a probe. The result contains the removed envelope, and then the probe
+    /// that the caller must send, if any.
     pub(super) fn take_oversized(
         &mut self,
         now: Moment,
@@ -239,8 +240,7 @@ impl ReliableDelivery {
         self.next_ack
     }
 
-    /// Whether some peer was sent an acknowledgement so recently that the next acknowledgement to
-    /// the same peer has to wait.
+    /// Whether any peer was sent an acknowledgement less than `ACK_INTERVAL` ago.
     pub(super) fn was_just_acked(&self, now: Moment) -> bool {
         self.inbound.values().any(|inbound| inbound.was_just_acked(now))
     }

@@ -44,8 +44,8 @@ pub(super) struct Replica {
     /// Version of the owner's rows up to which all changes have been applied.
     pub(super) version: u64,
     pub(super) sum: EphemeralChecksum,
-    /// Mark that is stored with the rows of the latest snapshot. After the last part of a snapshot,
-    /// the owner's rows with any other mark are removed.
+    /// Number of the latest snapshot, stored with each row to tell current rows from obsolete ones.
+    /// When a snapshot is complete, the owner's rows that carry any other number are removed.
     snapshot_mark: u8,
     /// Whether the replica's checksum differs from the owner's although both have the same version.
     /// Only a snapshot can repair such a replica.
@@ -60,9 +60,11 @@ struct PendingPull {
     requested_at: Moment,
     /// Cursor at which the next part of the snapshot must begin.
     cursor: u64,
-    /// The version that the replica will have when the snapshot is complete. It starts as the
-    /// version of the first part, and increases by one for each change received afterwards. It is
-    /// `None` until the first part arrives.
+    /// The version that the replica will have when the snapshot is complete, or `None` until the
+    /// first part arrives.
+    ///
+    /// The owner may go on changing its rows while it sends the snapshot. So this value starts as
+    /// the version of the first part, and increases by one for each change received afterwards.
     version: Option<u64>,
 }
 
@@ -80,8 +82,8 @@ impl Replica {
         }
     }
 
-    /// Records that a new request is being sent to the owner, and returns what to ask for. `epoch`
-    /// is the id of the request.
+    /// Begins a request for missing rows, and returns the range that the caller must ask the owner
+    /// for. `epoch` is the id of the request.
     pub(super) fn begin_pull(&mut self, now: Moment, epoch: u64) -> PullRange {
         self.pull = Some(PendingPull { epoch, requested_at: now, cursor: 0, version: None });
         if self.is_diverged { PullRange::From(0) } else { PullRange::Since(self.version) }

@@ -108,9 +108,10 @@ impl Replicator {
         clock
     }
 
-    /// Returns the digest, a message that lets another node check whether it is missing rows. The
-    /// digest contains the version of every owner's rows as this node has them, and the checksum of
-    /// this node's own rows.
+    /// Builds the digest, a summary with which another node checks its replicas. It contains:
+    ///
+    /// - for each owner, the version of the rows that this node has;
+    /// - the checksum of this node's own rows.
     pub(super) fn digest(&self) -> FramePayload {
         FramePayload::Digest { clock: self.versions(), sum: self.own_rows.sum() }
     }

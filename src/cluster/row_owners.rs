@@ -12,9 +12,9 @@ use super::node::NodeId;
 /// hidden. The rows of further nodes are not replicated, and `CoreCounts::nodes_refused` is
 /// incremented.
 ///
-/// A restarted node counts as a new owner, while the rows from before its restart are still kept
-/// for some time. The value is four times the default maximum cluster size (`nodes_max`, 256),
-/// which leaves room for three restarts of every node within that time.
+/// Each restart of a node takes another slot, because the rows from before the restart are kept for
+/// some time. The value is four times the default maximum cluster size (`nodes_max`, 256). So every
+/// node can restart three times before any old rows are deleted.
 pub const OWNERS_MAX: usize = 1_024;
 
 /// Index of a node in [`RowOwners`]; each ephemeral row stores it instead of its owner's
@@ -24,8 +24,9 @@ pub struct OwnerSlot(pub(super) u16);
 
 /// The nodes that own ephemeral rows, indexed by slot.
 ///
-/// Reading an owner takes no lock. This is safe because a slot is freed only when no row refers to
-/// it. So while a reader holds the lock of a row's shard, the row's slot cannot be reassigned.
+/// Looking up the owner of a row needs no further lock. The reader already holds the lock of the
+/// row's shard, so the row cannot be removed. And as long as a row refers to a slot, that slot is
+/// not given to another node.
 #[derive(Debug)]
 pub struct RowOwners {
     slots: Box<[Owner]>,

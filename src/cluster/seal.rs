@@ -30,8 +30,10 @@ const WINDOW: u64 = 1024;
 const WINDOW_WORDS: usize = (WINDOW / 64) as usize;
 
 /// Maximum number of senders whose counters are remembered. At the limit, the sender that has been
-/// silent the longest is forgotten. Only senders that know the cookie count, and no cluster runs
-/// this many node processes at once.
+/// silent the longest is forgotten.
+///
+/// Outsiders cannot use up the limit, because a sender is remembered only if it knows the cookie.
+/// No cluster runs this many node processes at once.
 const SENDERS_MAX: usize = 4096;
 
 /// Why a datagram is dropped.
@@ -147,8 +149,8 @@ impl ReplayWindow {
             || self.word(counter).is_none_or(|(word, bit)| word & bit != 0)
     }
 
-    /// Records the counter of a received datagram. If it is the highest counter so far, the
-    /// counters between it and the previous highest are marked as not received.
+    /// Marks `counter` as received. A new highest counter moves the window forward, and the
+    /// counters that it skips start out as not received.
     fn note(&mut self, counter: u64) {
         if counter > self.highest {
             let steps = (counter - self.highest).min(WINDOW);

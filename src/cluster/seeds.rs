@@ -27,16 +27,16 @@ use crate::util::supervision::lock;
 /// Pause between attempts to contact the seeds and known nodes while this node is the only member
 /// of the cluster. This is an unmeasured default.
 const ALONE_PAUSE: Duration = Duration::from_millis(300);
-/// Pause between attempts to contact the seeds, and the known nodes that are not members. It
-/// applies while the cluster has other members. This is an unmeasured default.
+/// Pause between rounds of contact attempts while the cluster has other members. A round contacts
+/// the seeds, and those known nodes that are not members. This is an unmeasured default.
 const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 
 /// If no other node has answered after this many attempts, this node diagnoses the cause and logs
 /// it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// How long checks skip a seed that has accepted a connection but is not the address of a known
-/// node. This is an unmeasured default.
+/// How long a seed is left unchecked after an unknown process has accepted a connection there. This
+/// is an unmeasured default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
@@ -46,9 +46,10 @@ const TRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// on disk. At the limit, further nodes are not remembered. No cluster has this many nodes.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// Maximum number of known nodes that are contacted in one attempt to reach those that are not
-/// members. The next attempt continues with the remaining nodes. This is an unmeasured default;
-/// each node gets one datagram of about a hundred bytes.
+/// Maximum number of absent nodes that are contacted in one round. An absent node is a known node
+/// that is not a member at the moment. The next round continues with the remaining ones.
+///
+/// This is an unmeasured default. Each node gets one datagram of about a hundred bytes.
 const CONTACTED_MAX: usize = 64;
 
 /// Why a text is not a seed.
@@ -187,8 +188,9 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
 /// `absent` contains the addresses of known nodes that are not members. A seed with such an address
 /// is not recorded, because these nodes are reported elsewhere.
 ///
-/// `open` contains the seeds at which an unknown process has accepted a connection, each with the
-/// time of that check. Such a seed is skipped until [`OPEN_SEED_PAUSE`] has passed.
+/// If an unknown process accepts the connection at a seed, that seed is not checked again for
+/// [`OPEN_SEED_PAUSE`]. `open` remembers these seeds between calls, each with the time of its
+/// check.
 async fn check_configured(
     cluster: &Cluster,
     absent: &[SocketAddr],

@@ -75,8 +75,12 @@ impl RemovedShardRow {
     }
 }
 
-/// A subset of a table's rows. In all methods, the argument `hash` is the table's hash of a row's
-/// key, and `rehash` is a function that computes this hash for a stored row.
+/// One of the parts into which a table's rows are divided.
+///
+/// The table does the hashing, and passes it to the methods in two arguments:
+///
+/// - `hash` is the hash of the key of the row in question.
+/// - `rehash` computes that hash for any stored row.
 #[derive(Debug, Default)]
 pub(super) struct Shard {
     index: HashTable<u32>,
@@ -106,9 +110,11 @@ impl Shard {
     /// Inserts a row. If the owner `slot` already has a row with this number, replaces that row and
     /// returns it.
     ///
-    /// `snapshot_mark` tags the row with the latest snapshot (full copy) of its owner's rows, so
-    /// that [`Self::sweep`] can find rows left over from older snapshots. The shard must stay below
-    /// 2^32 rows and 2^32 bytes of text.
+    /// An owner sometimes sends a snapshot, a full copy of its rows. `snapshot_mark` identifies the
+    /// latest snapshot. It is stored with the row, so that [`Self::sweep`] can find rows left over
+    /// from older snapshots.
+    ///
+    /// The shard must stay below 2^32 rows and 2^32 bytes of text.
     pub(super) fn put(
         &mut self,
         hash: u64,
@@ -185,9 +191,9 @@ impl Shard {
         Some(removed)
     }
 
-    /// Removes obsolete rows of the owner `slot`, and passes each to `out`. `is_obsolete` decides
-    /// by the `snapshot_mark` with which the row was inserted. If much of the shard's memory is
-    /// unused afterwards, it is released.
+    /// Removes the obsolete rows of the owner `slot`, and passes each to `out`. A row is obsolete
+    /// if `is_obsolete` returns `true` for its `snapshot_mark`. Also frees unused memory, if there
+    /// is much of it afterwards.
     pub(super) fn sweep(
         &mut self,
         slot: OwnerSlot,

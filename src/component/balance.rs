@@ -38,8 +38,8 @@ pub struct BalancePolicy {
     /// Number of buckets into which the keys are grouped, from 2 to 1000. If it is `None`, there
     /// are no buckets, and an instance is chosen for each key separately.
     pub component_number: Option<u16>,
-    /// Whether to prefer an instance that is connected to the node that routes the stanza. If this
-    /// is not set, local instances are preferred unless `component_number` is set.
+    /// Whether a node that routes a stanza prefers the instances that are connected to itself. The
+    /// default is `true` without `component_number`, and `false` with it.
     pub prefer_local: Option<bool>,
     /// How long a stanza waits for an instance to connect if the domain has none. With 0, the
     /// stanza is returned to its sender at once.
@@ -92,11 +92,12 @@ pub struct Balance {
     policy: BalancePolicy,
     candidates: Vec<InstanceCandidate>,
     hashes: Vec<InstanceHashes>,
-    /// The instance that owns each bucket, as an index into `candidates`.
+    /// For each bucket, the instance that gets its stanzas, as an index into `candidates`.
     ///
-    /// The list is empty if the policy has no buckets ([`BalancePolicy::component_number`] is
-    /// `None`), or if each node prefers its own instances. In those cases the instance is computed
-    /// for each stanza.
+    /// The list is empty in two cases, and the instance is then computed for each stanza:
+    ///
+    /// - The policy has no buckets ([`BalancePolicy::component_number`] is `None`).
+    /// - Each node prefers its own instances.
     buckets: Vec<u16>,
 }
 
@@ -149,9 +150,11 @@ impl BalancePolicy {
 }
 
 impl Balance {
-    /// Prepares the choice among the instances of a domain: computes their hashes, and the owner of
-    /// each bucket. If each node prefers its own instances, the owner of a bucket differs from node
-    /// to node, and is computed for each stanza instead.
+    /// Creates the `Balance` for the instances of one domain. It computes their hashes in advance,
+    /// and assigns each bucket to an instance.
+    ///
+    /// Buckets are not assigned in advance if each node prefers its own instances, because the
+    /// assignment then differs from node to node.
     pub fn new(policy: BalancePolicy, mut candidates: Vec<InstanceCandidate>) -> Self {
         candidates.sort_by(|candidate, other| sort_key(candidate).cmp(&sort_key(other)));
         let count = policy.component_number.unwrap_or(0);
@@ -204,9 +207,11 @@ impl Balance {
             .and_then(|index| self.candidates.get(index))
     }
 
-    /// Whether a change of the instances moves a stanza to a different instance. `former` is the
-    /// state before the change, and `self` the state after it. `addresses` are the stanza's `from`
-    /// and `to`, and `me` is this node. `random` is used only if the policy chooses at random.
+    /// Whether `self` and `former` choose different instances for the same stanza. `former` is the
+    /// state before the set of instances changed.
+    ///
+    /// `addresses` are the stanza's `from` and `to`, and `me` is this node. `random` is used only
+    /// if the policy chooses at random.
     pub(super) fn differs_from(
         &self,
         former: &Self,
@@ -291,9 +296,12 @@ fn sort_key(candidate: &InstanceCandidate) -> (&str, NodeId, u64) {
     (&candidate.name, candidate.instance_ref.owner, candidate.instance_ref.number)
 }
 
-/// Returns one hash of the instance's name for each unit of its weight. An instance with twice the
-/// weight therefore has twice as many chances to win a key. This computation must never change,
-/// because nodes of different versions must choose the same instance.
+/// Returns the hashes with which an instance competes for keys. They are derived from its name, one
+/// for each unit of its weight. Twice the weight therefore gives twice as many chances to have the
+/// highest rendezvous hash for a key.
+///
+/// This computation must never change, because nodes of different versions must choose the same
+/// instance.
 fn name_hashes(candidate: &InstanceCandidate) -> Vec<u64> {
     let base = stable_hash(candidate.name.as_bytes());
     (0..u64::from(candidate.weight.max(1))).map(|number| mix(base.wrapping_add(number))).collect()

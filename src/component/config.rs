@@ -86,8 +86,8 @@ pub struct Component {
     /// instance is not listed. An instance with weight 2 gets twice as much traffic as one with
     /// weight 1.
     pub weights: BTreeMap<String, u8>,
-    /// Namespaces of requests that the component answers instead of this server and its accounts
-    /// (XEP-0355).
+    /// Namespaces that are delegated to the component (XEP-0355). When a request in such a
+    /// namespace is addressed to this server or to one of its accounts, the component answers it.
     pub delegation: BTreeSet<String>,
     /// What the component may do on behalf of accounts of this server.
     pub privileges: Privileges,

@@ -10,12 +10,12 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO};
 use crate::xmpp::stanza::Stanza;
 
-/// The two kinds of service discovery node at which a component lists its features for a delegated
-/// namespace. The first is for features of the server, and the second for features of accounts.
+/// Name prefixes of the service discovery nodes at which a component lists its features. A prefix
+/// followed by a delegated namespace is the name of a discovery node.
 ///
-/// In each entry, the string followed by the namespace is the name of the discovery node. The
-/// letter marks the features as the server's (`h`) or the accounts' (`a`) when they are stored in
-/// the cluster's table of components.
+/// The first entry is for features of the server, and the second for features of accounts. Each
+/// entry also has a letter, `h` or `a`. It tells the two kinds of feature apart when they are
+/// stored in the cluster's table of components.
 const NODES: [(&str, char); 2] =
     [("urn:xmpp:delegation:2::", 'h'), ("urn:xmpp:delegation:2:bare:", 'a')];
 

@@ -50,11 +50,12 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// If this node owes other nodes more acknowledgements than this, it acknowledges requests early.
+/// Number of outstanding acknowledgements to other nodes above which requests are acknowledged
+/// early.
 ///
-/// When another node forwards a request to a component on this node, this node normally
-/// acknowledges the request only after the answer has been delivered. Above the limit, it does so
-/// as soon as the component has answered.
+/// Another node may forward a request to a component on this node. Normally this node acknowledges
+/// the request only after the component's answer has been delivered. Above the limit, it does so as
+/// soon as the component has answered.
 ///
 /// This prevents a deadlock. An acknowledgement lists the messages that are still being handled,
 /// and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose components
@@ -99,9 +100,11 @@ impl ComponentService {
         self.send_to_component(stanza, context, is_new)
     }
 
-    /// Sends a stanza to an instance of a component. If `keeps_order` is true and the stanza could
-    /// overtake earlier stanzas of its flow, it waits for them first. If the recipient's domain
-    /// does not belong to a component, returns the stanza to the caller.
+    /// Sends a stanza to an instance of a component. If the recipient's domain does not belong to a
+    /// component, returns the stanza to the caller.
+    ///
+    /// If `keeps_order` is true, the stanza is held back as long as it could overtake earlier
+    /// stanzas of its flow.
     fn send_to_component(
         &self,
         mut stanza: Stanza,
@@ -164,8 +167,10 @@ impl ComponentService {
         None
     }
 
-    /// Registers a stanza in its flow, so that later stanzas cannot overtake it. If the stanza must
-    /// first wait for earlier stanzas of the flow, returns `Err` with a handle to wait on.
+    /// Marks a stanza as being on its way to `instance`, so that later stanzas of its flow cannot
+    /// overtake it. The mark is attached to `token`, the stanza's delivery token.
+    ///
+    /// If the stanza must itself wait for earlier stanzas, returns `Err` with a handle to wait on.
     fn begin_in_order(
         &self,
         flow: ComponentFlowId,
@@ -229,9 +234,11 @@ impl ComponentService {
             || rules.reachable_from.iter().any(|domain| domain.as_str() == from)
     }
 
-    /// Writes a stanza to an instance on this node. If the instance has disconnected, the stanza is
-    /// routed to another instance, behind any earlier stanzas that the disconnected instance left
-    /// unhandled.
+    /// Writes a stanza to an instance on this node.
+    ///
+    /// If the instance has disconnected, the stanza is routed to another instance. The disconnected
+    /// instance may have left earlier stanzas unhandled. Those are rerouted first, to keep the
+    /// order.
     pub(super) fn write_to_instance(
         &self,
         instance_ref: SessionRef,
@@ -277,8 +284,9 @@ impl ComponentService {
         });
     }
 
-    /// Writes a stanza that concerns only this instance, such as presence from a session that was
-    /// lost. If the instance has disconnected, the stanza is dropped.
+    /// Writes a stanza to `instance`, or drops the stanza if that instance has disconnected. This
+    /// is for stanzas that are of no use to other instances, such as the unavailable presence of a
+    /// lost session.
     fn write_only_to_instance(&self, instance: &ComponentInstance, stanza: Bytes) {
         match instance.write(stanza, DeliveryToken::default(), 0) {
             // the stanza concerns only this instance, so it is dropped if the instance has
@@ -359,8 +367,10 @@ impl ComponentService {
         self.route_late_stanzas(instance);
     }
 
-    /// Reroutes the stanzas that arrived for an instance after it disconnected. To preserve the
-    /// order, call this only after rerouting the earlier stanzas that the instance left unhandled.
+    /// Reroutes the stanzas that arrived for an instance after it disconnected.
+    ///
+    /// The instance may also have left stanzas unhandled when it disconnected. Those are older, so
+    /// the caller must reroute them first.
     pub(super) fn route_late_stanzas(&self, instance: &ComponentInstance) {
         loop {
             let late = self.components.late_stanzas.take(instance);
@@ -384,10 +394,11 @@ impl ComponentService {
         }
     }
 
-    /// Handles a change in the set of reachable nodes. The instances of a node that has become
-    /// reachable are available again. If one of them is newer than a local instance with the same
-    /// name, closes the local one. Also routes the waiting stanzas of each domain that now has an
-    /// instance.
+    /// Handles a change in the set of reachable nodes. When a node becomes reachable, its instances
+    /// are available again. This has two effects:
+    ///
+    /// - An instance on this node is closed if a newer instance has the same name.
+    /// - Waiting stanzas are routed if their domain now has an instance.
     pub(super) fn handle_component_membership(&self) {
         self.reroute_unhandled(self.components.close_all_conflicting());
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
@@ -405,11 +416,15 @@ impl ComponentService {
         domains.iter().for_each(|domain| self.flush_component_queue(domain));
     }
 
-    /// Queues a stanza until an instance of its domain connects. If `keeps_order` is true, the
-    /// stanza goes behind any earlier stanzas that a disconnected instance left unhandled.
+    /// Queues a stanza until an instance of its domain connects. A disconnected instance may have
+    /// left earlier stanzas unhandled. If `keeps_order` is true, those are queued first.
     ///
-    /// The stanza is returned to its sender instead if it is an answer, if it has already waited
-    /// once, or if the configured waiting time (`BalancePolicy::hold`) is zero.
+    /// The stanza is not queued, but returned to its sender, in these cases:
+    ///
+    /// - It is an answer.
+    /// - It has already waited once.
+    /// - The configured waiting time (`BalancePolicy::hold`) is zero.
+    /// - The queue is full (`WAITING_MAX`).
     fn queue_for_component(
         &self,
         stanza: Stanza,
