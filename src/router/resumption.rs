@@ -54,9 +54,9 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of late stanzas that are queued for a former session while its earlier stanzas
-/// are being forwarded to the successor. Further stanzas are routed normally. This is an unmeasured
-/// default.
+/// Maximum number of late stanzas in one queue of a former session. They wait there while earlier
+/// stanzas are being forwarded to the successor. If the queue is full, a stanza is routed like any
+/// other, outside the handover. This is an unmeasured default.
 const LATE_STANZAS_MAX: usize = 1_000;
 
 /// A former session of this node that was resumed, here or on another node.
@@ -85,10 +85,12 @@ type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Router {
-    /// Marks a session as disconnected because its client has not resumed within
-    /// [`DISCONNECTED_AFTER`], and copies its undelivered messages to the offline store where
-    /// necessary. `uncertain` holds the stanzas that were written to the client but not
-    /// acknowledged.
+    /// Marks a session as disconnected. Called when its client has not resumed within
+    /// [`DISCONNECTED_AFTER`].
+    ///
+    /// If the account has no other connected client, the session's undelivered messages are copied
+    /// to the offline store (see `prepare_offline_copy`). These are the messages queued in the
+    /// session, and those in `uncertain`, which were written to the client but not acknowledged.
     ///
     /// Returns the messages that this call did not copy. The caller passes them to
     /// [`Self::notify_disconnected_client`].
@@ -123,9 +125,12 @@ impl Router {
         self.report_messages_of_session(session, messages);
     }
 
-    /// Prepares a copy of a message for the offline store. `is_alone` says that the account has no
-    /// other connected client; only then is a copy made. Also returns `None` if the message is
-    /// already stored, or is of a kind that the offline store does not keep.
+    /// Prepares a copy of a message for the offline store.
+    ///
+    /// Returns `None` if no copy is needed:
+    /// - The message is already stored.
+    /// - The account has another connected client (`is_alone` is `false`).
+    /// - The offline store does not keep this kind of message.
     fn prepare_offline_copy(
         &self,
         session: &BoundSession,
@@ -442,10 +447,12 @@ impl Router {
     }
 }
 
-/// Whether a message should go to the offline store instead of to the sessions that routing chose
-/// for it. Returns `true` if the offline store keeps such messages and no client that could receive
-/// the message is connected. `entries` lists all sessions of the account, and `indexes` gives the
-/// positions of the chosen sessions in that list.
+/// Whether a message should go to the offline store rather than to a session.
+///
+/// `entries` lists all sessions of the account. `indexes` gives the positions in `entries` of the
+/// sessions that routing chose for the message. Returns `true` if both of these hold:
+/// - No client that could receive the message is connected.
+/// - The offline store keeps this kind of message.
 pub(super) fn is_better_stored(
     stanza: &Stanza,
     indexes: &[usize],

@@ -257,9 +257,11 @@ impl<'a> S2sConnection<'a> {
         }
     }
 
-    /// Processes the complete elements in the read buffer, and returns `None` when none are left.
-    /// If a rate limit or flow control pauses the stream first, returns the time at which the pause
-    /// ends. If the peer requests TLS, the handshake must finish by `deadline`.
+    /// Processes the complete elements in the read buffer. If the peer requests TLS, the handshake
+    /// must finish by `deadline`.
+    ///
+    /// Returns `None` once all elements are processed. Stops early if a rate limit or flow control
+    /// pauses reading, and returns the time at which the pause ends.
     async fn process_frames(
         &mut self,
         connection: &mut Option<StreamConnection<TransitToken<DeliveryToken>>>,

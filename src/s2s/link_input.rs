@@ -17,10 +17,12 @@ use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas
 use crate::util::metrics;
 use crate::util::supervision::{catch_panic, spawn};
 
-/// While other nodes are behind in processing a link's stanzas, routing pauses after each stanza,
-/// for at most this long. A longer pause could fill the link's channel to the router. The link's
-/// task would then block, and stop sending too. This is an unmeasured default, far longer than a
-/// healthy node needs to catch up.
+/// The longest pause after routing one stanza that was received on a link. Routing pauses while
+/// other nodes are behind in processing the link's stanzas.
+///
+/// A longer pause could fill the link's channel to the router. The link's task would then block,
+/// and stop sending too. This is an unmeasured default, far longer than a healthy node needs to
+/// catch up.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Routes the stanzas from all links, until the process ends.

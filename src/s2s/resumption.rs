@@ -12,11 +12,12 @@ use crate::s2s::reverse_direction::{ReverseDirection, SuspendedS2sStream};
 use crate::xmpp::domain_pair::DomainPair;
 
 impl S2sConnection<'_> {
-    /// Makes this stream resumable when the peer enables stream management. `id` is the resumption
-    /// id. Does nothing if `id` is `None`, or if the peer has not authenticated by certificate.
+    /// Makes this stream resumable under the resumption id `id`. Called when the peer enables
+    /// stream management. Does nothing if `id` is `None`, or if the peer has not authenticated by
+    /// certificate.
     ///
-    /// This stream replaces any disconnected streams between the same domains, so those can no
-    /// longer be resumed.
+    /// Earlier streams between the same domains may have lost their connection and be waiting to be
+    /// resumed. This stream replaces them, so they are discarded.
     pub(super) fn enable_stream_management(&mut self, id: Option<String>) {
         let (Some(id), Some(pair)) = (id, self.machine.certified_pair()) else {
             return;

@@ -36,8 +36,8 @@ pub(super) struct ReverseDirection {
     links: Arc<S2sLinks<DeliveryToken>>,
     sender: S2sStreamSender<TransitToken<DeliveryToken>>,
     link: Option<Arc<S2sLink<TransitToken<DeliveryToken>>>>,
-    /// The pair of domains and the peer's stanza size limit from a call of [`Self::attach_link`]
-    /// that returned `false`. They are kept so that the call can be retried.
+    /// The pair of domains for which [`Self::attach_link`] has failed, and the largest stanza that
+    /// the peer accepts. Both are kept for a retry.
     refused_pair: Option<(DomainPair, usize)>,
     /// Whether the link has stopped accepting new stanzas. Such a link ends once the peer has
     /// received all stanzas that were already sent.
@@ -88,8 +88,12 @@ impl ReverseDirection {
 
     /// Attaches a link to this stream, so that the stream carries this server's stanzas to the
     /// peer. Called once the pair of domains is authenticated and the peer has agreed to receive
-    /// stanzas. Returns `false` if this node already has a link for the pair or is stopping, or if
-    /// other nodes already have the maximum number of links for the pair.
+    /// stanzas.
+    ///
+    /// Returns `false`, and attaches no link, in these cases:
+    /// - This node already has a link for the pair.
+    /// - This node is stopping.
+    /// - Other nodes already have the maximum number of links for the pair.
     pub(super) fn attach_link(&mut self, pair: &DomainPair, properties: S2sLinkProperties) -> bool {
         let stanza_bytes_max = properties.stanza_bytes_max;
         self.link = self.links.adopt_incoming_stream(pair, properties);
@@ -105,9 +109,8 @@ impl ReverseDirection {
         self.link.is_some()
     }
 
-    /// Takes the values needed to retry a failed call of [`Self::attach_link`]: the pair of domains
-    /// and the peer's stanza size limit. Returns `None` if no call has failed, or if the values
-    /// were already taken.
+    /// Takes what is needed to retry a failed [`Self::attach_link`]: the pair of domains, and the
+    /// largest stanza that the peer accepts. Returns `None` if there is nothing to retry.
     pub(super) fn take_refused_pair(&mut self) -> Option<(DomainPair, usize)> {
         self.refused_pair.take()
     }
@@ -145,8 +148,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Records whether the rate limiter has paused reading from the stream, so that operators can
-    /// see this in the link's status.
+    /// Shows operators, in the link's status, whether the rate limit has paused reading. Unlike
+    /// `note_reading_paused`, this does not affect the time limit for acknowledgements.
     pub(super) fn note_unread(&self, is_unread: bool) {
         if let Some(link) = &self.link {
             link.note_read_paused(is_unread);
@@ -270,10 +273,12 @@ impl ReverseDirection {
         self.sender.outbox().finish(last_bytes);
     }
 
-    /// Ends the stream with `last_bytes`, for a peer that has stopped reading. If the stream
-    /// carries a link, returns the queued output without writing it, so that its stanzas can be
-    /// rerouted. If it carries no link, keeps the queued output ahead of `last_bytes`, and returns
-    /// an empty list.
+    /// Ends the stream with `last_bytes`, after the peer has closed its side.
+    ///
+    /// What happens to the output that is still queued depends on the stream:
+    /// - If it carries a link, the output is returned unwritten, so that its stanzas can be
+    ///   rerouted.
+    /// - If not, the output stays queued ahead of `last_bytes`, and the returned list is empty.
     pub(super) fn abort(&self, last_bytes: Bytes) -> Vec<OutboxItem<TransitToken<DeliveryToken>>> {
         match &self.link {
             Some(_) => self.sender.outbox().abort(last_bytes),

@@ -31,8 +31,8 @@ pub struct Config {
     /// Whether a server's certificate must be valid for its domain. If `false`, the server may also
     /// authenticate by dialback.
     pub require_valid_certificate: bool,
-    /// Whether a server with TLS may authenticate by dialback although `require_valid_certificate`
-    /// is on.
+    /// Allows dialback as an exception to `require_valid_certificate`. A server without a valid
+    /// certificate may then authenticate by dialback, provided that it uses TLS.
     pub dialback: bool,
     /// A PEM file with the certificate authorities to trust. If the path is empty, the system's
     /// certificate authorities are used.
@@ -61,14 +61,15 @@ pub struct Config {
     pub idle_timeout: Span,
     /// How long a connection attempt to one address of a server may take.
     pub connect_timeout: Span,
-    /// A connection counts as lost if the other server accepts no data, or leaves stanzas
-    /// unacknowledged, for this long.
+    /// How long the other server may accept no data, or leave stanzas unacknowledged. After this
+    /// time, the connection counts as lost.
     pub write_timeout: Span,
     /// Maximum total size of the stanzas queued for one link. Above it, new stanzas are returned
     /// with `resource-constraint`.
     ///
-    /// The same limit applies to stanzas that are held back until an earlier link has ended, to
-    /// preserve their order. These are counted separately for each pair of sender and recipient.
+    /// When a link is ending, new stanzas wait in separate queues so that they cannot overtake
+    /// earlier ones. There is one such queue for each pair of sender and recipient, and each has
+    /// this limit too.
     pub queue_bytes_max: Size,
     /// Timeout for opening a link. When it expires, another node tries to open the link. If that
     /// node fails too, the waiting stanzas are returned with `remote-server-timeout`.

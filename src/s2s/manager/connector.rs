@@ -43,10 +43,11 @@ use crate::xmpp::error::StreamCondition;
 /// of a negotiation together.
 const NEGOTIATION_BYTES_MAX: usize = 64 << 10;
 
-/// How long to wait for a host to complete the TCP and TLS handshakes and send its stream features.
-/// After this time, the domain's next host is tried in parallel. If `connect_timeout` is shorter,
-/// it applies instead. This is an unmeasured default, longer than a TLS handshake over a slow
-/// network.
+/// How long to wait for a host before the domain's next host is tried in parallel. In this time,
+/// the host should complete the TCP and TLS handshakes and send its stream features.
+///
+/// The wait is never longer than `connect_timeout`. This is an unmeasured default, longer than a
+/// TLS handshake over a slow network.
 const HOST_DELAY: Duration = Duration::from_secs(5);
 
 /// How long to wait for a host to answer this server's authentication request. After this time, the
@@ -435,9 +436,9 @@ impl<T: OutboxToken + Unpin> OutgoingNegotiation<T> {
     }
 }
 
-/// Whether the domain's other hosts would probably fail with the same error, so that they need not
-/// be tried. Returns `false` if the host merely closed the stream, for example because it is
-/// shutting down.
+/// Whether an error from one host counts as a refusal by the whole domain. The domain's other hosts
+/// would then probably fail in the same way, so they need not be tried. A host that merely closes
+/// the stream does not count: it may be shutting down.
 fn refuses_domain(error: &S2sLinkError) -> bool {
     match error {
         S2sLinkError::Stream(error) => !matches!(error, S2sStreamError::ClosedByPeer(_)),
@@ -465,8 +466,8 @@ async fn next_finished<'a, F: Future>(
     .await
 }
 
-/// Logs a socket error and converts it to [`S2sLinkError::ConnectionLost`]. The cause is left out,
-/// because it is of no use to the senders of the waiting stanzas.
+/// Logs a socket error and returns [`S2sLinkError::ConnectionLost`]. The result omits the socket
+/// error, which is of no use to the users whose stanzas wait for this connection.
 fn connection_lost(error: io::Error) -> S2sLinkError {
     debug!(%error, "a connection to another server ended");
     S2sLinkError::ConnectionLost

@@ -30,7 +30,7 @@ pub struct Tlsa {
     pub association: Vec<u8>,
 }
 
-/// The certificate that a server has presented, and the names for which it may be valid.
+/// The certificate that a server has presented, with the domain and host name to check it against.
 #[derive(Debug, Clone, Copy)]
 pub struct PresentedCertificate<'a> {
     /// The certificate chain, the server's own certificate first.

@@ -25,8 +25,8 @@ use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
 use crate::xmpp::domain_pair::DomainPair;
 
-/// Idle flows are removed each time this many new flows have been added. A flow is idle if it has
-/// no stanzas waiting or in transit. This many flows take about 5 MB (not measured).
+/// Number of new flows between two cleanups. A cleanup removes the flows that have no stanzas
+/// waiting or in transit. This many flows take about 5 MB (not measured).
 ///
 /// If a removed flow gets another stanza, its route is chosen again. The result is the same unless
 /// a link was added or removed.
@@ -84,10 +84,10 @@ pub trait S2sRouteProvider<T> {
 
     /// Sends a stanza on `route`.
     ///
-    /// If the route refuses the stanza while it is still sending earlier ones, the refused stanza
-    /// must not overtake them on another route. To prevent this, the implementation must keep a
-    /// clone of the token's `FlowTransit` until the route has sent everything. As long as the clone
-    /// exists, the flow counts as in transit and cannot change its route.
+    /// A route that is closing refuses new stanzas, but may still be sending earlier ones. A
+    /// refused stanza must not overtake those on another route. So the implementation must clone
+    /// the `FlowTransit` in `item.token`, and keep the clone until the route has sent everything.
+    /// While the clone exists, the flow counts as in transit and cannot change its route.
     ///
     /// # Errors
     /// Returns the stanza if the route accepts no more stanzas or is full.
@@ -123,8 +123,8 @@ struct FlowQueue<T> {
     transit: Weak<FlowTransit>,
     /// The waiting stanzas, in order.
     stanzas: VecDeque<OutboundS2sStanza<T>>,
-    /// Number of stanzas at the head of `stanzas` that were returned by their route. These stanzas
-    /// are sent before the other ones in `stanzas`.
+    /// Number of stanzas that their route has given back undelivered. They are at the head of
+    /// `stanzas`, so they are sent first.
     returned_count: usize,
     bytes: usize,
 }
@@ -255,8 +255,10 @@ impl<T> FlowQueues<T> {
         self.queues.iter().filter(|queue| queue.transit.strong_count() > 0).count()
     }
 
-    /// Stops sending. From now on, all stanzas stay queued until the process exits. They are never
-    /// acknowledged, so their senders (other nodes or clients) will send them again.
+    /// Stops sending for good: all stanzas stay queued until the process exits.
+    ///
+    /// This node never acknowledges these stanzas to the nodes or clients that they came from.
+    /// Those nodes and clients will therefore send them again.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }

@@ -29,8 +29,8 @@ pub struct S2sLink<T> {
     pub outbox: Outbox<T>,
     /// Which side opened the stream.
     pub initiator: StreamInitiator,
-    /// The data for resuming the stream, if this link replaces one whose connection was lost. If it
-    /// is `None`, a new stream is opened.
+    /// What this link needs to resume the stream of an earlier link, whose connection was lost.
+    /// `None` if this link opens a new stream.
     pub(super) resume: Option<S2sLinkResumption>,
     /// Notified when the link must end.
     pub close_signal: Notify,
@@ -59,8 +59,8 @@ pub enum StreamInitiator {
 pub(super) struct S2sLinkResumption {
     /// The id of the stream, and how many stanzas each side has received.
     pub(super) params: S2sResumeParams,
-    /// Number of stanzas at the head of the link's queue that the peer may have received on the
-    /// lost connection.
+    /// Number of stanzas that the peer had not acknowledged when the connection was lost. The peer
+    /// may have received them. They are at the head of the new link's queue.
     pub(super) unacknowledged_count: usize,
 }
 
@@ -71,8 +71,8 @@ pub struct S2sLinkProperties {
     pub since: Instant,
     /// The address of the other server.
     pub address: SocketAddr,
-    /// The authentication method (certificate or dialback) of the server that opened the stream.
-    /// That can be this server or the other one.
+    /// How the server that opened the stream has authenticated: by certificate or by dialback. That
+    /// server can be this one or the peer.
     pub proof: S2sProof,
     /// Whether the other server's certificate is valid for its domain.
     pub has_valid_certificate: bool,
@@ -178,9 +178,11 @@ impl<T> S2sLink<T> {
         self.is_write_paused.load(Ordering::Relaxed) || self.is_read_paused.load(Ordering::Relaxed)
     }
 
-    /// Removes and returns the first `count` stanzas of the queue. When a stream is resumed, this
-    /// retrieves the stanzas that were already sent on the lost connection. Only the task that
-    /// writes to the link may call this.
+    /// Removes and returns the first `count` stanzas of the queue. Only the task that writes to the
+    /// link may call this.
+    ///
+    /// Used to resume a stream: the queue then begins with the stanzas that were sent on the lost
+    /// connection but not acknowledged.
     pub(super) fn take_first(&self, count: usize) -> Vec<OutboxItem<T>> {
         let mut first = VecDeque::new();
         let mut cx = Context::from_waker(Waker::noop());

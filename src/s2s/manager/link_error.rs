@@ -35,9 +35,10 @@ pub enum S2sLinkError {
     ConnectionLost,
 }
 
-/// The reason why a stanza cannot be sent to another server. It is either the category of an
-/// [`S2sLinkError`], or a reason why this node did not try to send. Other nodes are told only this
-/// value, not the full error.
+/// Why a stanza cannot be sent to another server.
+///
+/// If a link has failed, this is the category of its [`S2sLinkError`]. Other nodes are told only
+/// the category, not the full error. If this node did not try to send at all, this is the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S2sLinkErrorKind {
     /// No server was found for the domain, or links to other servers are disabled.

@@ -41,10 +41,12 @@ impl FlowId {
         Self(sip.finish())
     }
 
-    /// The weight of a node for this flow: of the nodes that have a link, the one with the highest
-    /// weight carries the flow. When a link is added or removed, only the flows of that link move
-    /// (rendezvous hashing, Thaler and Ravishankar, 1998). The computation is part of the protocol:
-    /// nodes of different versions must get the same result.
+    /// Scores `node` for this flow. Among the nodes that have a link, the one with the highest
+    /// score carries the flow.
+    ///
+    /// This is rendezvous hashing (Thaler and Ravishankar, 1998): when a link is added or removed,
+    /// only the flows of that link move. The computation is part of the protocol, so nodes of
+    /// different versions must get the same result.
     fn weight(self, node: NodeId) -> u64 {
         let mut sip = SipHasher::default();
         for number in [node.generation, node.random, self.0] {
@@ -54,10 +56,15 @@ impl FlowId {
     }
 }
 
-/// Chooses the node whose link carries a flow. The candidates are the nodes whose links stay open
-/// (`kept_link_owners`). If there are fewer than `links_max` of them, this node is also a
-/// candidate, and opens a link if chosen. `rows` lists the links of all nodes for the flow's pair
-/// of domains.
+/// Chooses the node whose link carries a flow. `rows` lists the links of all nodes for the flow's
+/// pair of domains.
+///
+/// The candidates are:
+/// - The nodes whose links stay open (`kept_link_owners`), unless they are about to leave.
+/// - This node, if there are fewer than `links_max` such nodes. It must not be about to leave, or
+///   have a `known_failure`. If chosen, it opens a link.
+///
+/// If there is no candidate, the links of leaving nodes are used.
 ///
 /// # Errors
 /// No node has a link, and this node does not open one, because earlier attempts have failed.
@@ -82,9 +89,11 @@ pub fn choose_link(
     }
 }
 
-/// Returns the recorded failure that keeps this node (`me`) from opening a link, or `None` if it
-/// should try. Failures of any node count, with one exception: a single other node that found the
-/// server unreachable. The cause of that failure may be the other node's own network.
+/// Returns the recorded failure that keeps this node (`me`) from opening a link, or `None` if this
+/// node should try.
+///
+/// A failure of any node counts, with one exception. If just one other node has failed, and it
+/// found the server unreachable, this node still tries. The fault may lie in that node's network.
 fn known_failure(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> Option<S2sLinkErrorKind> {
     let own = rows.iter().filter(|row| row.owner == me).find_map(link_failure);
     let mut others = rows.iter().filter(|row| row.owner != me).filter_map(link_failure);
@@ -103,9 +112,12 @@ pub fn keeps_own_link(rows: &[TableEntry<S2sLinkRow>], context: LinkSelectionCon
     kept_link_owners(rows, context).contains(&context.me)
 }
 
-/// Returns the nodes whose links stay open, at most `links_max` of them. Nodes that are about to
-/// leave the cluster rank last. Otherwise, open links rank before links that are still being
-/// opened. Ties go to the lower node id.
+/// Returns the nodes whose links stay open, at most `links_max` of them.
+///
+/// Links that have not failed are ranked by these rules, the most important first:
+/// 1. Nodes that stay in the cluster come before nodes that are about to leave.
+/// 2. Open links come before links that are still being opened.
+/// 3. Lower node ids come first.
 fn kept_link_owners(
     rows: &[TableEntry<S2sLinkRow>],
     context: LinkSelectionContext<'_>,

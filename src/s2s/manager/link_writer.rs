@@ -91,8 +91,9 @@ pub(super) struct S2sLinkWriter<'a, T> {
     write_limiter: S2sLinkRateLimiter,
     /// Applies the rate limit to stanzas that are received from the peer.
     read_limiter: S2sLinkRateLimiter,
-    /// The remote domains whose streams are read slowly, because they send to recipients with full
-    /// queues. Set to `None` while the link is closing, so that reading is no longer slowed.
+    /// The remote domains from which this node reads slowly, because they send stanzas to
+    /// recipients whose queues are full. `None` while the link is closing, so that it reads at full
+    /// speed.
     slowed: Option<&'a ThrottledDomains>,
 }
 
@@ -234,9 +235,9 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         }
     }
 
-    /// Removes the stanzas that are too large for the peer from a batch. Such stanzas were queued
-    /// before the link was open, when the peer's limit was not known. `flow_queues` returns them to
-    /// their senders.
+    /// Returns `batch` without the stanzas that are too large for the peer. Such stanzas were
+    /// queued before the link was open, when the peer's limit was not known. They are put back into
+    /// `flow_queues`, which bounces them to their senders.
     fn without_too_large(
         &self,
         batch: VecDeque<OutboxItem<TransitToken<T>>>,

@@ -56,13 +56,18 @@ const DIALBACKS_MAX: usize = 64;
 /// without a pause.
 const FAILED_MAX: usize = 10_000;
 
-/// Limit on the total size of all stanzas queued for this node's links, as a multiple of
-/// `queue_bytes_max`. While the limit is exceeded, this node opens no new links. A separate limit
-/// of the same size applies to the stanzas in `flow_queues`. This is an unmeasured default.
+/// Factor that turns the limit for one queue (`queue_bytes_max`) into a limit for the whole node.
+/// This is an unmeasured default.
+///
+/// The resulting limit applies separately to:
+/// - The queues of all links together. While they are at the limit, this node opens no new links.
+/// - All stanzas in `flow_queues` together.
 const FULL_QUEUES_MAX: usize = 256;
 
-/// The links of this node to other servers. `T` is the type of delivery tokens: each stanza has
-/// one, which stands for the responsibility to deliver it.
+/// The links of this node to other servers.
+///
+/// Each stanza carries a delivery token of type `T`. Whoever holds the token is responsible for
+/// delivering the stanza.
 #[derive(Debug)]
 pub struct S2sLinks<T> {
     pub(super) trust: Arc<Trust>,
@@ -90,9 +95,9 @@ pub struct S2sLinks<T> {
 pub(super) struct S2sLinkTable<T> {
     pub(super) links: S2sLinkIndex<TransitToken<T>>,
     pub(super) failed: HashMap<DomainPair, FailedS2sLink>,
-    /// The links that accept no new stanzas but are still sending earlier ones, by link number.
-    /// Each value lists the flows (sequences of stanzas between two addresses) that are waiting for
-    /// that link to end.
+    /// The links that are draining: they accept no new stanzas, but still send earlier ones. The
+    /// key is the link's number. The value lists the flows that wait for the link to end. A flow
+    /// consists of the stanzas from one address to another.
     pub(super) draining: HashMap<u64, Vec<Arc<FlowTransit>>>,
     pub(super) is_stopping: bool,
 }
@@ -156,9 +161,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
 
     /// Queues a stanza on the link with this number, and returns the link.
     ///
-    /// A link that is closing refuses the stanza, but may still be sending earlier ones. To
-    /// preserve order, all stanzas with the same sender and recipient then wait until that link has
-    /// ended.
+    /// A link that is closing refuses the stanza, but may still be sending earlier ones. The
+    /// refused stanza must not overtake them, so it waits until the link has ended. So do later
+    /// stanzas with the same sender and recipient.
     ///
     /// # Errors
     /// [`OutboxError`], with the stanza, if the link accepts no more stanzas or its queue is full.
@@ -276,9 +281,11 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
             .put_row(link.number, EphemeralRow::S2sLink(S2sLinkRow { ours, theirs, state }));
     }
 
-    /// Announces to all nodes that a link is open. Does nothing if this node has already given up
-    /// the link in favour of another node's link. In that case, an announcement could make the
-    /// other node give up its link too.
+    /// Announces to all nodes that a link is open.
+    ///
+    /// While the link was being opened, this node may have given it up in favour of another node's
+    /// link. Then nothing is announced. An announcement could make that node give up its link as
+    /// well, which would leave neither.
     pub(super) fn publish_open(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
         // `close_if_redundant` decides under the same lock, and so either before this or after it
         let table = self.lock();
@@ -403,8 +410,10 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.lock().is_stopping
     }
 
-    /// The number of links that still have stanzas to send, plus one if stanzas wait in
-    /// `flow_queues`. A stopping node waits until this is 0.
+    /// A measure of the work that is left. A stopping node waits until this is 0.
+    ///
+    /// Each link that still has stanzas to send counts as one. All stanzas that wait in
+    /// `flow_queues` together count as one more.
     pub fn busy_count(&self) -> usize {
         let table = self.lock();
         let links = table.links.iter().filter(|link| !link.outbox.is_empty()).count();

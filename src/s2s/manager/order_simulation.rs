@@ -32,8 +32,8 @@ const NODES: usize = 3;
 const FLOWS: usize = 3;
 const HOPS_MAX: u8 = 4;
 
-/// Acknowledgement of the envelope with this number. When it is dropped, the number is added to the
-/// sender's list of acknowledged envelopes.
+/// Acknowledges an envelope when dropped. It holds the envelope's number, and the sending node's
+/// list of acknowledged envelopes, to which it adds the number.
 #[derive(Debug)]
 struct FlowSimAck(u64, Arc<Mutex<Vec<u64>>>);
 
@@ -222,9 +222,11 @@ impl FlowSimulation {
         }
     }
 
-    /// Performs one step of the exchange of envelopes for the node `index`. The node first handles
-    /// one acknowledgement. If it has a returned stanza, it then routes that stanza again.
-    /// Otherwise, a randomly chosen other node reads its next envelope from the node `index`.
+    /// Advances the exchange of envelopes by one step for the node `index`.
+    ///
+    /// The node first handles one acknowledgement. Then one of two things happens:
+    /// - If the node has stanzas in `returned`, it puts the first back into `flow_queues`.
+    /// - If not, a random other node reads its next envelope from this node.
     fn step_envelopes(&self, index: usize) {
         let mut node = self.nodes[index].borrow_mut();
         let acknowledged = node.acknowledged.lock().expect("no panic").pop();

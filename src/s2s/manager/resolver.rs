@@ -36,8 +36,8 @@ const ENDPOINTS_MAX: usize = 16;
 /// unmeasured default, chosen to be more than any host needs.
 const ADDRESSES_MAX: usize = 8;
 
-/// Ports below this number belong to other services (RFC 6335 §6). This server does not connect to
-/// such a port if DNS names it, except for `HTTPS_PORT`.
+/// The lowest port from DNS to which this server connects, apart from `HTTPS_PORT`. Lower ports
+/// belong to other services (RFC 6335 §6).
 const SYSTEM_PORTS: u16 = 1024;
 
 /// The only port below `SYSTEM_PORTS` that DNS may name: some XMPP servers use it to get through

@@ -14,8 +14,8 @@ use crate::net::ack_window::{AckTooHigh, AckWindow};
 use crate::net::outbox::{Outbox, OutboxItem};
 use crate::xmpp::stanza::is_stanza;
 
-/// If this many bytes wait for the socket, no further stanzas are taken from the link's queue. This
-/// is an unmeasured default, enough to fill one write to the socket.
+/// The outbox size at which no further stanzas are taken from the link's queue. This is an
+/// unmeasured default, enough to fill one write to the socket.
 const OUTBOX_BYTES_MAX: usize = 64 << 10;
 
 /// The data that waits for a stream's socket, and the stanzas that wait for the peer's
@@ -31,8 +31,8 @@ pub struct S2sStreamSender<T> {
     /// Whether reading from the stream is paused. During a pause, the peer's acknowledgements are
     /// not seen.
     is_reading_paused: bool,
-    /// While `outbox` has more bytes than this, [`Self::send_element`] refuses stream elements,
-    /// such as acknowledgements.
+    /// The size of `outbox` above which [`Self::send_element`] fails. That method sends elements
+    /// other than stanzas, such as acknowledgements.
     elements_bytes_max: usize,
 }
 
@@ -60,9 +60,12 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Raises the outbox size above which `send_element` fails, to make room for stanzas. Call this
-    /// before the stream carries a link's stanzas, because they share the outbox with other
-    /// elements. `queue_bytes_max` is the size limit of the link's queue.
+    /// Makes room for stanzas in the outbox. Call this before the stream carries a link's stanzas.
+    /// `queue_bytes_max` is the size limit of the link's queue.
+    ///
+    /// Stanzas share the outbox with other elements, and `send_element` fails if the outbox is
+    /// above a limit. This method raises that limit, so that waiting stanzas do not cause the
+    /// failure.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back
@@ -167,8 +170,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         Ok(())
     }
 
-    /// Adds data to the outbox. After the end of the stream, the data is dropped. No stanza is lost
-    /// then, because each is also kept in the link's queue or among the unacknowledged stanzas.
+    /// Adds data to the outbox, or drops it if the stream has ended. Dropping loses no stanza,
+    /// because each is also kept in the link's queue or among the unacknowledged stanzas.
     fn write(&self, bytes: Bytes, token: T) {
         let _ = self.outbox.push(bytes, token);
     }

@@ -14,8 +14,8 @@ use crate::cluster::node::NodeId;
 use crate::net::ack_tracker::OutboxToken;
 use crate::s2s::manager::link_selection::FlowId;
 
-/// The stanzas of one flow that reach this node from one source, which is either this node's own
-/// clients or another node. These stanzas are kept in order.
+/// Identifies the stanzas of one flow that reach this node from the same source. A source is either
+/// this node's own clients or another node. Stanzas with the same `SourceFlow` are kept in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceFlow {
     /// The flow to which this `SourceFlow` belongs.
@@ -23,9 +23,11 @@ pub struct SourceFlow {
     /// The node that has forwarded the stanzas to this node; this node itself if they come from its
     /// own clients.
     pub source: NodeId,
-    /// The number of times the stanzas have been forwarded between nodes. This field gives a stanza
-    /// a different `SourceFlow` if it comes back to a node. Without the field, the stanza would
-    /// wait for itself, because the node still counts it as in transit from its first visit.
+    /// The number of times the stanzas have been forwarded between nodes.
+    ///
+    /// A node may forward a stanza and later get it back from another node. The stanza then still
+    /// counts as in transit from its first visit. Its higher `hops` gives it a different
+    /// `SourceFlow`, so that it does not wait for itself.
     pub hops: u8,
 }
 
@@ -44,8 +46,8 @@ pub struct TransitToken<T> {
 #[derive(Debug)]
 pub(super) struct FlowTransit {
     pub(super) flow: SourceFlow,
-    /// Whether stanzas are waiting for this state to be dropped. If so, dropping it adds the flow
-    /// to `ready`.
+    /// Whether later stanzas of the flow wait for those in transit. If so, the flow is added to
+    /// `ready` when this `FlowTransit` is dropped.
     is_awaited: AtomicBool,
     /// Whether forwarding a stanza of the flow to another node has failed, for example because that
     /// node was lost.

@@ -22,9 +22,9 @@ use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy};
 use crate::xmpp::jid::Domain;
 
-/// Upper bound on the remaining validity of a peer's certificate, used when scheduling the end of a
-/// stream. A certificate that is valid for longer is treated as expiring after this time. This is
-/// an unmeasured default, longer than any stream lives.
+/// The longest time for which a peer's certificate counts as valid. A stream is scheduled to end
+/// when the certificate expires, or after this time if that is sooner. This is an unmeasured
+/// default, longer than any stream lives.
 const VALIDITY_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// Returns whether this server serves a domain at the moment.

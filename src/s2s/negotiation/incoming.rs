@@ -43,8 +43,9 @@ pub enum IncomingS2sAction {
     StartTls(Domain),
     /// Expect a new stream header.
     Restart,
-    /// Ask the server of the peer's domain ([`DialbackRequest::pair`]) whether it made this
-    /// dialback key, then pass in [`IncomingS2sEvent::KeyVerified`].
+    /// Verify a dialback key that the peer has sent, then pass in
+    /// [`IncomingS2sEvent::KeyVerified`]. The peer claims a domain ([`DialbackRequest::pair`]); ask
+    /// that domain's server whether it made the key.
     VerifyKey(DialbackRequest),
     /// The peer has proved that it serves this domain, by certificate or by dialback. Stanzas from
     /// the domain are accepted from now on.
@@ -56,8 +57,8 @@ pub enum IncomingS2sAction {
     /// Our stanzas for this pair of domains may be sent on this stream (XEP-0288). The second value
     /// is the largest stanza that the peer accepts, in bytes.
     Bidirectional(DomainPair, usize),
-    /// The peer has enabled stream management (XEP-0198), and counts all stanzas that we send after
-    /// this action. If the stream can be resumed, the value is its id.
+    /// The peer has enabled stream management (XEP-0198). It counts all stanzas that we send after
+    /// this action. The value is the resumption id, or `None` if the stream cannot be resumed.
     AcksEnabled(Option<String>),
     /// The peer wants to resume an earlier stream. The values are the stream's domains, its id, and
     /// how many of our stanzas the peer has received. Find the stream, then pass in

@@ -21,8 +21,8 @@ use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
 pub struct S2sPolicy {
     /// TLS is required.
     pub require_tls: bool,
-    /// The server's certificate must be valid for its domain, unless the server authenticates by
-    /// dialback and the field `dialback` allows this.
+    /// Whether the server needs a certificate that is valid for its domain. The field `dialback`
+    /// can allow authentication by dialback as an exception.
     pub require_valid_certificate: bool,
     /// With TLS, dialback is accepted instead of a valid certificate.
     pub dialback: bool,

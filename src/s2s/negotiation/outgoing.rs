@@ -171,8 +171,8 @@ impl OutgoingS2sMachine {
         self.peer_direction.is_open
     }
 
-    /// Whether this server has begun to authenticate, or to verify a key. The peer may then need
-    /// more time, because it may have to ask other servers before it answers.
+    /// Whether we have begun to authenticate, or to ask the peer about a dialback key. From this
+    /// point on, the peer may be slower to answer, because it may have to ask other servers first.
     pub fn has_begun_authentication(&self) -> bool {
         match self.state {
             State::Start
@@ -354,9 +354,9 @@ impl OutgoingS2sMachine {
         self.start_dialback(environment, out)
     }
 
-    /// Whether the peer has proved its identity as far as our policy requires. If the policy
-    /// accepts dialback, the peer needs no valid certificate: we trust DNS, which has led us to the
-    /// peer.
+    /// Whether we trust the peer to be the server of the remote domain. A valid certificate is
+    /// enough. If our policy accepts dialback, no certificate is needed: we then rely on DNS, which
+    /// has led us to the peer.
     fn trusts_peer(&self, environment: &dyn S2sEnvironment) -> bool {
         let has_valid_certificate =
             self.channel == S2sChannel::Tls && environment.has_valid_certificate(&self.pair.theirs);

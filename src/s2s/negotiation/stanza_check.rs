@@ -13,8 +13,8 @@ use crate::xmpp::stanza::{ReadError, Stanza};
 pub(super) enum CheckedS2sStanza {
     /// A stanza with an authenticated sender, for one of our domains.
     Valid(Stanza),
-    /// An invalid stanza. The value is the error reply for the sender. It is `None` if the sender's
-    /// address is invalid, or if the stanza is itself a response.
+    /// An invalid stanza. The value is the error reply for its sender. There is no reply if the
+    /// sender's address is invalid, or if the stanza is itself a response.
     Invalid(Option<Stanza>),
 }
 

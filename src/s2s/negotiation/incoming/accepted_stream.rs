@@ -27,9 +27,9 @@ pub(super) struct AcceptedS2sStream {
     pub(super) pairs: Vec<(DomainPair, DialbackState)>,
     pub(super) failures: u32,
     pub(super) is_challenged: bool,
-    /// The largest stanza that the peer accepts from us, in bytes. It is set when the peer requests
-    /// a bidirectional stream (XEP-0288), and reset to `None` when [`Self::enable_bidi`] reports it
-    /// to the caller.
+    /// The peer's pending request for a bidirectional stream (XEP-0288). The value is the largest
+    /// stanza that the peer accepts from us, in bytes. `None` if the peer has made no request, or
+    /// once [`Self::enable_bidi`] has acted on it.
     pub(super) accepted_bytes_max: Option<usize>,
     /// Number of stanzas received since the peer enabled stream management (XEP-0198), or `None` if
     /// it is not enabled.
@@ -208,9 +208,12 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// If the peer has requested a bidirectional stream, tells the caller that it may send our
-    /// stanzas for `pair` on this stream. `pair` must be authenticated. This happens at most once,
-    /// because a stream carries our stanzas for only one pair of domains.
+    /// Tells the caller that it may send our stanzas for `pair` on this stream. `pair` must be
+    /// authenticated.
+    ///
+    /// Does nothing unless the peer has requested a bidirectional stream. Only the first call after
+    /// the request has an effect, because a stream carries our stanzas for only one pair of
+    /// domains.
     pub(super) fn enable_bidi(&mut self, pair: DomainPair, out: &mut Vec<IncomingS2sAction>) {
         if let Some(bytes_max) = self.accepted_bytes_max.take() {
             out.push(IncomingS2sAction::Bidirectional(pair, bytes_max));

@@ -170,9 +170,11 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Handles the result of verifying a dialback key. The result is ignored if the peer has
-    /// restarted the stream since it sent the key. Otherwise, the result for the old key could be
-    /// applied to a newer key for the same domains.
+    /// Handles the result of verifying a dialback key.
+    ///
+    /// The peer may have restarted the stream since it sent the key, and sent a new key for the
+    /// same domains. The result for the old key must not count for the new one, so results from
+    /// before a restart are ignored.
     pub(super) fn handle_key_result(
         mut self,
         request: &DialbackRequest,

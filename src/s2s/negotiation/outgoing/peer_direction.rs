@@ -37,8 +37,9 @@ impl PeerDirection {
         self.resume.as_ref().map(|previous| ack::resume(&previous.id, previous.handled))
     }
 
-    /// Evaluates the peer's answer to [`Self::resume_request`]. Returns [`AckSupport::Resumed`], or
-    /// [`AckSupport::Offered`] if the peer has refused.
+    /// Evaluates the peer's answer to [`Self::resume_request`]. Returns [`AckSupport::Resumed`] if
+    /// the peer has resumed the stream. If it has refused, returns [`AckSupport::Offered`], because
+    /// stream management can still be enabled afresh.
     pub(super) fn handle_resume_result(&mut self, raw: &Raw) -> Result<AckSupport, S2sStreamError> {
         match (raw.name(), &*raw.ns(SERVER), self.resume.take()) {
             ("resumed", STREAM_MANAGEMENT, Some(previous)) => {
