@@ -57,10 +57,11 @@ impl Contact {
         self.subscription.state.has_to()
     }
 
-    /// Merges two records of the same contact. `self` is from the account's own roster, and
-    /// `shared` is from its shared groups (server-defined groups whose members are contacts
-    /// automatically). The result has the roster groups and subscriptions of both. If `self` has a
-    /// name, that name is used.
+    /// Adds what shared groups define for this contact to the account's own record of it.
+    ///
+    /// Shared groups are server-defined groups whose members are contacts automatically. `shared`
+    /// is the contact as they define it. The result has the roster groups and subscriptions of both
+    /// records. A name in `self` takes precedence.
     #[must_use]
     pub fn merged_with(mut self, shared: Self) -> Self {
         let state = self.subscription.state.merged_with(shared.subscription.state);

@@ -41,8 +41,8 @@ pub struct ContactStore {
 /// contacts counts as one entry. A full cache takes about 30 MB (not measured).
 const CACHED_ROWS_MAX: usize = 200_000;
 
-/// The contacts of an account with a subscription or a pending request, in either direction. Their
-/// names and roster groups are left out.
+/// The contacts of an account that matter for presence. These are the contacts that have a
+/// subscription or a pending request, in either direction. Names and roster groups are left out.
 #[derive(Debug, Clone)]
 pub struct PresenceContacts {
     /// The account's own contacts, which do not come from shared groups, ordered by address.
@@ -52,10 +52,11 @@ pub struct PresenceContacts {
 }
 
 impl PresenceContacts {
-    /// Returns the accounts that receive the presence of `account`: the account itself and its
-    /// subscribers. `account` is the owner of these contacts. Subscribers that come only from
-    /// shared groups are filtered with `is_selected`, so that the caller can leave out those that
-    /// are offline.
+    /// Returns everyone who receives the presence of `account`, the owner of these contacts:
+    /// - `account` itself.
+    /// - The subscribers among its own contacts.
+    /// - The subscribers from shared groups for which `is_selected` returns `true`. This lets the
+    ///   caller leave out those that are offline.
     pub fn watchers(
         &self,
         account: &BareJid,
@@ -65,9 +66,11 @@ impl PresenceContacts {
         self.merge_shared_accounts(account, Contact::is_subscriber, shared, is_selected)
     }
 
-    /// Returns the accounts whose presence `account` receives: the account itself and those to
-    /// which it is subscribed. `account` is the owner of these contacts. Contacts that come only
-    /// from shared groups are filtered with `is_selected`.
+    /// Returns everyone whose presence goes to `account`, the owner of these contacts:
+    /// - `account` itself.
+    /// - Its own contacts to which it is subscribed.
+    /// - The contacts that it sees through shared groups and for which `is_selected` returns
+    ///   `true`.
     pub fn watched(
         &self,
         account: &BareJid,
@@ -280,10 +283,10 @@ impl ContactStore {
         })
     }
 
-    /// Changes one of the account's own contacts from `before` to `after`. Must be called on the
-    /// account's home node, which is the node responsible for changes to the account. The caller
-    /// must be a job in the account's queue (`router::account_queues`), so that changes do not
-    /// overlap.
+    /// Stores a change of one of the account's own contacts, from `before` to `after`.
+    ///
+    /// Changes to an account must not overlap. So call this only from a job in the account's queue
+    /// (`router::account_queues`), on the node that is responsible for the account (its home node).
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
@@ -354,9 +357,11 @@ impl ContactStore {
     }
 }
 
-/// Returns a copy of `rows` in which `changed` replaces the contact with the same address, or is
-/// inserted. If `changed` has neither a subscription nor a pending request, it is left out instead.
-/// `rows` are the cached contacts of [`ContactStore::presence_contacts`], ordered by address.
+/// Returns a copy of `rows` that is up to date for the contact `changed`. `rows` are the cached
+/// contacts of [`ContactStore::presence_contacts`], ordered by address.
+///
+/// The old entry with the address of `changed` is removed. `changed` is inserted only if it has a
+/// subscription, a pending request or a pre-approval.
 fn replace_contact(rows: &[Contact], changed: &Contact) -> Vec<Contact> {
     let index = rows.partition_point(|contact| contact.jid.as_str() < changed.jid.as_str());
     let (before, rest) = rows.split_at(index);

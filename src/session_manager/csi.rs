@@ -114,11 +114,12 @@ impl CsiBuffer {
     }
 }
 
-/// Returns the key under which a message is held back, and whether the message contains only a chat
-/// state. For a carbon copy, the message inside the copy is examined.
+/// Returns who wrote a message, and whether the message contains only a chat state. For a carbon
+/// copy, both results describe the message inside the copy.
 ///
-/// The key is the sender's address. For a `sent` carbon copy, it also includes the recipient's
-/// address, because the user may have a different chat state in each conversation.
+/// The first result is the key for `held_back`. Normally it is the `from` address. For a `sent`
+/// carbon copy, the `to` address is appended, because the user may have a different chat state in
+/// each conversation.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

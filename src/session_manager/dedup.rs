@@ -48,9 +48,11 @@ impl DedupWindow {
         true
     }
 
-    /// Forgets the id of a message, so that the message is accepted if it arrives again. A session
-    /// calls this when it forwards an undelivered message to the session in which its client has
-    /// resumed the stream. If the message comes back, it must not be dropped as a duplicate.
+    /// Forgets the id of a message, so that the message is accepted if it arrives again.
+    ///
+    /// When a client resumes its stream in a new session, the old session forwards the undelivered
+    /// messages there and forgets their ids. If such a message comes back to the old session, it
+    /// must not be dropped as a duplicate.
     pub fn remove(&mut self, dedup_id: DedupId) {
         if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
             found.remove();

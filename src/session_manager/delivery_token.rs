@@ -57,11 +57,11 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
-    /// Number of conditions that must still be met before the sender can be acknowledged early,
-    /// without waiting for the token to end. The conditions are:
-    /// - [`DeliveryToken::note_replicated`] was called.
-    /// - For each archive that the message goes to: the archive would get the message even if this
-    ///   node crashed.
+    /// Number of events that an early acknowledgement still waits for. At 0, the sender can be
+    /// acknowledged although the token has not ended. The events are:
+    /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
+    /// - An archive is sure to get the message even if this node crashes. There is one such event
+    ///   for each archive that the message goes to.
     awaited_events: AtomicU8,
 }
 
@@ -79,9 +79,9 @@ pub enum Duty {
     /// Adds a deduplication id to a wrapped token. The wrapped token ends in the same way as the
     /// outer token.
     WithDedupId(DedupId, DeliveryToken),
-    /// A copy of the message in the offline store, made because the message was written to a client
-    /// but not yet acknowledged. If the client acknowledges the message, the copy is removed.
-    /// Otherwise the copy is kept for another session.
+    /// The offline store, which keeps a copy of the message while the receiving client has not
+    /// acknowledged it. If that client acknowledges the message, the copy is removed. Otherwise the
+    /// copy is kept for another session.
     OfflineCopy(Arc<OfflineCopy>),
     /// The message waits in a queue of this node, and no client or other node would send it again.
     /// If the token is abandoned, this node itself routes the message again.
@@ -195,9 +195,10 @@ impl DeliveryToken {
         }
     }
 
-    /// Makes sure that a stanza is not lost while it waits in a queue. If `self` is empty, returns
-    /// a new token that makes this node route the stanza again if the token is abandoned. Otherwise
-    /// returns `self`, whose duty already protects the stanza.
+    /// Returns a token that keeps a stanza from being lost while it waits in a queue.
+    ///
+    /// A token that has a duty already does so, and is returned unchanged. An empty token is
+    /// replaced by a new one. If the new token is abandoned, this node routes the stanza again.
     pub fn with_queue_duty(self, recovery: &RecoverySender, stanza: &Stanza) -> Self {
         match self.duty() {
             Some(_) => self,
@@ -205,12 +206,11 @@ impl DeliveryToken {
         }
     }
 
-    /// Ends the token early, so that the client or node that sent the message need not wait for the
-    /// delivery. Returns a replacement token that only carries the deduplication id, and notifies
-    /// nothing.
+    /// Frees the client or node that sent the message from waiting for the delivery. To do so, this
+    /// function ends the token early. It returns a new token that has the same deduplication id but
+    /// notifies nothing.
     ///
-    /// As an exception, a token whose duty is to the offline store is not ended, and is returned
-    /// unchanged.
+    /// If the token's duty is to the offline store, the token is returned unchanged.
     pub fn without_sender_duty(self) -> Self {
         let is_of_store =
             |duty: &Duty| matches!(duty, Duty::OfflineStore(_) | Duty::OfflineCopy(_));
@@ -237,12 +237,11 @@ impl DeliveryToken {
         }
     }
 
-    /// Must be called before the message is sent to an archive. The sender then gets no
-    /// acknowledgement until the archive cannot lose the message.
+    /// Delays the acknowledgement to the sender until an archive can no longer lose the message.
     ///
-    /// The caller must then wrap this token in a new one with the duty [`Duty::RecipientArchive`]
-    /// or [`Duty::SenderArchive`]. The wait for the archive is over when the new token ends, or
-    /// when [`Self::note_replicated`] is called on the new token.
+    /// Call this before sending the message to the archive. Then wrap this token in a new one with
+    /// the duty [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The delay is over when the
+    /// new token ends, or when [`Self::note_replicated`] is called on it.
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
@@ -258,8 +257,8 @@ impl DeliveryToken {
     /// Shares the token with an archive on this node. The archive must end the returned token when
     /// it has stored the message.
     ///
-    /// The sender is not acknowledged before that, even if a session on a second node has the
-    /// message too. If this node crashed, the second node would not archive the message.
+    /// The sender is acknowledged only after that. It is not enough that a session on another node
+    /// has the message too: that node would not archive the message if this node crashed.
     pub fn share_with_archive(&self) -> Self {
         match &self.0 {
             Some(token)

@@ -26,9 +26,9 @@ use crate::xmpp::error::{StreamCondition, StreamError};
 /// Type code of the request that asks another node for the address at which clients can reach it.
 pub const TOPIC: u8 = 15;
 
-/// The body of a [`TOPIC`] request that asks for a node's WebSocket URL. A request with an empty
-/// body asks for the address at which non-WebSocket clients connect. Nodes of older versions ignore
-/// the body, and never answer with the URL.
+/// The body of a [`TOPIC`] request for a node's WebSocket URL. To ask for the address that other
+/// clients use, the body is left empty. Nodes of older versions ignore the body, and never answer
+/// with the URL.
 pub(super) const WEBSOCKET: &[u8] = b"websocket";
 
 /// How long a node still accepts new clients after it has started to drain. This gives a load
@@ -67,8 +67,8 @@ pub struct NodeDrain {
     endpoint: ClientEndpoint,
     state: Mutex<State>,
     listeners_closed: watch::Sender<bool>,
-    /// Whether new clients can be sent to another node while this one is joining the cluster. Set
-    /// by [`Self::wait_for_slow_join`].
+    /// The cached result of [`Self::wait_for_slow_join`]: whether new clients can be sent to
+    /// another node while this one is joining the cluster.
     can_redirect: OnceCell<bool>,
 }
 
@@ -214,12 +214,12 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Detects that this node is slow to join the cluster. Completes `JOIN_WAIT_MAX` after another
-    /// node is seen to serve. If this node joins before that, the caller drops the future.
+    /// Waits until this node counts as slow to join the cluster. That is `JOIN_WAIT_MAX` after it
+    /// sees that another node serves. If this node joins sooner, the caller drops the future.
     ///
-    /// Returns `true` if the address of another node is known, so that new clients can be
-    /// redirected there. If it returns `false`, the caller should close the client port, because a
-    /// client that cannot connect tries another node at once.
+    /// Returns whether new clients can be redirected, which requires the address of another node.
+    /// If they cannot, the caller should close the client port: a client that cannot connect tries
+    /// another node at once.
     pub async fn wait_for_slow_join(self: &Arc<Self>) -> bool {
         *self.can_redirect.get_or_init(|| self.find_endpoints_after_slow_join()).await
     }
@@ -238,9 +238,9 @@ impl NodeDrain {
         is_known
     }
 
-    /// Repeatedly asks the other nodes for their client addresses until this node has joined.
-    /// Asking once is not enough, because the addresses are stored by node id, and a node gets a
-    /// new id when it restarts.
+    /// Keeps the client addresses of the other nodes up to date, until this node has joined. Asking
+    /// once is not enough: a node that restarts gets a new id, and its address is stored under the
+    /// old one.
     async fn refresh_until_joined(self: Arc<Self>) {
         while self.is_joining() {
             sleep(REFRESH_INTERVAL).await;

@@ -53,20 +53,19 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// this time apart. This is an unmeasured default.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// How late a repeated message may be and still keep its place among the stored messages, in
-/// microseconds. If it was sent at least this long before the latest stored message, it is stored
-/// at the end instead.
+/// How old a repeated message may be and still be sorted in by its sending time, in microseconds.
+/// Its age is measured back from the time of the latest stored message. A message of this age or
+/// more is stored after all others.
 ///
-/// The value is above the 10 seconds that a message may need to reach a new home node when the old
-/// one does not answer (`CoreSettings::unreachable_max`).
+/// If a home node does not answer, a message may need 10 seconds to reach the new home node
+/// (`CoreSettings::unreachable_max`). The value is above that.
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
-/// Limits the memory of [`ReassignedTimes`], which remembers the messages that were stored under
-/// another time than their sending time. That type has two maps, and each holds at most this many
-/// entries. Two full maps take about 2 MB (not measured).
+/// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take
+/// about 2 MB (not measured).
 ///
-/// When the newer map is full, the older one is discarded. Old entries are not needed, because no
-/// message is repeated after [`RETURN_TIME_MAX`].
+/// When the newer map is full, the older one is discarded. The entries only serve to recognise
+/// repeated messages, and no message is repeated after [`RETURN_TIME_MAX`].
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
 /// The home node sometimes puts another time than the sending time into a message's key (see
@@ -299,16 +298,17 @@ impl OfflineStore {
         batch
     }
 
-    /// Starts to track an offline copy of a message that is being written to a client. The copy
-    /// preserves the message in case the client never acknowledges it. Tracking prevents the client
-    /// from receiving the message a second time from the offline store.
+    /// Starts to track the offline copy of a message that is being written to a client. An offline
+    /// copy is a row that preserves the message in case the client never acknowledges it. While the
+    /// copy is tracked, the offline store does not send it to that client as a second message.
     ///
-    /// This function stores nothing: the caller must ask the home node to store the copy, with
-    /// `time` in its key. The returned [`OfflineCopy`] holds `token`, the responsibility for the
-    /// message, until the copy is on disk.
+    /// `token` is the responsibility for the message. The returned [`OfflineCopy`] holds it until
+    /// the copy is on disk.
     ///
-    /// If another node may already have stored a copy, the caller must not request a second one. It
-    /// passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with `CopyStage::Unknown`.
+    /// This function stores nothing. The caller has two choices:
+    /// - Normally, it must ask the home node to store the copy, with `time` in its key.
+    /// - If another node may already have stored a copy, it must not request a second one. It
+    ///   passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with `CopyStage::Unknown`.
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -320,9 +320,9 @@ impl OfflineStore {
         copy
     }
 
-    /// Like `add_copy`, but for a message that came from the offline store and is being written to
-    /// a client. Nothing more needs to be stored, because the message's existing row serves as the
-    /// copy.
+    /// Starts to track a message from the offline store that is being written to a client. The
+    /// message's existing row serves as its offline copy (see `add_copy`), so the caller need not
+    /// store one.
     pub fn add_stored_copy(
         &self,
         client: &FullJid,
@@ -529,11 +529,13 @@ impl<'a> SenderQuotas<'a> {
 }
 
 /// Chooses the time for a message's key. Normally this is the sending time `sent`, so that the
-/// message gets the same key whichever node stores it. In the following cases, the result is
-/// instead a time later than that of every stored message:
-/// - `sent` is 0, or too far in the future.
-/// - `sent` is at least `delay_max` before the time of the latest stored message.
-/// - `sent` is not later than [`OfflineUsage::latest_assigned`].
+/// message gets the same key whichever node stores it.
+///
+/// In these cases, the message gets a new time that places it after all stored messages:
+/// - The sending time is unknown (0), or too far in the future.
+/// - The message is too late: a stored message is newer by `delay_max` or more.
+/// - The message would overtake one that got a new time: `sent` is not later than
+///   [`OfflineUsage::latest_assigned`].
 fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
     let is_plausible = sent != 0 && sent <= now.saturating_add(CLOCK_SKEW_MAX);
     match is_plausible

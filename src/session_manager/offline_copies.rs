@@ -106,10 +106,13 @@ impl OfflineCopies {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
 
-    /// Prevents a client from receiving a message twice. `delivery` is a stored message that the
-    /// home node has handed out for `client`. If this node has already written that message to the
-    /// client and is waiting for the acknowledgement, `delivery` is attached to the message's
-    /// [`OfflineCopy`], and the caller must not write it again.
+    /// Prevents a client from receiving a message twice: once directly, and once as its offline
+    /// copy.
+    ///
+    /// `delivery` is a stored message that the home node has handed out for `client`. This node may
+    /// already have written the same message to the client, and be waiting for the acknowledgement.
+    /// In that case, `delivery` is attached to the message's [`OfflineCopy`], and the caller must
+    /// not write it.
     ///
     /// # Errors
     /// Returns `delivery` if it was not attached. The caller must then write it to the client.
@@ -219,9 +222,9 @@ impl OfflineCopy {
         self.lock().stage = stage;
     }
 
-    /// If it is unknown whether the copy was stored (`CopyStage::Unknown`), calls `check` with the
-    /// message's delivery token and returns the result. In any other stage, or if the token is
-    /// gone, returns `false`.
+    /// Returns whether the message's delivery token passes `check`. The token is checked only while
+    /// it is unknown whether the copy was stored (`CopyStage::Unknown`). In any other stage, or if
+    /// the token is gone, the result is `false`.
     pub(super) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
@@ -293,9 +296,9 @@ impl OfflineCopy {
 }
 
 impl Drop for OfflineCopy {
-    /// A copy that is dropped without `note_acknowledged` or `keep` was abandoned. If it is stored,
-    /// another session fetches it. Otherwise, dropping the delivery token causes the message to be
-    /// routed again.
+    /// Recovers the message if neither `note_acknowledged` nor `keep` was called. If the copy is on
+    /// disk, another session fetches it. Otherwise the delivery token is dropped too, which causes
+    /// the message to be routed again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

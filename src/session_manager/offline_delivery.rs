@@ -52,18 +52,18 @@ const FAILED_DELIVERIES_MAX: usize = 1_000;
 /// How long the account's home node may take to answer a request about stored messages.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A stored message that this node is delivering to a session, until [`Self::delivered`] or
-/// [`Self::keep`] is called. If it is dropped before that, the message stays stored, and a session
-/// of the account fetches it again.
+/// The delivery of one stored message to a session of this node. End it with [`Self::delivered`] or
+/// [`Self::keep`]. If this value is just dropped, the message stays stored, and a session of the
+/// account fetches it again.
 #[derive(Debug)]
 #[must_use]
 pub struct OfflineDelivery {
     offline: Arc<OfflineStore>,
     key: Vec<u8>,
     is_done: bool,
-    /// A channel sender that is dropped when the message has been written to the client. All
-    /// messages of an [`OfflinePage`] share the channel, so it closes when the whole page is
-    /// written. The task that delivers the page waits for that.
+    /// Lets a task wait until a whole [`OfflinePage`] is written to the client. Each message of the
+    /// page holds a sending end of the same channel, and drops it once it is written. The task
+    /// waits for the channel to close.
     page: Mutex<Option<mpsc::Sender<()>>>,
 }
 
@@ -182,9 +182,10 @@ impl OfflineStore {
     }
 
     /// Starts the delivery of the stored message with this key. Returns `None` if this node is
-    /// already delivering the message. The channel sender `page` is dropped when the message has
-    /// been written to the client. So the caller can wait for a whole page by waiting until the
-    /// channel closes.
+    /// already delivering the message.
+    ///
+    /// `page` is dropped once the message is written to the client. To wait for a whole page, pass
+    /// a clone for each message, and wait until the channel closes.
     pub fn begin_delivery(&self, key: &[u8], page: mpsc::Sender<()>) -> Option<OfflineDelivery> {
         let offline = self.me.upgrade()?;
         self.delivering.insert(key.to_vec()).then(|| OfflineDelivery {
@@ -292,9 +293,9 @@ impl OfflineStore {
         self.sync_wait.wait(unsynced).await
     }
 
-    /// Must be called when the members of the cluster change. For each account whose home node is
-    /// now another node, forgets which messages were handed out. These records would otherwise stay
-    /// forever, because deliveries are reported only to the new home node.
+    /// Forgets the handed-out messages of accounts whose home node is no longer this node. Must be
+    /// called when the members of the cluster change. Deliveries are reported only to the new home
+    /// node, so this node would otherwise keep the records forever.
     pub fn home_nodes_changed(&self, members: &ClusterMembers) {
         let me = self.cluster.me().id;
         self.handed_out.retain_accounts(|account| members.home_node(account.as_bytes()) == me);

@@ -21,9 +21,9 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A contact's next message is accepted only while `used <= CONTACT_SHARE * free`. Here `used` is
-/// the space that the contact's messages take, and `free` is the account's remaining space. So one
-/// contact can fill three quarters of an empty store. This is an unmeasured default.
+/// Limits how much of an account's offline store one contact can fill. The contact's next message
+/// is accepted only while its stored messages take at most this many times the space that is still
+/// free. So one contact can fill three quarters of an empty store. This is an unmeasured default.
 const CONTACT_SHARE: usize = 3;
 
 /// A sender, or group of senders, with a quota of its own in the offline store of an account.
@@ -82,9 +82,9 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The latest time in the keys of the stored messages, in microseconds since 1970.
     pub latest: u64,
-    /// A message's key normally contains the time at which the message was sent, but sometimes the
-    /// home node assigns another time. This is the latest such time, in microseconds since 1970.
-    /// Messages that are stored afterwards must get a later time in their keys.
+    /// The latest time that the home node has chosen itself for a message's key, in microseconds
+    /// since 1970. Normally a key contains the time at which the message was sent. Messages that
+    /// are stored from now on must get a later time than this one.
     pub latest_assigned: u64,
     counted: Instant,
 }
@@ -141,12 +141,12 @@ impl OfflineQuotas {
         Self { limit: Amount { messages, bytes }, cached: DashMap::new() }
     }
 
-    /// Returns how much is stored for an account. The result is taken out of the cache or, if it is
-    /// not cached, computed by calling `count`. After storing its messages, the caller must return
-    /// the updated usage with [`Self::put_back`].
+    /// Takes an account's usage (how much is stored for it) out of the cache. If it is not cached,
+    /// `count` computes it. After storing its messages, the caller must return the updated usage
+    /// with [`Self::put_back`].
     ///
-    /// The cache stays correct because only the home node stores messages, one call at a time, and
-    /// every removal calls [`Self::invalidate`].
+    /// The cache stays correct for two reasons. Only the home node stores messages, one call at a
+    /// time. And every removal of messages calls [`Self::invalidate`].
     ///
     /// # Errors
     /// The errors of `count`.

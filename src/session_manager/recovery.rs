@@ -23,8 +23,8 @@ pub const TRIES_MAX: u8 = 3;
 pub enum RecoveryItem {
     /// A message from a client of this node.
     ClientMessage(AbandonedMessage),
-    /// A message that was waiting in a queue of this node, and that no client or other node would
-    /// send again.
+    /// A message that was abandoned while it waited in a queue of this node. Only this node can
+    /// route it again: no client or other node will resend it.
     QueuedMessage {
         /// The abandoned message.
         stanza: Box<Stanza>,

@@ -113,8 +113,8 @@ impl RosterSummaries {
     /// Updates the cached summary after one contact has changed from `before` to `after`. `from`
     /// and `to` are the account's change counters before and after that change.
     ///
-    /// Does nothing if the summary was not cached for `from`. In that case, another task or node
-    /// has also changed the roster.
+    /// Does nothing unless the cached summary has the counters `from`. Other counters mean that
+    /// another task or node has changed the roster too.
     pub(super) fn change(
         &self,
         account: &str,

@@ -79,11 +79,11 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// Applies one change to the account's cached rows, so that they need not be read again. `from`
-    /// and `to` are the account's change counter before and after the change.
+    /// Applies one change to the account's cached rows, so that they need not be read again. The
+    /// change has raised the account's change counter from `from` to `to`.
     ///
-    /// Does nothing if the rows were not cached for `from`. In that case, another node or task has
-    /// also changed the rows.
+    /// Does nothing unless the cached rows have the counter `from`. Another value means that
+    /// another node or task has changed the rows too.
     pub fn change(
         &self,
         account: &str,
@@ -109,9 +109,9 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// Makes room in the cache by removing the accounts whose rows have not been used since the
-    /// last eviction. If the cache is still more than half full, also removes every second
-    /// remaining account, so that it does not fill up again soon.
+    /// Makes room in the cache. First removes the accounts whose rows were not used since the last
+    /// eviction. If the cache is then still more than half full, removes half of the remaining
+    /// accounts, so that it does not fill up again soon.
     fn evict(&self) {
         let _eviction = self.eviction.lock().unwrap_or_else(PoisonError::into_inner);
         // if another thread has just made room, no account was used since, and all would be removed

@@ -50,9 +50,9 @@ pub const DISCONNECTED: u8 = 8;
 /// be higher than the number of chat rooms that a user joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
-/// After a client has changed its account's data, its queries go to the account's home node for
-/// this long. The home node makes all changes to the account, so it already has the new data, while
-/// the client's own node may not.
+/// How long a client's queries go to its account's home node after the client has changed the
+/// account's data. The home node makes all changes to the account, so it has the new data at once.
+/// The client's own node may get it later.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
@@ -98,9 +98,8 @@ pub struct BoundSession {
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
-    /// Time of the client's last stanza that changed its account's data, in milliseconds since the
-    /// session was bound. The value is increased by one, so that 0 can mean that there was no such
-    /// stanza.
+    /// When the client last sent a stanza that changed its account's data. 0 means never. Any other
+    /// value is 1 plus the milliseconds from `bound` to that stanza.
     account_changed: AtomicU64,
     is_moving: AtomicBool,
 }
@@ -196,9 +195,8 @@ impl BoundSession {
         lock(&self.pep_interests)
     }
 
-    /// Returns the `ClientTokens` that creates delivery tokens for the client's messages while
-    /// stream management (XEP-0198) is off. On the first call, the closure `new` creates that
-    /// object.
+    /// Returns the source of delivery tokens for messages that the client sends without stream
+    /// management (XEP-0198). The first call creates this source with `new`.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
@@ -412,8 +410,9 @@ impl BoundSession {
 }
 
 /// Whether a message is a result of an archive query (XEP-0313 §4.2). Such a message must not be
-/// held back, because it has to reach the client before the IQ result that ends the query. The
-/// `<result/>` is its only child, so only the start of the content is checked.
+/// held back, because it has to reach the client before the IQ result that ends the query.
+///
+/// Only the first child of the message is checked, because a `<result/>` is always the only child.
 fn is_archive_result(message: &[u8]) -> bool {
     let content = memchr::memchr(b'>', message).and_then(|end| message.get(end + 1..));
     content.is_some_and(|content| content.starts_with(ARCHIVE_RESULT_START))

@@ -46,9 +46,10 @@ impl GroupUpdate {
         Self { old, new, diffs: Mutex::default() }
     }
 
-    /// Returns the changes that a session does not know yet, or `None` if there are none. `later`
-    /// maps sessions to the state that they know. A session that is not in `later` is assumed to
-    /// know the state before this update.
+    /// Returns the changes that a session does not know yet, or `None` if there are none.
+    ///
+    /// Normally a session knows the state before this update, `self.old`. `later` lists the
+    /// exceptions: the sessions that know a later state, each with that state.
     fn diff_for_session(
         &self,
         later: &SessionGroupSnapshots,
@@ -90,8 +91,9 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns the changes in `update` that were not yet taken into account when the session's
-    /// presence was sent. Returns `None` if there are none.
+    /// Returns the changes in `update` that the session's presence does not reflect yet, or `None`
+    /// if there are none. The recipients of the presence were chosen from some state of the groups.
+    /// The result has the changes since that state.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -134,10 +136,12 @@ impl SharedGroups {
         (now.number() != self.announced.known_to_all().number()).then_some(now)
     }
 
-    /// Returns the accounts that have received the presence of `session`, but have just lost the
-    /// right to see it because a shared group changed. These accounts must still be told when the
-    /// session ends. `account` is the owner of the session. `current` lists the accounts that may
-    /// see its presence now, which are never returned.
+    /// Returns the accounts that have just lost the right to see a session's presence, because a
+    /// shared group changed. They have received that presence, so they must still be told when the
+    /// session ends.
+    ///
+    /// `session` belongs to `account`. The accounts in `current` may see the presence now, and are
+    /// left out of the result.
     pub fn former_watchers(
         &self,
         session: u64,

@@ -32,16 +32,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// failure, up to the configured interval. This is an unmeasured default.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// If the directory has not been read successfully for this many configured intervals, every node
-/// tries to read it. The home node may be unable to reach the directory, or may run a version
-/// without this feature.
+/// Number of configured intervals without a successful reading of the directory, after which every
+/// node tries to read it. Normally only the home node reads it. But that node may be unable to
+/// reach the directory, or may run a version without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
-/// The stored groups count as abandoned if no node has read the directory for this long. The home
-/// node then removes them, provided that its own configuration has no `[directory_groups]`.
+/// How long the stored groups are kept when no node reads the directory any more. After this time,
+/// a home node without `[directory_groups]` in its configuration removes them.
 ///
-/// Other nodes may still have that section. They take over the reading after [`TAKEOVER_INTERVALS`]
-/// intervals, which is at most three days. Four days let them do so before the groups are removed.
+/// The wait is for other nodes that may still have that section. They start to read the directory
+/// after [`TAKEOVER_INTERVALS`] intervals, which is at most three days.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.
@@ -215,10 +215,12 @@ struct GroupsUpdate {
     error: Option<DirectoryUpdateError>,
 }
 
-/// Computes the groups to store, from the stored groups (`before`) and the result of reading the
-/// directory. If the directory of a domain could not be read, the members from that domain stay as
-/// they were. They also stay if the directory suddenly returns no members at all for the domain,
-/// because that is probably a mistake.
+/// Computes the groups to store after a reading of the directory. `before` are the groups that are
+/// stored now.
+///
+/// The members from a domain stay as in `before` in two cases:
+/// - The domain's directory could not be read.
+/// - The directory suddenly returns no members at all for the domain, which is probably a mistake.
 fn plan_update(before: &GroupDefinitions, reading: DirectoryReading) -> GroupsUpdate {
     let DirectoryReading { groups: mut after, oversized, mut omissions, domains, failures, .. } =
         reading;

@@ -19,10 +19,11 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// There is a limit because every node stores a row for each member. This is an unmeasured default.
 const MEMBERSHIPS_MAX: usize = 100_000;
 
-/// Maximum number of requests for finding nested groups. A member that is neither a known account
-/// nor a known group takes one request, to find out whether it is a group. Once the limit is
-/// reached, further such members are left out. This is an unmeasured default: this many requests
-/// take a few seconds.
+/// Maximum number of directory requests for finding nested groups.
+///
+/// A group may list a member that is neither a known account nor a known group. It takes one
+/// request to find out whether that member is a nested group. Members beyond this limit are left
+/// out. This is an unmeasured default: this many requests take a few seconds.
 const LOOKUPS_MAX: usize = 1_000;
 
 /// Maximum number of follow-up requests for one group, if the directory returns the member list in
@@ -52,9 +53,10 @@ pub struct DirectoryReading {
     pub(super) memberships: usize,
 }
 
-/// The accounts and groups of one directory, indexed for resolving the members of groups. The keys
-/// of `accounts` and `groups` are distinguished names, normalised by [`dn_key`]. A member of a
-/// group is either a normalised distinguished name or a user name.
+/// The accounts and groups of one directory, indexed for finding the accounts in a group.
+///
+/// The keys of `accounts` and `groups` are distinguished names, normalised by [`dn_key`]. The
+/// member lists in `groups` contain such names, or plain user names.
 #[derive(Debug, Default)]
 struct DirectoryIndex {
     /// The accounts for each user entry in the directory. An entry with several user names has

@@ -48,10 +48,11 @@ const SEARCH_PAUSE_FACTOR: u32 = 50;
 /// Minimum pause after a search for accounts: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Time allowed for notifying all clients after the groups have changed. During this time, other
-/// roster pushes carry no roster version. A version would tell the client that its roster is up to
-/// date, although it may still lack the change of the groups. This is an unmeasured default, chosen
-/// to be enough for a change of a large group.
+/// Time allowed for telling all clients about a change of the groups.
+///
+/// Until it is over, a client's roster may still lack the change. So ordinary roster pushes carry
+/// no roster version meanwhile: a version would tell the client that its roster is up to date. This
+/// is an unmeasured default, chosen to be enough for a change of a large group.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -91,9 +92,9 @@ pub struct SharedGroups {
     /// How often the groups of the configuration have changed.
     configured_changes: AtomicU64,
     current: RwLock<CurrentGroups>,
-    /// If the last computation found no groups, the value of [`SharedGroups::version`] at that
-    /// time. Otherwise, and before the first computation, `u64::MAX`. While the version equals this
-    /// value, lookups return at once, which helps the many servers that have no groups.
+    /// A shortcut for the many servers that have no groups. Holds the [`SharedGroups::version`] at
+    /// which the last computation found no groups. While the version stays the same, lookups return
+    /// at once. `u64::MAX` if there are groups, or if they were not computed yet.
     empty_at: AtomicU64,
     /// The accounts of those domains that are members of groups. Locked while the groups are
     /// computed.
@@ -181,8 +182,9 @@ impl SharedGroups {
         self.command_groups.read()
     }
 
-    /// Changes the groups that operators have defined by commands from `before` to `after`, and
-    /// writes only the differences. `before` must be the result of [`Self::read_command_groups`].
+    /// Stores a change of the groups that operators define with commands. Only the differences
+    /// between `before` and `after` are written. `before` must be the result of
+    /// [`Self::read_command_groups`].
     ///
     /// # Errors
     /// [`ChangeError`]. Some of the groups may have been changed nevertheless.
@@ -331,18 +333,19 @@ impl SharedGroups {
             && search.next_search.is_none_or(|time| time <= now)
     }
 
-    /// A counter that tells [`Self::snapshot`] when to recompute the groups. It increases when the
-    /// configuration or a command changes a group. It does not increase when the LDAP groups
-    /// change. Those can be numerous and slow to load, so only [`Self::snapshot_with_accounts`]
-    /// reloads them.
+    /// A counter that increases when the configuration or a command changes a group. It tells
+    /// [`Self::snapshot`] when to recompute the groups.
+    ///
+    /// Changes of LDAP groups are not counted. LDAP groups can be numerous and slow to load, so
+    /// only [`Self::snapshot_with_accounts`] reloads them.
     fn version(&self) -> u64 {
         let configured = self.configured_changes.load(Ordering::Acquire);
         self.command_groups.changes().wrapping_add(configured)
     }
 
-    /// Checks whether the LDAP groups must be reloaded from the store, and returns `None` if not.
-    /// Otherwise returns counters that identify the current state of the stored groups. The caller
-    /// passes these counters to [`RowsInUse::set_read`] after reloading.
+    /// Returns `Some` if the LDAP groups must be reloaded from the store. The value counts the
+    /// writes to their rows so far. After reloading, the caller passes it to
+    /// [`RowsInUse::set_read`].
     fn new_directory_rows(&self) -> Option<DirectoryWriteCounts> {
         let mut rows = self.directory_rows.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = DirectoryWriteCounts::of(&self.durable);

@@ -38,8 +38,8 @@ pub struct GroupSnapshot {
     groups: Vec<IndexedGroup>,
     classes: Vec<Class>,
     positions: HashMap<BareJid, ClassPosition>,
-    /// Maps each domain that is a member of a group to a class index. The class is for accounts
-    /// whose only memberships come from their domain.
+    /// For each domain that is a member of a group, the index of the class of its accounts. An
+    /// account that a group also lists individually may be in another class.
     domains: BTreeMap<Box<str>, usize>,
     item_cache: Mutex<RosterItemCache>,
 }
@@ -60,9 +60,11 @@ struct Class {
     sees: Vec<usize>,
     /// The accounts of this class, ordered by address.
     members: Vec<ClassMember>,
-    /// Cached sum of the hashes of all roster items that this class gets from shared groups.
-    /// [`GroupView::version`] derives an account's roster version from this sum. An account is not
-    /// its own contact, so `version` subtracts the account's own item if the sum includes it.
+    /// The basis for the roster versions of this class's accounts, computed on first use. It is the
+    /// sum of the hashes of all roster items that the class gets from shared groups.
+    ///
+    /// These items may include an account of the class itself. An account is not its own contact,
+    /// so [`GroupView::version`] then subtracts the hash of that account's item.
     sum: OnceLock<u64>,
 }
 
@@ -103,8 +105,9 @@ struct ClassRosterItems {
     bytes: Vec<u8>,
     /// For each roster item, its end offset in `bytes`, which has the XML of all items.
     ends: Vec<usize>,
-    /// Maps a class index to the position in `ends` where the items for that class's members begin.
-    /// These items are consecutive, and in the same order as the members.
+    /// Where the roster items of each visible class begin. The key is the index of that class. The
+    /// value is the index in `ends` of the item for its first member. The items for its other
+    /// members follow in order.
     first: HashMap<usize, usize>,
 }
 
@@ -220,8 +223,8 @@ impl GroupSnapshot {
         })
     }
 
-    /// Sets the number of this snapshot. A new snapshot has the number 0. If it differs from the
-    /// previous snapshot, the caller gives it the next number in sequence.
+    /// Sets the sequence number of this snapshot, which is 0 at first. The caller assigns the next
+    /// number if the groups differ from those in the previous snapshot.
     pub(super) fn with_number(self, number: u64) -> Self {
         Self { number, ..self }
     }
@@ -285,9 +288,9 @@ impl ClassRelation {
 }
 
 impl GroupView {
-    /// Returns the contact that the shared groups give this view's account for `jid`. Returns
-    /// `None` if neither of the two accounts sees the other. The contact has a roster item only if
-    /// this view's account sees `jid`.
+    /// Returns `jid` as a contact of this view's account, as the shared groups define it. Returns
+    /// `None` if neither of the two sees the other. The contact has a roster item only if the
+    /// account sees `jid`.
     pub fn contact(&self, jid: &BareJid) -> Option<Contact> {
         let position = self.snapshot.positions.get(jid).filter(|_| *jid != self.account)?;
         let relation = self.relation(self.snapshot.classes.get(position.class)?)?;

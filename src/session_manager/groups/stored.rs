@@ -34,10 +34,12 @@ pub(super) const DIRECTORY: &str = "groups of the directory";
 /// Key of the row that contains the time at which a node last read the LDAP directory.
 const DIRECTORY_READ: &str = "reading of the directory";
 
-/// How long this node waits for the rest of an update of the LDAP groups before it uses the rows
-/// that have arrived. The node that reads the directory writes the groups in several transactions,
-/// and then a [`DirectoryReadRow`] to mark the end. If that node stops halfway, the end marker
-/// never arrives. This is an unmeasured default, chosen to be longer than one transaction takes.
+/// How long this node waits for the rest of an incomplete update of the LDAP groups. After that, it
+/// uses the rows that have arrived.
+///
+/// The node that reads the directory writes an update in several transactions. It marks the end
+/// with a [`DirectoryReadRow`]. If that node stops halfway, the marker never arrives. This is an
+/// unmeasured default, chosen to be longer than one transaction takes.
 const READ_TIME_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The row of a group, without its members. New fields are only ever added at the end.
@@ -106,17 +108,19 @@ impl DirectoryWriteCounts {
     }
 }
 
-/// Decides when this node reloads the LDAP groups from the store, so that it avoids using a
-/// half-written update. An update consists of many transactions, and ends with a `DirectoryReadRow`
-/// as its end marker. This node keeps using the old groups until the marker arrives, or until no
-/// further row has arrived for [`READ_TIME_DELAY_MAX`].
+/// Decides when this node reloads the LDAP groups from the store.
+///
+/// An update of the groups takes many transactions, and should not be used while it is half
+/// written. So this node keeps the old groups until one of these things happens:
+/// - The `DirectoryReadRow` arrives, which marks the end of the update.
+/// - No further row has arrived for [`READ_TIME_DELAY_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct RowsInUse {
     /// The write counters when the groups were last read from the store. `None` if they were not
     /// read yet.
     counts: Option<DirectoryWriteCounts>,
-    /// Set while the store has newer groups than those in use. Contains the latest value of the
-    /// groups' write counter, and the time when this node first saw that value.
+    /// The latest write to the stored groups that this node has not loaded yet: the value of their
+    /// write counter, and when this node first saw that value. `None` if there is no such write.
     unused: Option<(u64, Instant)>,
 }
 
@@ -252,9 +256,11 @@ fn member_key(owner: &str, group: &str, member: &str) -> Vec<u8> {
     key_of(owner, format!("{group}\0{member}").as_bytes())
 }
 
-/// Adds the content of a row to `groups`. Returns `None` if the row cannot be decoded. A member's
-/// row is used even if its group has no row, because the other side of a network split may have
-/// removed the group's row.
+/// Decodes the row of a group or of a member, and adds its content to `groups`. Returns `None` if
+/// the row cannot be decoded.
+///
+/// A member's row is enough to create its group. The group's own row may be missing after a network
+/// split, if one side removed the group while the other added the member.
 fn decode_row(groups: &mut GroupDefinitions, key: &[u8], row: &[u8]) -> Option<()> {
     let key = std::str::from_utf8(key).ok()?;
     let (name, member) = match key.split_once('\0') {
