@@ -102,9 +102,9 @@ const STORE_FILE: &str = "store.redb";
 /// A running server, with the modules that are needed to reload its configuration and to stop it.
 struct RunningServer {
     config: Config,
-    /// The baseline with which the next reload compares the new configuration. It starts as the
-    /// configuration that was read at startup. Each reload updates the settings that it has
-    /// applied.
+    /// The configuration as the operator wrote it, without changes that still need a restart. A
+    /// reload compares the new configuration with this one to find out what has changed. It then
+    /// copies in only the settings that it has applied.
     configured: Config,
     origin: ConfigOrigin,
     set_log_level: SetLogLevel,

@@ -118,8 +118,10 @@ impl RemoteServers {
         }
     }
 
-    /// Background task that sends held-back stanzas as soon as they may be sent. A stanza is held
-    /// back if it must wait for the acknowledgement of earlier stanzas in its flow. Never returns.
+    /// Background task that resumes paused flows. Never returns.
+    ///
+    /// A flow is paused while its next stanza must wait until earlier ones are acknowledged. This
+    /// task sends the waiting stanzas as soon as that wait is over.
     pub async fn resume_remote_flows(self: Arc<Self>) {
         loop {
             for flow in self.links.flow_queues.next_ready().await {
@@ -133,9 +135,8 @@ impl RemoteServers {
         }
     }
 
-    /// Requeues a stanza that this node forwarded to another node, but that the other node did not
-    /// accept. The stanza may take a different route next time. It is sent ahead of the later
-    /// stanzas of its flow.
+    /// Queues a stanza again after forwarding it to another node has failed. The stanza goes ahead
+    /// of the later stanzas of its flow, and may take a different route this time.
     fn reroute_to_remote_server(&self, stanza: Bytes, envelope_token: EnvelopeToken) {
         let pair = match Stanza::parse_bytes(stanza.clone()) {
             Ok(stanza) => domain_pair(&stanza),

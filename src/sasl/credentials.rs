@@ -60,9 +60,10 @@ pub struct Credentials {
     sha256: ScramKeys,
     /// The account is disabled.
     pub is_disabled: bool,
-    /// The keys for SCRAM-SHA-512, if the account has any. Serde skips this field, because nodes
-    /// that run the first version of this server could not decode it. [`Self::encode_sha512`]
-    /// encodes the keys separately.
+    /// The keys for SCRAM-SHA-512, if the account has any.
+    ///
+    /// They are not serialized with the other fields, but separately by [`Self::encode_sha512`].
+    /// This keeps `Credentials` readable for nodes that run the first version of this server.
     #[serde(skip)]
     sha512: Option<Box<ScramKeys>>,
 }
@@ -70,8 +71,8 @@ pub struct Credentials {
 /// The serialized form of the keys for SCRAM-SHA-512. New fields may only be appended.
 #[derive(Serialize, Deserialize)]
 struct Sha512Keys {
-    /// The value of [`Credentials::fingerprint`] when the keys were made. If the fingerprint has
-    /// changed, the keys are those of an earlier password.
+    /// Identifies the password from which `keys` were made, by its [`Credentials::fingerprint`]. If
+    /// the account now has a different fingerprint, `keys` are out of date.
     password: Vec<u8>,
     keys: Box<ScramKeys>,
 }
@@ -227,9 +228,11 @@ impl Credentials {
         }
     }
 
-    /// Adds decoy keys for SCRAM-SHA-512 if the account has no real ones. To a client that uses
-    /// this mechanism, the account then appears not to exist. The keys are derived from the
-    /// normalised account name `name` and from `secret`, so they are the same on every node.
+    /// Adds decoy keys for SCRAM-SHA-512 if the account has no real ones. A login with that
+    /// mechanism then fails in the same way as for an account that does not exist.
+    ///
+    /// The decoy keys are derived from `secret` and the normalised account name `name`, so they are
+    /// the same on every node.
     #[must_use]
     pub fn with_decoy_sha512(mut self, name: &str, secret: &[u8]) -> Self {
         if self.sha512.is_none()
@@ -245,9 +248,9 @@ impl Credentials {
     /// Returns the salt and the iteration count of the account's keys, or `None` if the account has
     /// no keys.
     ///
-    /// Keys for SCRAM-SHA-512 must be made with these same values. Decoy credentials use one salt
-    /// and one count for all hash functions, so different values would reveal that the account is
-    /// real.
+    /// Use this salt and count when adding keys for SCRAM-SHA-512. Otherwise a client could tell
+    /// that the account exists: it would see a different salt or count for that mechanism, which
+    /// never happens with decoy credentials.
     pub fn salt(&self) -> Option<(&[u8], Iterations)> {
         self.main_keys().map(|keys| (&keys.salt[..], keys.iterations))
     }
@@ -417,10 +420,10 @@ pub fn check_password(password: &str) -> Result<(), InvalidPassword> {
 
 /// Normalises a password for hashing, in the same way as clients do.
 ///
-/// SASLprep (RFC 5802 §2.2) is tried first, because existing keys were made with it. However, it
-/// refuses characters newer than Unicode 3.2. If it refuses the password, its successor
-/// `OpaqueString` (RFC 8265 §4.2) is used instead. That result is then normalised to NFKC, because
-/// many clients apply only NFKC.
+/// SASLprep (RFC 5802 §2.2) is tried first, because existing keys were made with it. But SASLprep
+/// refuses characters newer than Unicode 3.2. A refused password is normalised in two steps:
+/// - With `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep.
+/// - Then with Unicode NFKC, because many clients apply only NFKC.
 fn prepare_password(password: &str) -> Result<Zeroizing<String>, InvalidPassword> {
     check_password_length(password)?;
     if let Ok(prepared) = stringprep::saslprep(password)

@@ -29,9 +29,9 @@ pub enum SaslFailure {
     TemporaryAuthFailure,
     /// The client uses a type of channel binding that the server does not offer.
     UnsupportedChannelBinding,
-    /// The client claims that the server offers no channel binding, although the server does. An
-    /// attacker may have removed the offer. Some clients also claim this if they support none of
-    /// the offered types.
+    /// The server has offered channel binding, but the client says that it saw no such offer. An
+    /// attacker may have removed the offer in transit. There is also a harmless cause: some clients
+    /// say this when they support none of the offered binding types.
     ChannelBindingNotSeen,
 }
 
@@ -75,10 +75,11 @@ impl SaslFailure {
         }
     }
 
-    /// Whether the failure counts towards the limit on login attempts. Failures that cannot be
-    /// password guesses do not count: an aborted exchange, an expired token, or a temporary server
-    /// failure. Channel binding failures do not count either, because some clients try channel
-    /// binding with every mechanism before they log in without it.
+    /// Whether the failure counts towards the limit on login attempts. These failures do not count:
+    /// - An aborted exchange, an expired token or a temporary server failure. These cannot be
+    ///   password guesses.
+    /// - A channel binding failure. Some clients first try every mechanism with channel binding,
+    ///   and only then log in without it.
     pub fn counts_as_attempt(self) -> bool {
         !matches!(
             self,

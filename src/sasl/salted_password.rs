@@ -64,8 +64,11 @@ impl HashFunction {
 }
 
 /// Computes [`HashFunction::pbkdf2`] for both SHA-1 and SHA-256, and returns the results in that
-/// order. The two computations are interleaved for speed. Each step depends on the previous step of
-/// the same computation, so the processor can work on one hash while it waits for the other.
+/// order.
+///
+/// This is faster than two separate calls. Within one computation, each step must wait for the
+/// previous step. Alternating between SHA-1 and SHA-256 gives the processor independent work to do
+/// during those waits.
 pub(super) fn sha1_and_sha256(
     password: &[u8],
     salt: &[u8],
@@ -95,8 +98,8 @@ impl SaltedPassword<8> {
 }
 
 impl<const WORDS: usize> SaltedPassword<WORDS> {
-    /// Computes the first iteration. `compress` and `initial` are the compression function and the
-    /// initial hash value of `hash`.
+    /// Starts a computation of `Hi()` and runs its first iteration. `compress` must be the
+    /// compression function of `hash`, and `initial` must be the state in which `hash` starts.
     fn new(
         hash: HashFunction,
         compress: fn(&mut [u32; WORDS], &[Block]),

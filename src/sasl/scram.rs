@@ -39,8 +39,9 @@ pub struct ClientFirst {
     channel_binding: Vec<u8>,
     bare: String,
     nonce: String,
-    /// The mechanisms and channel binding types that the server has offered. If this is set, the
-    /// challenge includes a hash of it, as protection against downgrades (XEP-0474).
+    /// The list of mechanisms and channel binding types that the server has offered. The challenge
+    /// includes a hash of this list, so that the client can detect a downgrade (XEP-0474). `None`
+    /// if this protection is not used.
     offer: Option<String>,
 }
 
@@ -48,8 +49,9 @@ pub struct ClientFirst {
 pub struct ExpectClientFinal {
     hash: HashFunction,
     channel_binding: Vec<u8>,
-    /// Start of the `AuthMessage` that both sides sign (RFC 5802 §3): the client's first message
-    /// without its GS2 header, and the server's challenge. The rest is the client's final message.
+    /// The messages so far: the client's first message without its GS2 header, and the server's
+    /// challenge. Appending the client's final message, without its proof, gives the `AuthMessage`
+    /// that both sides sign (RFC 5802 §3).
     exchange: String,
     nonce: String,
     keys: ScramKeys,

@@ -50,7 +50,8 @@ pub struct FastTokenLogin {
     pub count: Option<u64>,
     /// Whether the token is to be revoked after this login.
     pub invalidates_token: bool,
-    /// If the client requests a new token, the mechanism with which it wants to use that token.
+    /// The client's request for a new token, if any. The value is the mechanism that the new token
+    /// will be used with.
     pub requested_token: Option<TokenMechanism>,
 }
 

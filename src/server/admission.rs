@@ -45,8 +45,8 @@ pub(super) struct StartupContext<'a> {
 pub(super) struct AdmittedStartup {
     /// The node's bound listeners.
     pub(super) listeners: BoundListeners,
-    /// Searches for other nodes before this node creates a new cluster. `None` if this node has
-    /// been a cluster member before.
+    /// The helper with which a new node searches for other nodes before it creates a cluster of its
+    /// own. `None` if this node has been a cluster member before.
     pub(super) surveyor: Option<Surveyor>,
 }
 
@@ -113,8 +113,11 @@ enum AdmissionWait {
 }
 
 impl SeedAdmission<'_> {
-    /// Waits until the node may start or the operator stops it. Returns an error if the node must
-    /// not start. `close_listeners` is called once if the node has to wait.
+    /// Asks the seeds for admission until the node may start or the operator stops it. Returns an
+    /// error if the node must not start.
+    ///
+    /// A node that was removed from the cluster has to wait until it is readmitted.
+    /// `close_listeners` is called once, when that wait begins.
     async fn decide(
         &self,
         control: &UnixListener,

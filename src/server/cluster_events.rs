@@ -47,7 +47,8 @@ pub struct ClusterEventModules {
 }
 
 /// Returns the JID of the session that `change` adds or updates, or an empty slice for any other
-/// change. Tests use this JID to choose the change at which a fault is injected.
+/// change. This is for fault injection: a test can trigger a fault when the session with a given
+/// JID changes.
 fn session_address(change: &RowChange) -> &[u8] {
     match &change.new {
         Some(EphemeralRow::Session(row)) => row.jid.as_bytes(),

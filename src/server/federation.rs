@@ -29,9 +29,9 @@ use crate::util::supervision::spawn_critical;
 pub(super) struct Federation {
     pub(super) links: Arc<S2sLinks<DeliveryToken>>,
     pub(super) incoming_streams: Arc<IncomingStreamTable>,
-    /// A channel of channels, for the stanzas that other servers send back over this node's links
-    /// (XEP-0288). For each link that this node opens, the outer channel yields one inner channel.
-    /// The inner channel carries the stanzas that are received on that link.
+    /// The stanzas that other servers send back over links that this node has opened (XEP-0288).
+    /// Each link has its own channel of stanzas. This receiver yields one such channel for each new
+    /// link.
     pub(super) received_stanzas: mpsc::Receiver<received_stanza::ReceivedS2sStanzas>,
 }
 

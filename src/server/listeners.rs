@@ -24,8 +24,10 @@ use crate::store::readiness::wait_until_joined;
 use crate::util::drain::ShutdownWatch;
 use crate::util::supervision::spawn_critical;
 
-/// A bound listener, the transport that its connections use, and where a client's IP address is
-/// taken from: the socket, or a load balancer.
+/// A listener whose port is bound, with two settings for its connections:
+/// - `P`: the transport that they use.
+/// - `ClientAddressSource`: whether the client's IP address comes from the socket or from a load
+///   balancer.
 pub(super) type BoundListener<P = ListenerTlsMode> = (Listener, P, ClientAddressSource);
 
 /// All bound listeners of this node, except those for other nodes and for operators.
@@ -160,12 +162,16 @@ pub(super) fn serve_connections<P, H>(
 /// `false`.
 type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;
 
-/// Spawns a task that accepts connections on one listener once this node has joined the cluster.
-/// Until then, connections wait in the kernel's backlog.
+/// Spawns a task that accepts connections on one listener.
 ///
-/// If the node cannot join, or if `slow_join` yields `false`, the port is closed until the node has
-/// joined. This makes clients and load balancers use other nodes. The port is also closed whenever
-/// `closed` is true.
+/// Normally the task starts accepting once this node has joined the cluster. Until then,
+/// connections wait in the kernel's backlog. There are two exceptions:
+/// - The join is slow, but clients can be redirected (`slow_join` yields `true`). The task starts
+///   accepting at once.
+/// - The node cannot join, or `slow_join` yields `false`. The port is closed until the node has
+///   joined, so that clients and load balancers use other nodes.
+///
+/// The port is also closed whenever `closed` is true.
 fn serve_unless_closed<P, H>(
     (closed, slow_join): (watch::Receiver<bool>, SlowJoin),
     (listener, transport, address_source): BoundListener<P>,

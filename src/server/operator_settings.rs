@@ -66,9 +66,12 @@ fn upload_base_url(config: &Config) -> Option<DomainBaseUrl> {
     config.upload.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config))
 }
 
-/// Returns the base URL for web clients. If a WebSocket URL is configured, the base URL uses its
-/// host. Otherwise each XMPP domain has its own base URL, made of the domain and the port for web
-/// clients. Returns `None` if there is neither a WebSocket URL nor such a port.
+/// Returns the base URL for web clients, from the first of these that is configured:
+/// - The WebSocket URL. Its host is used for all XMPP domains.
+/// - A port for web clients. Each XMPP domain is then its own host, with that port. For a port
+///   without TLS, the URL names port 443 of an assumed reverse proxy.
+///
+/// Returns `None` if neither is configured.
 fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
     let web = &config.c2s.websocket;
     if let Some(url) = &web.service_url {

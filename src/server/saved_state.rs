@@ -40,8 +40,8 @@ pub(super) fn load_node_addresses(data_dir: &Path) -> Vec<String> {
     lines.take(NODES_MAX).map(str::to_owned).collect()
 }
 
-/// Keeps the file of addresses up to date. Never returns. While this node sees no other node, the
-/// file does not change.
+/// Saves the addresses of the other nodes to a file whenever they change. Never returns. If this
+/// node sees no other node, the file keeps its old addresses.
 pub(super) async fn save_node_addresses(cluster: Arc<Cluster>, data_dir: PathBuf) {
     let mut written = String::new();
     loop {

@@ -17,9 +17,11 @@ use crate::store::readiness::wait_until_joined;
 /// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Reports to the service manager that startup is complete. This happens once the node serves
-/// clients. It happens earlier if it becomes clear that the node cannot serve clients without an
-/// operator's help.
+/// Waits until this node serves clients, and then tells the service manager that startup is
+/// complete.
+///
+/// If the node turns out to need an operator's help first, startup is reported as complete right
+/// away, together with the reason why the node is waiting.
 pub(super) async fn report_start(cluster: Arc<Cluster>) {
     tokio::select! {
         () = wait_until_joined(&cluster) => {}

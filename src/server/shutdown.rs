@@ -14,9 +14,9 @@ use crate::router::UnfinishedWork;
 use crate::server::{RunningServer, saved_state, service_manager};
 use crate::util::drain::ShutdownResult;
 
-/// Time limit for the rest of the shutdown once the clients are gone. The time starts when the last
-/// client has disconnected, or when `[server] stop_time_max` has passed, whichever is first. A
-/// stanza is lost unless it is stored, or handed to another node or server, within this limit.
+/// Time limit for the second phase of the shutdown. In the first phase, clients disconnect, which
+/// may take up to `[server] stop_time_max`. In the second phase, the remaining stanzas are stored
+/// or handed to another node or server. Stanzas that are left after this limit are lost.
 ///
 /// This limit plus the default `stop_time_max` of 10 s is less than the `TimeoutStopSec` in
 /// `config/jabiru.service`.
@@ -110,11 +110,11 @@ async fn wait_until_idle(admin: &Admin) {
     }
 }
 
-/// Waits until all links to other servers are closed, and other nodes have taken over the links'
-/// remaining stanzas. Then closes this node's queues for other servers.
+/// Waits until all links to other servers are closed, and other nodes have taken over their unsent
+/// stanzas. Then closes this node's queues of stanzas for other servers.
 ///
-/// If another node forwards a stanza to this node after that, the stanza is neither sent nor
-/// acknowledged. The forwarding node reroutes the stanza once this node is gone.
+/// Another node may still forward such a stanza to this node. The stanza is not lost: this node
+/// neither sends nor acknowledges it, so the forwarding node reroutes it once this node is gone.
 async fn wait_for_s2s_links(admin: &Admin) {
     let links = &admin.s2s_links;
     while links.active_count() > 0

@@ -38,9 +38,8 @@ impl AccessModel {
         }
     }
 
-    /// Whether the owner's contact `reader` is notified of new items automatically, without
-    /// subscribing to the PEP node. This requires that `reader` may read the PEP node and is
-    /// subscribed to the owner's presence.
+    /// Whether `reader` is notified of new items without having subscribed to the PEP node. That is
+    /// the case if `reader` is subscribed to the owner's presence and may read the PEP node.
     pub fn notifies(&self, reader: &Contact) -> bool {
         reader.is_subscriber() && self.admits(reader)
     }

@@ -28,8 +28,8 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(12);
 /// Pause before an unreachable home node is asked again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Maximum number of attempts to reach the home node. The attempts and the pauses between them take
-/// longer in total than the cluster needs to detect a failed node.
+/// Maximum number of attempts to reach the home node. The attempts, with their pauses, last long
+/// enough for the cluster to detect a failed home node. Each attempt looks up the home node again.
 const TRIES_MAX: u32 = 4;
 
 /// A change of an account. New variants may only be appended, because other versions of this server
@@ -62,8 +62,8 @@ pub enum AccountCommand {
     /// Replace the account's vCard by this XML element, or delete the vCard if the element is
     /// empty.
     Vcard(Bytes),
-    /// Delete one batch of the account's oldest messages. The sender repeats the command until the
-    /// answer reports that 0 messages were deleted. The address may also be that of a chat room.
+    /// Delete one batch of the oldest messages of an account or chat room. To delete all old
+    /// messages, repeat the command until the answer reports 0 deleted messages.
     DeleteOldMessages {
         /// Whether to delete archived messages or, if `false`, offline messages.
         is_archive: bool,
@@ -158,9 +158,11 @@ pub async fn send(
     Err(AccountCommandError::NoAnswer)
 }
 
-/// Encodes a command and its account. If the command sets a password, the keys for SCRAM-SHA-512
-/// are appended after the encoded command. Older versions of this server ignore trailing bytes, so
-/// they can still decode the command.
+/// Encodes a command and its account.
+///
+/// The encoding of `Credentials` leaves out the keys for SCRAM-SHA-512. So for a command that sets
+/// a password, these keys are appended at the end. Older versions of this server ignore trailing
+/// bytes, and can still decode the command.
 pub(super) fn encode(account: &BareJid, command: &AccountCommand) -> Vec<u8> {
     let mut body = postcard::to_stdvec(&(account, command)).expect("a command can be encoded");
     if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = command {

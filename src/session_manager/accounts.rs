@@ -37,8 +37,8 @@ pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join 
 const PASSWORD: &[u8] = b"password";
 const BAN: &[u8] = b"ban";
 const REMOVAL: &[u8] = b"leaving";
-/// Name of the field for unknown data at the end of a row, which a newer version of this server may
-/// have appended.
+/// Name of the field that preserves unknown bytes when a row is merged. A newer version of this
+/// server may have appended such bytes to the row.
 const NEWER_FIELDS: &[u8] = b"more";
 
 /// Maximum number of rows that [`AccountStore::list`] and similar methods read for one page.
@@ -72,9 +72,9 @@ pub(super) struct AccountRow {
     status: AccountStatus,
 }
 
-/// Whether an account is banned or being removed. This is stored after the credentials in the
-/// account's row. Rows written by the first version of this server do not contain it. New fields
-/// may only be appended.
+/// The part of an account's row that says whether the account is banned or being removed. It
+/// follows the credentials, and is missing in rows from the first version of this server. New
+/// fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AccountStatus {
     ban: Option<AccountBan>,
@@ -366,11 +366,10 @@ impl AccountStore {
     }
 
     /// Returns a page of removed accounts, starting at the address `from`. Callers use it to find
-    /// data that these accounts have left behind. An account is listed only as long as its
-    /// tombstone (the marker of a deleted row) exists.
+    /// data that these accounts have left behind.
     ///
-    /// # Errors
-    /// [`StoreError`] if the store cannot be read.
+    /// Deleting an account's row leaves a marker, called a tombstone. An account is listed only as
+    /// long as its tombstone exists.
     pub fn removed(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
         let (keys, next) =
             self.durable.tombstone_keys(Table::Accounts, from.as_bytes(), LIST_ROWS)?;

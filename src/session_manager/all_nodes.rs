@@ -108,13 +108,12 @@ pub async fn client_addresses(
 /// How long [`wait_until_caught_up`] waits for a node's answer before it gives up.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Waits until all other nodes have processed everything that this node sent them before this call.
-/// Gives up after `CATCH_UP_TIME_MAX`. This provides flow control: it makes a fast sender wait for
-/// slow nodes.
+/// Waits until the other nodes have processed everything that this node has sent them so far. This
+/// keeps a fast node from running ahead of slow ones. Gives up after `CATCH_UP_TIME_MAX`.
 ///
-/// A node handles requests and stanzas in order of arrival, so it is enough to send each node a
-/// request and wait for the answer. The request is an empty [`topic::ADDRESSES`] request, because
-/// every version of this server can answer that.
+/// It works by sending each node a request and waiting for the answer. A node handles requests and
+/// stanzas in order of arrival, so its answer shows that it has caught up. Any request would do. An
+/// empty [`topic::ADDRESSES`] request is used because every version of this server answers it.
 pub async fn wait_until_caught_up(cluster: &Arc<Cluster>) {
     let no_sessions: Bytes =
         postcard::to_stdvec(&Vec::<SessionNumber>::new()).unwrap_or_default().into();

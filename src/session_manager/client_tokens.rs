@@ -69,9 +69,9 @@ struct StanzaCounts {
     safe_out_of_order: BTreeSet<u64>,
     /// All stanzas up to this number have been acknowledged.
     acknowledged: u64,
-    /// Whether to send the client an acknowledgement as soon as all stanzas are safe, without
-    /// waiting for another request. This is set if some stanzas were not safe when the client last
-    /// requested an acknowledgement.
+    /// Whether the server owes the client a further acknowledgement. That is the case if some
+    /// stanzas were not yet safe at the client's last request. As soon as all stanzas are safe, the
+    /// server acknowledges them without waiting for a new request.
     is_requested: bool,
     /// Whether the client has requested an acknowledgement and is still waiting for it.
     is_unanswered: bool,
@@ -148,19 +148,24 @@ impl ClientTokens {
         count.safe == count.received
     }
 
-    /// Number of received stanzas, including messages that are not safe yet. When a client resumes
-    /// its stream, the server tells it this number, so that the client does not send these stanzas
-    /// again. Messages that are not safe yet can be included because this node still has them.
+    /// Returns the number of received stanzas. A client that resumes its stream is told this
+    /// number, so that it does not send these stanzas again.
+    ///
+    /// The number includes messages that are not safe yet. The client need not resend those either,
+    /// because this node still has them.
     pub fn received_count(&self) -> u32 {
         to_wire_count(self.lock().received)
     }
 
-    /// Handles a client's request for an acknowledgement, and returns the count to send to the
-    /// client. The count covers all stanzas before the first one that is not safe.
+    /// Handles a client's request for an acknowledgement. Returns the number of stanzas to
+    /// acknowledge: all those before the first one that is not safe.
     ///
-    /// Returns `None` if the answer is delayed. That happens if some stanzas are not safe yet, and
-    /// the count has not increased since the last acknowledgement. The client then gets its answer
-    /// when all stanzas are safe, or after a timeout ([`Self::overdue_ack`]).
+    /// Returns `None` if the answer must be delayed. That happens if both of these hold:
+    /// - Some stanzas are not safe yet.
+    /// - The answer would only repeat the last acknowledgement.
+    ///
+    /// The client then gets its answer when all stanzas are safe, or after a timeout
+    /// ([`Self::overdue_ack`]).
     pub fn requested_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_requested = count.safe < count.received;
@@ -245,8 +250,10 @@ impl ClientToken {
     }
 
     /// The message's deduplication id, by which a session recognises a message that arrives twice.
-    /// The id stays the same if the router routes the message again after a failure. Hash tables
-    /// use these ids directly as hashes, so the bits are mixed with the finalizer of SplitMix64.
+    /// The id stays the same if the router routes the message again after a failure.
+    ///
+    /// Hash tables use the id as it is, without hashing it. So its bits must be evenly distributed,
+    /// which the mixing step of SplitMix64 ensures.
     pub fn dedup_id(&self) -> DedupId {
         let mut id =
             self.client_tokens.seed.wrapping_add(self.number.wrapping_mul(0x9e37_79b9_7f4a_7c15));

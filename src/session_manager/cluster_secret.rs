@@ -65,10 +65,11 @@ impl ClusterSecret {
 
     /// Creates the secret if the cluster has none yet. Returns once the secret is stored.
     ///
-    /// Only the member whose name sorts first may write the secret. That member first receives the
-    /// table rows of all other members, which may already contain a secret. The other members wait
-    /// for the secret to arrive. They wait even if the writing member is still joining the cluster,
-    /// because all nodes may have started at the same time.
+    /// Only one node may write the secret: the cluster member whose name sorts first. Before it
+    /// writes, it receives the table rows of all other members, in case they already have a secret.
+    ///
+    /// All other members wait for the secret to arrive. They do not take over while the writer is
+    /// still joining the cluster, because all nodes may simply have started at the same time.
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {

@@ -45,9 +45,10 @@ pub mod topic {
     pub const DOMAIN: u8 = 50;
 }
 
-/// Interval between checks of whether an outbox is still crowded. It is short because a fast client
-/// can read half an outbox in this time, and then has to wait until the senders are released. This
-/// is an unmeasured default.
+/// Interval between checks of whether an outbox is still crowded. This is an unmeasured default.
+///
+/// The interval must be short, because senders are released only at a check. A fast recipient can
+/// drain half an outbox between two checks, and is then idle until the senders are released.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval between checks of a crowded outbox whose client has stopped reading.
@@ -66,19 +67,20 @@ const WAIT_TIME_MAX: Duration = Duration::from_secs(3);
 /// How often the node of a waiting sender is notified again that the sender must wait.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Interval between reads from a client that must wait. Reading does not stop completely, because
-/// the client's acknowledgements and its stanzas for other recipients must still get through. At 8
-/// KiB per read, the client can send 32 kB a second. A half-full outbox has room for that until the
-/// senders are released.
+/// Interval between reads from a client that must wait.
+///
+/// Reading does not stop completely, because the client's acknowledgements and its stanzas for
+/// other recipients must still get through. At 8 KiB per read, the client can still send 32 kB a
+/// second. The free half of the outbox can absorb this trickle until the senders are released.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of senders that are tracked for one crowded outbox. Further senders are not
 /// slowed down: with so many senders, each one can have sent only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// If a crowded outbox has `n` senders, each may fill 1 / (`SHARE` * `n`) of the free space before
-/// it must wait. The rest stays free for stanzas that are already on their way from other nodes.
-/// This is an unmeasured default.
+/// Limits how much of a crowded outbox the senders may fill before they must wait. Together they
+/// get 1 / `SHARE` of the free space, in equal parts. The rest stays free for stanzas that are
+/// already on their way from other nodes. This is an unmeasured default.
 const SHARE: usize = 4;
 
 /// Number of bytes that each sender may add to a crowded outbox without having to wait, however
@@ -103,11 +105,14 @@ pub struct Congestion {
     throttled_count: AtomicUsize,
     /// Servers and components that are read slowly.
     pub throttled_domains: Arc<ThrottledDomains>,
-    /// Ensures that notices are sent in the order in which they were decided. It is held from the
-    /// decision to slow or release a sender until the notice is sent. Without it, a notice to wait
-    /// could arrive after the release, and the sender would needlessly wait for [`WAIT_TIME_MAX`].
-    /// Repeating a notice needs no lock, because the same task repeats notices and releases
-    /// senders.
+    /// Lock that keeps notices in order. It is held from the decision to slow or release a sender
+    /// until that notice is sent.
+    ///
+    /// Without the lock, a notice to wait could arrive after the release that should end it. The
+    /// sender would then needlessly wait for [`WAIT_TIME_MAX`].
+    ///
+    /// A repeated notice is sent without the lock. It comes from the task that also releases the
+    /// senders, so the two cannot be reordered.
     notice_order: Mutex<()>,
 }
 
@@ -132,8 +137,9 @@ enum StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether the senders need not wait, because the recipient reads nothing or the outbox is no
-    /// longer crowded.
+    /// Whether this outbox has stopped slowing down senders. That happens in two cases:
+    /// - The recipient has read nothing for `STALL_TIME_MAX`.
+    /// - The outbox is no longer crowded.
     is_stalled: AtomicBool,
 }
 
@@ -277,8 +283,9 @@ impl Congestion {
     /// Returns the client, server or component to slow down if `stanza` fills a crowded outbox. For
     /// a carbon copy (XEP-0280), this is the sender of the original.
     ///
-    /// Returns `None` for IQ responses and error messages. Otherwise an attacker could get a client
-    /// slowed down by sending it many requests and making it fill an outbox with the answers.
+    /// Returns `None` for IQ responses and error messages, because a client does not choose to send
+    /// them. An attacker could otherwise slow down a victim: the attacker sends many requests, and
+    /// lets the victim's answers pile up in an outbox.
     fn sender(&self, stanza: &Bytes) -> Option<StanzaSource> {
         let stanza = Stanza::parse_bytes(stanza.clone()).ok()?;
         let is_answer = matches!(
@@ -464,9 +471,11 @@ impl Congestion {
     }
 }
 
-/// Periodically releases clients whose wait has expired. [`Congestion::must_wait`] normally does
-/// that. But if a notice arrives after the session has ended, `must_wait` is never called for that
-/// session, and its entry would stay forever.
+/// Periodically removes expired entries from `throttled`, the map of clients that must wait.
+///
+/// Normally [`Congestion::must_wait`] removes an expired entry. But a late notice can add an entry
+/// for a session that has already ended. Nothing calls `must_wait` for that session, so its entry
+/// would stay forever.
 async fn release_expired(congestion: Weak<Congestion>) {
     loop {
         sleep(WAIT_TIME_MAX).await;
@@ -481,8 +490,9 @@ async fn release_expired(congestion: Weak<Congestion>) {
     }
 }
 
-/// Whether a message may be a carbon copy (XEP-0280): it goes from an account's bare JID to one of
-/// the account's own sessions. Messages of clients have a full JID as `from`.
+/// Whether `stanza` is a message from an account's bare JID to a session of the same account.
+/// Carbon copies (XEP-0280) are addressed like this. Messages that a client sends are not, because
+/// their `from` is a full JID.
 pub fn is_from_own_account(stanza: &Stanza) -> bool {
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
     let is_to_session = to.resource().is_some() && from.resource().is_none();

@@ -37,9 +37,9 @@ use crate::xmpp::jid::BareJid;
 /// account's address followed by this suffix.
 const KEY_SUFFIX: &[u8] = b"directory";
 
-/// The response to a refused login is delayed until the elapsed time is a multiple of this step.
-/// This keeps the response time from revealing whether the account exists. The step is an
-/// unmeasured default, chosen to be longer than a directory needs to answer.
+/// The time to refuse a login is rounded up to a multiple of this step, by delaying the response.
+/// So the response time does not reveal whether the account exists. The step is an unmeasured
+/// default, chosen to be longer than a directory needs to answer.
 const REFUSAL_TIME_STEP: Duration = Duration::from_millis(250);
 
 /// After a service has reported that an account is unknown, the account is not looked up again for
@@ -58,13 +58,13 @@ const LOOKUPS_MAX: usize = 2;
 /// running. After this time, the lookup fails. This is an unmeasured default.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// How many seconds must pass before another login with the same password updates the stored time
-/// at which the service accepted that password. This is an unmeasured default.
+/// Minimum number of seconds between two writes for logins with the same password. An account's
+/// cache row records when the service last accepted the password. That time is not updated while it
+/// is more recent than this. This is an unmeasured default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
-/// While an account has open sessions, this server checks that the account still exists in its
-/// external service. This is the minimum interval between those checks, in seconds. It is an
-/// unmeasured default.
+/// Minimum number of seconds between checks that a logged-in account still exists in its external
+/// service. This is an unmeasured default.
 const SESSION_CHECK_INTERVAL: u64 = 600;
 
 /// The external services, and this node's cache of the accounts that those services have reported
@@ -151,10 +151,11 @@ impl AccountStore {
         self.external.services.for_account(account)
     }
 
-    /// Whether the caller has to ask an external service to find out if the account exists. Returns
-    /// `false` if no service manages the account, or if this server already has a row for it. Also
-    /// returns `false` if the service reported the account as unknown within the last
-    /// `UNKNOWN_TIME`. This method reads only memory and the local store.
+    /// Whether the caller has to ask an external service to find out if the account exists. This
+    /// method reads only memory and the local store. It returns `true` if all of these hold:
+    /// - A service manages the account.
+    /// - This server has no row for the account.
+    /// - The service has not reported the account as unknown within the last `UNKNOWN_TIME`.
     pub fn needs_lookup(&self, account: &BareJid) -> bool {
         if self.auth_services().is_empty() || self.auth_service(account).is_none() {
             return false;
@@ -387,10 +388,11 @@ impl AccountStore {
         })
     }
 
-    /// Returns the credentials to which an account's login tokens are bound, or `None` if the
-    /// account does not exist. When these credentials change, the tokens become invalid. For an
-    /// externally managed account, the credentials are the keys of the last password that the
-    /// service accepted.
+    /// Returns the credentials on which an account's login tokens depend: when they change, the
+    /// tokens become invalid. Returns `None` if the account does not exist.
+    ///
+    /// Normally these are the account's stored credentials. If an external service manages the
+    /// account, they are the keys of the last password that the service accepted.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.

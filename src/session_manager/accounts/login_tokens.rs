@@ -44,16 +44,17 @@ const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 /// an unmeasured default.
 const DEVICES_MAX: usize = 64;
 
-/// A login replaces a token that is older than `lifetime / RENEWED_AFTER`. So a device in regular
-/// use always has a token that is far from expiring.
+/// Determines when a token is due for renewal: once 1 / `RENEWED_AFTER` of its lifetime has passed.
+/// The next login then replaces the token. So a device in regular use always has a token that is
+/// far from expiring.
 const RENEWED_AFTER: u32 = 8;
 
 /// The tokens of one device (XEP-0484 §5.1). New fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeviceTokens {
-    /// The most recently issued token, if the client has not used it yet. At its first use, it
-    /// moves to `current`. Until then the token in `current` stays valid too, because the client
-    /// may not have received the new token.
+    /// A token that has been issued but not used yet. The client may never have received it, so the
+    /// previous token in `current` stays valid too. When the client first uses the new token, it
+    /// replaces the one in `current`.
     new: Option<LoginToken>,
     /// The token with which the client last logged in. `None` if it has not used any.
     current: Option<LoginToken>,

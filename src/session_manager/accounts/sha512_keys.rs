@@ -108,17 +108,19 @@ impl AccountStore {
 /// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// For a new account, apply this change after the change that creates the account. The order
-/// matters because the store ties the row to the account that exists when the row is written. An
-/// account that is created later with the same name does not inherit the row.
+/// For a new account, create the account first and apply this change afterwards. The store assigns
+/// each row to the account that exists at the time of writing. A row that is written too early
+/// would not belong to the new account, even though the name is the same.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
 }
 
-/// Builds the row change that stores SCRAM-SHA-512 keys obtained during a login. These keys go into
-/// their own row (see [`login_key`]), separate from the keys that are stored when the password is
-/// set. Returns `None` if `credentials` has no such keys.
+/// Builds the row change that stores SCRAM-SHA-512 keys obtained during a login. Returns `None` if
+/// `credentials` has no such keys.
+///
+/// The change writes to the row at [`login_key`]. It does not touch the row that is written when a
+/// password is set.
 fn login_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     let key = login_key(account, credentials);

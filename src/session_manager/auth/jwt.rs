@@ -37,9 +37,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// large enough for hundreds of keys.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum number of keys that are tried for one token. Further keys are ignored. Several keys have
-/// to be tried when the token or the keys have no key id. This is an unmeasured default: issuers
-/// normally have two or three keys.
+/// Maximum number of keys that are tried to verify one token. Normally the token's key id selects
+/// the key. If the token or the keys have no id, the keys are tried one by one, up to this limit.
+/// This is an unmeasured default: issuers normally have two or three keys.
 const KEYS_TRIED_MAX: usize = 16;
 
 /// Minimum length in bytes of a secret that is shared with the issuer (RFC 7518 §3.2).

@@ -45,9 +45,9 @@ const ADMIN_LIMIT_EXCEEDED: u32 = 11;
 /// that this server may not read it.
 const NO_ENTRY_CODES: [u32; 3] = [32, 34, 50];
 
-/// Result codes that mean that the directory is temporarily unable to check a password:
-/// `operationsError`, `protocolError`, `timeLimitExceeded`, `busy`, `unavailable` and `other`. Any
-/// error code that is not in this list means that the login is refused.
+/// Result codes with which the directory says that it cannot check a password right now. They are
+/// `operationsError`, `protocolError`, `timeLimitExceeded`, `busy`, `unavailable` and `other`. With
+/// any other error code, the directory refuses the login.
 const UNAVAILABLE_CODES: [u32; 6] = [1, 2, 3, 51, 52, 80];
 
 #[derive(Debug)]
@@ -69,9 +69,11 @@ struct LdapConnection {
     ldap: ldap3::Ldap,
     /// The index in `[auth.ldap] servers` of the server to which this connection leads.
     server_index: usize,
-    /// Whether the connection has the identity that searches need: `bind_dn`, or anonymous if
-    /// `bind_dn` is empty. It is `false` before the connection's first bind as `bind_dn`, and after
-    /// each bind that checks a user's password.
+    /// Whether the connection is logged in (bound) for searching. Searches run as `bind_dn`, or
+    /// anonymously if `bind_dn` is empty.
+    ///
+    /// A new connection is anonymous, so it starts with `false` unless `bind_dn` is empty. Checking
+    /// a user's password binds the connection as that user, which resets this to `false`.
     is_bound_as_service: bool,
 }
 
@@ -306,9 +308,10 @@ impl LdapDirectory {
         }
     }
 
-    /// Finds the distinguished name (DN) of an account's entry, with which the account can log in
-    /// to the directory. Returns `None` if there is not exactly one entry, or if the account is not
-    /// in a group that `group_filter` requires.
+    /// Finds the distinguished name (DN) of an account's directory entry. The DN is needed to check
+    /// the account's password. Returns `None` in these cases:
+    /// - The account has no entry, or several.
+    /// - `group_filter` is set and finds no group for the account.
     async fn find_dn(
         &self,
         connection: &mut LdapConnection,

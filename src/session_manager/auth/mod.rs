@@ -45,8 +45,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Minimum interval between two log lines about the same outage of a service.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A new outage is logged only if this much time has passed since the last log line about a
-/// failure. Otherwise a service that works only now and then would fill the log.
+/// Minimum time between the last log line about a failure and the log line for a new outage.
+/// Without it, a service that keeps failing and recovering would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The time limit for a directory search is the configured `timeout` multiplied by this factor,
@@ -92,9 +92,8 @@ pub struct ServiceError(String);
 pub struct Abilities {
     /// The service can create accounts.
     pub registers: bool,
-    /// Whether clients log in with a signed token instead of a password. This server caches
-    /// passwords so that logins work while the service is down. It does not do that for tokens,
-    /// because they expire.
+    /// Whether clients log in with a signed token instead of a password. Unlike passwords, such
+    /// tokens are never cached, because they expire.
     pub takes_tokens: bool,
 }
 
@@ -135,15 +134,17 @@ trait AuthBackend: fmt::Debug + Send + Sync {
     /// What the service can do.
     fn abilities(&self) -> Abilities;
 
-    /// Time limit for the first request to the service, which may have to start before it can
-    /// answer. Zero means that the first request has the same limit as all others.
+    /// Time limit for the first request to the service. That request can take longer than later
+    /// ones, because the service may have to start first. Zero means that the normal limit applies.
     fn start_time_max(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Sends an operation on an account to the service, and returns the service's answer. If the
-    /// answer takes too long, the caller drops the future. The implementation must not mistake such
-    /// a late answer for the answer to the next operation.
+    /// Sends an operation on an account to the service, and returns the service's answer.
+    ///
+    /// The caller drops the future if the service takes too long. The service may still answer
+    /// after that. An implementation must not mistake this late answer for the answer to the next
+    /// operation.
     async fn ask(
         &self,
         account: &BareJid,
@@ -253,8 +254,10 @@ impl ServiceHealth {
         self.paused_until.is_some_and(|until| now < until)
     }
 
-    /// Records the failure of a request that was sent at `started`. If the caller should log the
-    /// outage now, returns how many seconds it has lasted so far.
+    /// Records that a request has failed. `started` is when the request was sent.
+    ///
+    /// Returns `Some` if the caller should log the outage now. The value is how many seconds the
+    /// outage has lasted.
     fn record_failure(&mut self, started: Instant, now: Instant) -> Option<u64> {
         // if the service has answered another request since `started`, it is only busy, and a pause
         // would not help
@@ -396,8 +399,8 @@ impl AuthService {
         Some(self.search(&search).await)
     }
 
-    /// Runs a search. A failed search does not count as a failure of the service, because logins
-    /// may still work.
+    /// Runs a search. A failed search does not count towards pausing the requests to the service,
+    /// because logins may still work.
     async fn search_in(
         &self,
         search: &DirectorySearch,

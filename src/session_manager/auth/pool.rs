@@ -20,8 +20,8 @@ pub(super) struct Pool<T> {
     idle_time_max: Duration,
 }
 
-/// Permit to use one connection or process of a pool. While it exists, the connection or process
-/// counts towards the limit.
+/// A permit to use one connection or process of a pool. Each permit counts towards the pool's limit
+/// until the permit is dropped.
 pub(super) struct PoolSlot<T> {
     pool: Arc<Pool<T>>,
     _permit: OwnedSemaphorePermit,

@@ -21,9 +21,11 @@ use crate::session_manager::auth::{
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// How long a new process may take to answer its first question, including the time it needs to
-/// start. A client does not wait that long: its login fails after the configured timeout, while the
-/// process continues to start. This is an unmeasured default.
+/// How long a new process may take to start and answer its first question. This is an unmeasured
+/// default.
+///
+/// The login that has asked the question still fails after the configured timeout. But the process
+/// is kept, and has until this limit to finish starting.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
