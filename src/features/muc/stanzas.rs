@@ -19,8 +19,8 @@ use crate::xmpp::stanza::Stanza;
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PresenceDetails {
-    /// The payload of the unavailable presence, if the occupant leaves the room or gives up the
-    /// nickname. If it is `None`, available presence is sent.
+    /// Selects the type of the presence. `None` means available presence. `Some` means unavailable
+    /// presence with this payload, for an occupant who leaves the room or gives up the nickname.
     pub(super) leave_payload: Option<Bytes>,
     /// Status codes (§16.6.2).
     pub(super) status_codes: Vec<u16>,
@@ -98,9 +98,9 @@ pub fn closing_presence(occupant: &RemovedOccupant, farewell: &Bytes) -> Bytes {
     Stanza::new(Kind::Presence(PresenceType::Unavailable), from, None, payload).write()
 }
 
-/// Builds the presence that tells a user that they are not in the room (§7.2.18). `address` is the
-/// occupant address that the user's client believes it has. `codes` are the status codes to
-/// include.
+/// Builds the unavailable presence for a client that wrongly believes it is in the room (§7.2.18).
+/// `address` is the occupant address that the client believes it has. `codes` are the status codes
+/// to include.
 pub(super) fn not_in_room(address: &Jid, codes: &[u16]) -> Stanza {
     let item = Element::new("item", MUC_USER)
         .attr("affiliation", Affiliation::None.word())

@@ -57,9 +57,11 @@ pub struct RoomState {
     /// Set if an earlier room had the same address and was closed by its owner.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
-    /// Set when another node that has a copy of the room is lost. After a network split, that copy
-    /// must be merged with this one. The `Fork` records the state that both copies had in common.
-    /// `None` if no merge is pending.
+    /// The record of a pending merge, or `None` if no merge is pending.
+    ///
+    /// It is created when another node with a copy of the room is lost. If the cause is a network
+    /// split, the two copies must be merged later. The record describes the state that they had in
+    /// common.
     #[serde(skip)]
     pub fork: Option<Fork>,
     /// The previous values of the settings, affiliations and subject that have changed since the
@@ -195,8 +197,8 @@ impl RoomState {
         self.dedup_ids.contains(&dedup_id)
     }
 
-    /// Whether this copy of a room contains all changes of the copy `other`. This is assumed if
-    /// this copy has also handled the last stanza that `other` handled.
+    /// Whether `self` contains all changes of `other`, another copy of the same room. This is
+    /// assumed if `self` has handled the last stanza that `other` handled.
     pub fn includes(&self, other: &Self) -> bool {
         other.dedup_ids.back().is_none_or(|last| self.has_processed(*last))
     }
@@ -290,9 +292,9 @@ impl RoomState {
         }
     }
 
-    /// Records that the node `lost`, which has a copy of the room, cannot be reached. Remembers the
-    /// state of that copy, which is needed to merge it after a network split. Does nothing if the
-    /// copy of another lost node still has to be merged.
+    /// Prepares for a later merge with the room's copy on the unreachable node `lost`. Remembers
+    /// the state of that copy, because a merge after a network split needs it. Does nothing if a
+    /// merge is already pending.
     pub fn begin_fork(&mut self, lost: &str) {
         if self.fork.is_none() {
             self.fork = Some(Fork { lost_node: lost.into(), previous: self.unreplicated.clone() });
@@ -316,8 +318,8 @@ impl RoomState {
         self.unreplicated = PreviousValues::default();
     }
 
-    /// The stored state that both sides of a network split had in common before the split. Returns
-    /// `None` if there was no split, or if that state is unknown.
+    /// Returns the value that `stored` had before a network split, when both sides still agreed.
+    /// Returns `None` if there was no split, or if that value is unknown.
     pub fn merge_base(&self) -> Option<StoredRoom> {
         self.fork.as_ref().and_then(|fork| fork.previous.restore(&self.stored))
     }

@@ -27,8 +27,8 @@ pub enum RoomChange {
     Affiliation(BareJid, Option<AffiliationEntry>),
     /// The configuration has changed.
     Settings(RoomSettings),
-    /// The room was locked or unlocked. `Some` holds the time, in seconds since 1970, at which the
-    /// room began to wait for its first configuration. `None` unlocks the room.
+    /// The room was locked (`Some`) or unlocked (`None`). A room is locked while it waits for its
+    /// first configuration. The number is the time at which it was locked, in seconds since 1970.
     Locked(Option<u64>),
     /// The subject has changed. Contains the message that set the subject, which becomes the value
     /// of [`StoredRoom::subject`].
@@ -92,8 +92,10 @@ pub enum RoomOutput {
     },
     /// A message to all occupants, which is also archived.
     ArchivedMessage(ArchivedRoomMessage),
-    /// The room is closed: each occupant receives unavailable presence from its own occupant
-    /// address. A backup node that runs an older version cannot decode this variant, and loses its
+    /// The presence that announces the closing of the room. Each occupant receives unavailable
+    /// presence from its own occupant address.
+    ///
+    /// Older server versions cannot decode this variant, so a backup node that runs one loses its
     /// copy of the room. That is harmless, because the room has ended.
     Closed {
         /// The occupants of the closed room.
@@ -143,26 +145,29 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// Only the fields that differ from this value are written to the room's database row. Set when
-    /// two copies of the room are merged. If it is `None`, the fields are compared with the row as
-    /// this node last read or wrote it.
+    /// The previous content to assume when the room's database row is written. A write stores only
+    /// the fields that differ from the previous content.
+    ///
+    /// A merge of two copies of the room sets this field. If it is `None`, the previous content is
+    /// the row as this node last read or wrote it.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
-    /// Set if the owner asks to turn the archive on (`true`) or off (`false`). The step has no
-    /// other effect. The room service stores the choice, and then lets the room handle the same
-    /// stanza again.
+    /// The owner's request to turn the archive on (`true`) or off (`false`), if any. A step with
+    /// this request has no other effect. The room service stores the choice, and then lets the room
+    /// handle the owner's stanza again.
     #[serde(skip)]
     pub archive_choice: Option<bool>,
-    /// Set if the stanza is an archive query that its sender is allowed to make. Says whether the
-    /// results show the real addresses of the messages' authors, or only their nicknames.
+    /// The permission to answer an archive query. `Some` only if the stanza is a query that the
+    /// room allows. The value says whether the results show the authors' real addresses, or only
+    /// their nicknames.
     #[serde(skip)]
     pub archive_access: Option<SenderVisibility>,
     /// A private message between occupants, which the room service adds to the archive of the
     /// recipient's account. Its `to` is the real address of the recipient.
     #[serde(skip)]
     pub private_message: Option<Stanza>,
-    /// Set if a moderator has retracted an archived message: the message's id in the archive, and
-    /// the tombstone that replaces it.
+    /// The archive id of a message that a moderator has retracted, and the tombstone that replaces
+    /// the message in the archive. `None` if the step retracts no archived message.
     #[serde(skip)]
     pub tombstone: Option<(ArchiveId, Bytes)>,
     /// Set if the owner asks to change the room's vCard. Holds the new vCard, or empty bytes to

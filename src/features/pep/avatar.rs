@@ -30,12 +30,12 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Capacity of the cache of avatar hashes, in entries. Each cached account counts as one entry, and
-/// its hash, if it has one, as another. A full cache takes about 20 MB (not measured).
+/// Size limit of the cache of avatar hashes. An account with a hash counts as two entries, and an
+/// account without a hash as one. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
-/// Announces the conversion of avatars. The extensions for vCards and PEP carry it out, with the
-/// functions of this module.
+/// The extension that tells clients that the server converts avatars. The conversion itself is done
+/// by the vCard and PEP extensions, which call the functions of this module.
 #[derive(Debug)]
 pub struct AvatarConversion;
 
@@ -79,9 +79,11 @@ impl Default for AvatarHashes {
 }
 
 impl AvatarHashes {
-    /// Returns a copy of `presence` with the hash of the account's avatar added. Returns `None` if
-    /// the presence should be sent unchanged. For example, an empty hash from the client is left
-    /// alone, because it says that the client has no avatar.
+    /// Returns a copy of `presence` with the hash of the account's avatar added, or `None` if the
+    /// presence should be sent unchanged.
+    ///
+    /// For example, a client can put an empty hash into its presence to say that it has no avatar.
+    /// Such presence is not changed.
     pub(super) fn add_to_presence(
         &self,
         modules: &Modules,

@@ -27,8 +27,8 @@ const ROOMS_MAX: usize = 500;
 /// Id of the single PEP item in which older clients store their list of bookmarks.
 pub const OLD_ITEM_ID: &str = "current";
 
-/// Announces the conversion of bookmarks. The extensions `private` and `pep` carry it out, with the
-/// functions of this module.
+/// The extension that tells clients that the server converts bookmarks. The conversion itself is
+/// done by the extensions `private` and `pep`, which call the functions of this module.
 #[derive(Debug)]
 pub struct Bookmarks;
 
@@ -70,8 +70,10 @@ pub fn default_options(node: &str) -> Option<PepNodeOptions> {
     })
 }
 
-/// The items of the XEP-0402 node with their ids, which are the addresses of the rooms. Includes
-/// the rooms of a stored XEP-0048 list that [`merge_old_list`] has not merged yet.
+/// Returns the account's bookmarks as XEP-0402 items. Each comes with its id, the room's address.
+///
+/// The account may still have a stored XEP-0048 list that [`merge_old_list`] has not merged yet.
+/// The rooms of that list are converted and included.
 ///
 /// # Errors
 ///
@@ -237,8 +239,8 @@ pub fn plan_changes(
     Ok(planned)
 }
 
-/// The list for older clients: the rooms of the XEP-0402 items, and the elements that are not
-/// bookmarks of rooms.
+/// Builds the XEP-0048 list for older clients. It contains the bookmarks of all rooms, converted
+/// from XEP-0402, and all other entries, such as bookmarks of web pages.
 ///
 /// # Errors
 ///
@@ -252,8 +254,9 @@ pub fn old_list(store: &PepStore<'_>) -> Result<Element, StoreError> {
         .fold(other_elements, Element::child))
 }
 
-/// Elements that are not bookmarks of rooms, such as bookmarks of web pages. They come from private
-/// XML and from a stored XEP-0048 list that [`merge_old_list`] has not merged yet.
+/// Reads the entries of the XEP-0048 list that are not rooms, such as bookmarks of web pages. They
+/// are kept in private XML. If the XEP-0048 node still has a list that [`merge_old_list`] has not
+/// merged, such entries are taken from that list too.
 fn read_other_elements(store: &PepStore<'_>) -> Result<Element, StoreError> {
     let stored = store.durable.get(Table::Private, &other_elements_key(store.account))?;
     let stored = stored.and_then(|stored| Element::parse(&stored, OLD_BOOKMARKS).ok());

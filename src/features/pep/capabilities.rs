@@ -34,8 +34,9 @@ impl PepNotifier {
     /// Records the capabilities in a client's broadcast presence, and returns the PEP nodes whose
     /// events the client wants.
     ///
-    /// If the features for these capabilities are not cached, asks the client for them and returns
-    /// `None`. Also returns `None` if the presence contains no new capabilities.
+    /// Returns `None` in these cases:
+    /// - The presence has no capabilities, or the same ones as before.
+    /// - The features for these capabilities are not cached. The client is then asked for them.
     pub(super) fn note_capabilities(
         &self,
         router: &dyn RouterHandle,

@@ -61,8 +61,10 @@ impl Pep {
     }
 
     /// Handles a request to change the XEP-0048 bookmark node. Only publish requests have an
-    /// effect. The node is a view of the bookmarks that all clients of the account share, so a
-    /// client may neither delete the node nor open it to other users.
+    /// effect.
+    ///
+    /// This node shows the same bookmarks that newer clients use, only in the older format. So a
+    /// client may neither delete the node nor make it readable for other users.
     async fn change_old_bookmarks(
         &self,
         cx: &IqContext<'_>,
@@ -283,11 +285,12 @@ fn precondition_error() -> StanzaError {
         .with_application("precondition-not-met", PUBSUB_ERRORS)
 }
 
-/// Checks the publish options in `form` (XEP-0060 §7.1.5), and returns the configuration that the
-/// PEP node has for this publication.
+/// Returns the configuration to use when an item is published to a PEP node. `form` holds the
+/// publish options of the request (XEP-0060 §7.1.5).
 ///
-/// If the node exists, `existing` is its configuration, and the options must match it. Otherwise
-/// the result is the default configuration `new` with the options applied.
+/// - If the node exists, the result is its configuration, `existing`. The publish options must
+///   match it.
+/// - Otherwise the result is the default configuration, `new`, with the publish options applied.
 ///
 /// `server_max` is the server's limit on items per node. Item limits are capped at this value
 /// before they are compared.
@@ -332,8 +335,8 @@ fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usi
     others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
 }
 
-/// Total size in bytes of the account's existing items that remain after the item `id` is published
-/// to `node`. Leaves out the items in `removed`, and the old item with the same id.
+/// Total size in bytes of the account's `items` that a publication leaves in place. Publishing to
+/// `node` replaces the item `id`, and deletes the items in `removed`. Those are not counted.
 fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
     let is_removed = |item: &&PepItemMetadata| {
         item.node == node && (item.id == id || removed.contains(&item.id))

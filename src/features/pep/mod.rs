@@ -261,9 +261,11 @@ impl PresenceHooks for Pep {
         self.notifier.require_remote_probe(account);
     }
 
-    /// Forgets which clients on other servers want PEP events. These records belong on each
-    /// account's home node, the cluster node that makes all changes to the account. Some accounts
-    /// have just moved to another home node, so the records may be outdated.
+    /// Forgets which clients on other servers want PEP events.
+    ///
+    /// That information is kept by each account's home node, the cluster node that makes all
+    /// changes to the account. Some accounts have just got a new home node, so what this node knows
+    /// may be outdated.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
     }

@@ -55,8 +55,8 @@ pub(super) struct PepNotifier {
 /// Clients on other servers that get events from one account.
 #[derive(Debug, Default)]
 pub(super) struct RemotePepClients {
-    /// Whether presence probes have been sent to the account's contacts, to discover all of their
-    /// online clients.
+    /// Whether the list of clients is considered complete. It is once presence probes have been
+    /// sent to the account's contacts, because the answers reveal all their online clients.
     pub(super) is_complete: bool,
     /// The online clients, and the PEP nodes whose events they want.
     pub(super) clients: BTreeMap<FullJid, PepInterests>,
@@ -186,8 +186,9 @@ impl PepNotifier {
     /// Returns the PEP nodes of `account` whose last item must be sent to `reader`. Only nodes in
     /// `wanted` are considered. The result is empty if `account` is not on this server.
     ///
-    /// `when` names the trigger. It is `Online` if a client of the reader has come online, and
-    /// `Subscribed` if the reader has subscribed to the account's presence.
+    /// `when` says why the items are sent:
+    /// - `Online`: a client of the reader has come online.
+    /// - `Subscribed`: the reader has subscribed to the account's presence.
     pub(super) fn nodes_to_send(
         &self,
         modules: &Modules,
@@ -221,11 +222,11 @@ impl PepNotifier {
     }
 }
 
-/// Returns the accounts to notify of an event in a PEP node with this access model. These are
-/// `account` itself and its contacts that may read the node.
+/// Returns the accounts to notify of an event in one of the PEP nodes of `account`. These are
+/// `account` itself and the contacts that the node's access model, `access`, allows to read.
 ///
-/// Shared roster groups can add thousands of contacts. A contact that comes only from a shared
-/// group is therefore included only if `is_selected` returns `true` for it.
+/// `is_selected` filters the contacts that come only from shared roster groups, because there can
+/// be thousands of them. Such a contact is included only if `is_selected` returns `true`.
 pub(super) fn notified_accounts(
     modules: &Modules,
     account: &BareJid,

@@ -25,9 +25,9 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of accounts for which this cluster node records remote clients. At the limit, all
-/// records are deleted to make room for another account. Each account's contacts are then probed
-/// again when the account next publishes something.
+/// Maximum number of accounts for which this cluster node records remote clients. If one more
+/// account needs a record, all records are deleted. An account's record is rebuilt by presence
+/// probes when the account next publishes something.
 const ACCOUNTS_MAX: usize = 20_000;
 
 /// Maximum number of remote clients recorded for one account. Further clients receive no events.
@@ -127,9 +127,11 @@ impl PepNotifier {
         self.remote_clients.entry(account.as_str().into()).or_default()
     }
 
-    /// Sends the last item of each of the account's PEP `nodes` to a remote client that has come
-    /// online. The work runs in the same queue as changes to the account, so these items cannot
-    /// arrive after the events for newer items.
+    /// Queues a job that sends the last item of each of the account's PEP `nodes` to a remote
+    /// client. Called when that client has come online.
+    ///
+    /// The job runs in the same queue as changes to the account. So an old item cannot arrive after
+    /// the event for a newer one.
     fn queue_last_items_to_remote(
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,
@@ -223,8 +225,8 @@ impl PepNotifier {
     }
 }
 
-/// Sends presence probes to the account's contacts on other servers. A client that is not recorded
-/// yet gets the last items when its presence arrives.
+/// Sends presence probes to the account's contacts on other servers, to find their online clients.
+/// If an answer reveals a client that is not recorded yet, that client gets the last items.
 fn probe_remote_contacts(router: &dyn RouterHandle, account: &BareJid) {
     let modules = router.modules();
     for contact in modules.contacts.presence_contacts(account).own.iter() {

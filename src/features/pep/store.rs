@@ -12,8 +12,8 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Marks the key of a row that contains the configuration of a PEP node. These rows are adjacent,
-/// so they can be listed without reading the items.
+/// The part of a row's key that identifies the row as the configuration of a PEP node. It keeps an
+/// account's configuration rows together, so they can be listed without reading the items.
 const NODES: &str = "n";
 /// Marks the key of a row that contains an item.
 const ITEMS: &str = "i";
@@ -216,8 +216,8 @@ impl<'a> PepStore<'a> {
 
 /// Returns the key prefix for one kind of an account's rows. `what` is the kind, such as [`ITEMS`].
 ///
-/// In other tables, the prefix is only the account. Here it also contains the kind, so that
-/// `DurableTables::rows_of_owner` can list each kind separately.
+/// `DurableTables::rows_of_owner` lists the rows with a given prefix, which in other tables is just
+/// the account. Including the kind lets it list each kind separately.
 fn key_prefix(account: &BareJid, what: &str) -> String {
     format!("{account}\0{what}")
 }

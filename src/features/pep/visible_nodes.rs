@@ -20,8 +20,9 @@ impl PepStore<'_> {
         Ok(stored.or_else(|| bookmarks::default_options(node)))
     }
 
-    /// The nodes that service discovery lists: the stored ones, and the bookmark node of older
-    /// clients if it has items.
+    /// Returns the nodes that service discovery lists. These are the stored nodes, with one
+    /// exception: the bookmark node of older clients is listed exactly if the account has
+    /// bookmarks.
     ///
     /// # Errors
     ///

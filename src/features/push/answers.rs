@@ -15,13 +15,13 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of sent notifications for which this node waits for an answer. Answers to further
-/// notifications are ignored. That does no harm, because the service will give the same answer to a
-/// later notification.
+/// Maximum number of notifications whose answers this node awaits at a time. Beyond this limit,
+/// notifications are still sent, but their answers are ignored. That does no harm, because the
+/// service will give the same answer to a later notification.
 const PENDING_ANSWERS_MAX: usize = 100_000;
 
-/// How long an unanswered notification is remembered at least. When [`PENDING_ANSWERS_MAX`] is
-/// reached, notifications older than this are forgotten, and their answers will be ignored. This is
+/// Minimum time for which this node waits for the answer to a notification. Older notifications are
+/// forgotten when [`PENDING_ANSWERS_MAX`] is reached, and their answers are then ignored. This is
 /// an unmeasured default, chosen to be longer than it takes to connect to another server.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -95,7 +95,8 @@ impl PushNotifier {
     }
 }
 
-/// Removes a registration that no longer works, unless the client has registered again.
+/// Removes a registration that no longer works. If the client has meanwhile replaced it with a new
+/// registration, the new one is kept.
 fn remove_registration(
     router: &Arc<dyn RouterHandle>,
     account: BareJid,

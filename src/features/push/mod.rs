@@ -51,9 +51,11 @@ const NODE_BYTES_MAX: usize = 1_023;
 /// requires.
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
-/// When a client repeats an unchanged registration, the stored copy is rewritten only if it is
-/// older than this. This saves writes, because clients register whenever they connect. The stored
-/// time need not be exact: it is only used to find an account's oldest registration.
+/// How long a stored registration counts as fresh. Clients repeat their registration whenever they
+/// connect. To save writes, an unchanged registration is not stored again while it is fresh.
+///
+/// The stored time of registration can therefore be out of date. That is harmless: it is only used
+/// to find an account's oldest registration.
 const FRESH_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Manages push registrations and sends notifications.

@@ -26,10 +26,11 @@ use crate::xmpp::jid::{BareJid, Domain};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of accounts for which this node keeps push rate limiters. At the limit, the
-/// limiters of accounts without a scheduled notification are removed. If that frees no room,
-/// additional accounts get no notifications, and a metric counts each such case. At the limit, the
-/// limiters take about 30 MB (not measured).
+/// Maximum number of accounts for which this node keeps push rate limiters. That many take about 30
+/// MB (not measured).
+///
+/// To make room for another account, the accounts without a scheduled notification are removed. If
+/// there is still no room, the new account gets no notification, and a metric counts this.
 const ACCOUNTS_MAX: usize = 100_000;
 
 /// Minimum delay of a push notification to a client that has lost its connection but still has a

@@ -13,9 +13,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// night, and short enough that the phone soon shows the right number of messages.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// If a push service accepts no notification for a client for this long, the client's registration
-/// is removed. This is an unmeasured default: XEP-0357 §7.1 lets the server decide how many errors
-/// to tolerate.
+/// How long notifications for a client may keep failing before its registration is removed. This is
+/// an unmeasured default: XEP-0357 §7.1 lets the server decide how many errors to tolerate.
 const FAILING_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long a failed notification is retried automatically, counted from the first failure. After

@@ -11,8 +11,8 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Size limit of the cache: the number of accounts plus the number of their registrations. A full
-/// cache takes some 10 MB (not measured).
+/// Size limit of the cache, in entries. Each account and each registration counts as one entry. A
+/// full cache takes some 10 MB (not measured).
 const CACHED_MAX: usize = 100_000;
 
 /// Key of a registration, unique within an account (XEP-0357 §5).

@@ -21,9 +21,9 @@ const KNOWN_TIME: Duration = Duration::from_secs(86_400);
 /// Delay before a server that did not answer is queried again. This is an unmeasured default.
 const RETRY_TIME: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of servers in each of the two maps of [`KnownConsents`]. It is greater than
-/// `LISTED_MAX`, the limit for published server names, so that the answers of all published servers
-/// fit into the cache.
+/// Maximum number of servers in each half (`recent` and `older`) of the cache [`KnownConsents`].
+/// The answers of all published servers must fit into the cache. So this value is greater than
+/// `LISTED_MAX`, the limit for published server names.
 const HALF_MAX: usize = 5_000;
 
 /// Maximum number of servers that wait to be queried. If the queue is full, a server is skipped
@@ -77,10 +77,11 @@ impl Default for ServerInfoConsents {
 }
 
 impl ServerInfoConsents {
-    /// Whether the name of the remote server in `pair` may be published, according to its cached
-    /// answer. If that answer is missing or too old, the remote server is queried in the
-    /// background. Until it replies, an old answer stays valid, and a missing answer counts as a
-    /// refusal.
+    /// Whether the name of the remote server, `pair.theirs`, may be published. Uses that server's
+    /// cached answer, and returns `false` if there is none.
+    ///
+    /// If the answer is missing or too old, the server is queried in the background. An old answer
+    /// stays valid until the new one arrives.
     pub(super) fn may_publish(&self, pair: &DomainPair, now: Instant) -> bool {
         let theirs = pair.theirs.as_str();
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);

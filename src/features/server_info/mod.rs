@@ -135,9 +135,11 @@ impl Extension for ServerInfo {
     }
 }
 
-/// Counts the streams of each pair of domains, and returns at most [`LISTED_MAX`] pairs with their
-/// counts. `streams` has one entry per stream. The pairs are sorted by remote domain. If the list
-/// is cut off, all local domains therefore lose the same remote servers.
+/// Counts the streams between each local domain and each remote domain. `streams` has one entry per
+/// stream.
+///
+/// Returns at most [`LISTED_MAX`] pairs of domains, each with its count. They are sorted by remote
+/// domain, so that cutting off the list omits the same remote servers for all local domains.
 fn listed_pairs(streams: Vec<ConnectedPair>) -> impl Iterator<Item = (ConnectedPair, usize)> {
     let mut counts: BTreeMap<ConnectedPair, usize> = BTreeMap::new();
     for pair in streams {

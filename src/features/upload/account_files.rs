@@ -15,8 +15,8 @@ use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of, owner_of};
 
-/// Marks the rows of this module among an account's other rows in the same table. A row's key
-/// consists of the account, this prefix, and the file name.
+/// The part of a row's key that identifies the row as an uploaded file. The same table also holds
+/// other rows of the account. The full key consists of the account, this prefix, and the file name.
 const PREFIX: &[u8] = b"upload ";
 
 /// Minimum size that a file counts as in its account's quota. Smaller files are rounded up, because
@@ -116,9 +116,10 @@ fn parse_row(rest: &[u8], row: &[u8]) -> Option<AccountFile> {
 }
 
 /// Checks whether a new file of size `bytes` fits into an account's quota of `bytes_max`. `files`
-/// are the account's existing files, and only those that have not expired at `now` count. If the
-/// new file does not fit, the error is the time at which enough files will have expired. Times are
-/// in seconds since 1970.
+/// are the account's existing files. Those that have expired by `now` are not counted.
+///
+/// If the new file does not fit, returns `Err(time)`. By that time, enough files will have expired
+/// to make room for it. Times are in seconds since 1970.
 pub(super) fn check_quota(
     files: &[AccountFile],
     (bytes, bytes_max): (u64, u64),

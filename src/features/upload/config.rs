@@ -29,7 +29,8 @@ pub struct Config {
     pub free_bytes_min: Option<Size>,
     /// How long a file is kept after its slot was granted.
     pub keep: Span,
-    /// How long avatars and other profile files are kept. If `keep` is longer, `keep` applies.
+    /// How long avatars and other profile files are kept. They are never kept for a shorter time
+    /// than other files (`keep`).
     // omitted if it has the default value: all nodes compare this section, and those of older
     // versions do not have the key
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -21,8 +21,8 @@ pub struct DiskSpace {
     notice: Mutex<LogRateLimiter>,
 }
 
-/// Where a file comes from. A copy from another node may fill the disk further than a client's
-/// upload may.
+/// Where a file comes from. This decides how much disk space must remain free after the file is
+/// stored: a copy from another node needs to leave less than a client's upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileOrigin {
     /// A file that a client uploads. If it is refused, the client still has it.

@@ -22,9 +22,9 @@ const PARTIAL_FOLDER: &str = "half";
 /// Maximum number of unfinished uploads of one slot; further ones are refused.
 const UPLOADS_PER_SLOT_MAX: u32 = 2;
 
-/// Profile files, such as avatars, are guaranteed a quarter of the storage:
-/// `bytes_max / PROFILE_SHARE` bytes, where `bytes_max` is the limit for all files together. Files
-/// sent in messages cannot displace them from this share.
+/// Divisor for the share of the storage that is guaranteed to profile files, such as avatars. The
+/// share is `bytes_max / PROFILE_SHARE`, a quarter of the limit for all files together. Files sent
+/// in messages cannot displace profile files from this share.
 const PROFILE_SHARE: u64 = 4;
 
 #[derive(Debug)]

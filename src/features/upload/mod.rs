@@ -2,9 +2,12 @@
 //! HTTP part is in `c2s::web::files`.
 //!
 //! An upload succeeds once the file is stored on the node that received it and on one other node.
-//! Any other node fetches the file when a client requests it. Upload slots are granted by the
-//! account's home node, which is the node that makes all changes to the account. Each granted slot
-//! is recorded in a table, so that it counts towards the account's quota.
+//! If no other node answers, the first node alone is enough. A node that lacks the file fetches it
+//! when a client requests it.
+//!
+//! Upload slots are granted by the account's home node, which is the node that makes all changes to
+//! the account. Each granted slot is recorded in a table, so that it counts towards the account's
+//! quota.
 
 mod account_files;
 pub mod config;
@@ -58,12 +61,12 @@ const PROFILE_BYTES_MAX: u64 = 16 << 20;
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// While a slot's age in seconds is in this range, the server checks whether the slot was used. If
-/// no node has the slot's file, the slot's record is removed.
+/// The ages of a slot, in seconds, at which the server checks whether the slot was used. If no node
+/// has the slot's file, the slot's record is removed.
 ///
-/// The range starts an hour after the deadline for starting the upload, so that even the slowest
-/// upload has ended. It lasts half an hour, so that [`Uploads::remove_expired_files`] can repeat
-/// the check if a node did not answer.
+/// The checks begin an hour after the deadline for starting the upload, so that even the slowest
+/// upload has ended. They continue for half an hour, so that [`Uploads::remove_expired_files`] can
+/// try again if a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
 
@@ -228,8 +231,10 @@ impl Uploads {
         self.files.open(slot.file).await
     }
 
-    /// Grants a slot if the account's limits allow it. Normally runs on the account's home node
-    /// (the node that makes all changes of the account), which counts the account's files.
+    /// Grants a slot if the account's limits allow it.
+    ///
+    /// The account's home node (the node that makes all changes to the account) counts its files,
+    /// so this runs there. If the home node does not answer, the requesting node runs this itself.
     async fn grant_slot(
         &self,
         request: &UploadSlotRequest,

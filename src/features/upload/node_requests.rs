@@ -21,7 +21,7 @@ use crate::features::upload::slot::{FileId, FilePurpose, UploadSlot};
 use crate::features::upload::{PutError, Uploads};
 use crate::util::supervision::spawn;
 
-/// Topics of the requests about files: numbers that tell the other node what is requested.
+/// The numbers that identify each kind of request between nodes about files.
 mod topic {
     /// Request for a slot.
     pub(super) const GRANT: u8 = 60;
@@ -45,9 +45,11 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// below the speed of links between nodes.
 const FETCH_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// Maximum number of nodes that are asked, one after the other, to store a copy. The number is
-/// small, because a node that does not answer delays the upload by the full time limit. Nodes of
-/// older versions never answer. This is an unmeasured default.
+/// Maximum number of nodes that are asked, one after the other, to store a copy. This is an
+/// unmeasured default.
+///
+/// It is small because the upload waits for a timeout at each node that does not answer. Nodes of
+/// older versions never answer.
 const COPY_NODES_ASKED_MAX: usize = 3;
 
 /// Request of a client for a slot.
@@ -127,9 +129,10 @@ impl Uploads {
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Asks another node to store a copy of the slot's file. All nodes ask the same node first for
-    /// a given file. If a client uses one slot for uploads to several nodes, the asked node can
-    /// therefore detect the duplicate.
+    /// Asks another node to store a copy of the slot's file.
+    ///
+    /// This also detects a slot that is used twice. A client could upload to two nodes with the
+    /// same slot. Both then ask the same node first, and that node notices the duplicate.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));
@@ -183,8 +186,8 @@ impl Uploads {
         part.filter(|part| !part.is_empty()).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Reads the part of a file that begins at `offset`. At the end of the file, the part is empty.
-    /// Returns `None` if this node does not have the file or cannot read it.
+    /// Reads up to `PART_BYTES` bytes of a file, beginning at `offset`. The result is empty at the
+    /// end of the file. Returns `None` if this node does not have the file or cannot read it.
     async fn read_part(&self, file: FileId, offset: u64) -> Option<Bytes> {
         let mut file = self.files.open(file).await?;
         file.seek(SeekFrom::Start(offset)).await.ok()?;
@@ -193,8 +196,8 @@ impl Uploads {
         Some(part.into())
     }
 
-    /// Whether it is certain that no node has the file. Returns `false` if any node has it or does
-    /// not answer.
+    /// Whether all nodes confirm that they do not have the file. If a node does not answer, the
+    /// result is `false`.
     pub(super) async fn is_missing_everywhere(
         &self,
         AccountFile { file, bytes }: AccountFile,
@@ -226,8 +229,8 @@ impl Uploads {
         }
     }
 
-    /// Handles a request from another node. If the request is not about uploaded files, it is
-    /// handed back to the caller.
+    /// Answers another node's request about uploaded files, and returns `None`. A request about
+    /// anything else is returned unchanged, for the caller to handle.
     pub fn answer(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
         let uploads = Arc::clone(self);
         match request.topic {

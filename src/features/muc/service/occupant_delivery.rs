@@ -148,9 +148,11 @@ impl MucService {
         self.deliver_numbered_room_step(name, (number, step), delivery_token);
     }
 
-    /// Delivers the stanzas of `step`, which need not be the room's latest step: a node that takes
-    /// over a room uses this to deliver recent steps again. `number` is the step's sequence number
-    /// in the room.
+    /// Delivers the stanzas of one step of a room. `number` is the step's sequence number in the
+    /// room.
+    ///
+    /// The step can be an earlier one: a node that takes over a room delivers the recent steps
+    /// again.
     pub(super) fn deliver_numbered_room_step(
         &self,
         name: &BareJid,
@@ -288,14 +290,16 @@ impl MucService {
         deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
     }
 
-    /// Adds a stanza to the envelope of each node on which one of its recipients has a session.
-    /// Recipients without a session in this cluster are added to `deliveries.elsewhere`.
+    /// Adds a stanza to the envelope of each node on which a recipient has a session. Recipients
+    /// without a session in this cluster are added to `deliveries.elsewhere`.
     ///
     /// Each item of `recipients` is an address and, optionally, the session that the room has
-    /// recorded for it. The recorded session is a fallback for when this node finds no current
-    /// session. That can happen while a client resumes its stream on another node: this node may
-    /// learn that the old session has ended before it learns of the new one. The old session's node
-    /// then forwards the stanza.
+    /// recorded for that address. The recorded session is used only if this node knows no current
+    /// one.
+    ///
+    /// That can happen while a client resumes its stream on another node. This node may learn that
+    /// the old session has ended before it learns of the new one. The stanza then goes to the old
+    /// session's node, which forwards it.
     fn add_recipients<'a>(
         &self,
         recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,
@@ -345,11 +349,12 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
-    /// Handles an envelope of room stanzas that could not be delivered to the node `by`.
+    /// Resends or drops an envelope that came back undelivered. `by` is the node it was sent to.
     ///
-    /// If the queue to that node was full or the envelope is too large, the envelope is dropped,
-    /// and the recipients miss its stanzas. In all other cases it is resent, provided that the node
-    /// is still a cluster member.
+    /// The envelope is dropped, and the recipients miss its stanzas, in these cases:
+    /// - The queue to that node was full.
+    /// - The envelope is too large.
+    /// - That node is no longer a cluster member.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),

@@ -47,17 +47,17 @@ pub(super) struct HomeReplica {
     pub(super) epoch: u64,
     /// The backup node, which has a copy of the room.
     pub(super) backup_node: Option<NodeId>,
-    /// Set if the backup copy has an outdated `epoch` or an outdated record of a network split
-    /// (`features::muc::fork`). The next update then sends the whole room to the backup node.
+    /// Whether the next update must send the whole room to the backup node. This is needed after a
+    /// change of `epoch`, or of the room's record of a network split (`features::muc::fork`).
     pub(super) is_backup_outdated: bool,
     /// Set if some node did not answer when this node took over the room. The room may then exist
     /// on that node too.
     pub(super) may_exist_elsewhere: bool,
     /// The room's row on disk, as this node has last read or written it.
     pub(super) row: KnownRoomRow,
-    /// Used to detect changes to the room's row. The database counts writes, and this is the count
-    /// from when this node last read the row. When the count changes, the row is read again. `None`
-    /// if this node has not read the row.
+    /// The value of the database's write counter for the room's row, when this node last read the
+    /// row. Once the counter has another value, the row is read again. `None` if this node has not
+    /// read the row.
     pub(super) row_changes: Option<u64>,
     /// Recent changes of the room that have not reached all occupants.
     recent_steps: VecDeque<UndeliveredStep>,
@@ -70,8 +70,8 @@ pub(super) struct BackupReplica {
     pub(super) epoch: u64,
     /// The room's home node, which sends all changes of the room.
     pub(super) home_node: NodeId,
-    /// This node was the room's home node, and `home_node` has not confirmed yet that it has the
-    /// room.
+    /// Whether a handover of the room still awaits confirmation. In that case this node has handed
+    /// the room over to `home_node`, which has not yet confirmed that it has the room.
     pub(super) is_unconfirmed: bool,
     recent_steps: VecDeque<(u64, Instant, RoomStep)>,
 }
@@ -92,11 +92,13 @@ impl KnownRoomRow {
         self.stamp.is_some_and(|known| known >= stamp)
     }
 
-    /// Records `room` as the version of the row that this node has just read from disk.
+    /// Records a version of the row that this node has just read from disk. `room` is its content,
+    /// and `stamp` its timestamp.
     ///
-    /// Returns `None`, and records nothing, if this version or a later one was already applied. An
-    /// old version can reappear after a disk fault. Otherwise returns `Some(previous)`, where
-    /// `previous` is the content that was recorded before, if any.
+    /// Returns:
+    /// - `Some(previous)` if the version is new. `previous` is the content recorded before, if any.
+    /// - `None` if this version or a later one was already applied. Nothing is recorded then. An
+    ///   old version can reappear after a disk fault.
     pub(super) fn update_from_disk(
         &mut self,
         stamp: RowTimestamp,
@@ -220,8 +222,8 @@ impl BackupReplica {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }
 
-    /// The home node that this replica is a copy of. Returns `None` if this node has handed the
-    /// room over and the new home node has not confirmed that yet.
+    /// The home node for which this node keeps the backup. Returns `None` while a handover from
+    /// this node to a new home node is unconfirmed.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }

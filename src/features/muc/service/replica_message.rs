@@ -45,7 +45,7 @@ pub(super) enum ReplicaMessage {
     /// Delete the copy of the room: another node has the backup copy now, or none is needed.
     DeleteCopy,
     /// Tells the room's home node that the sending node has a replica of the room. The home node
-    /// then takes over that replica or merges it with its own.
+    /// then adopts that replica as its own, or merges it with the one it already has.
     HasReplica,
     /// A part of another message that does not fit into one envelope.
     Part {
@@ -63,9 +63,9 @@ pub(super) struct PartialReplicaMessages(DashMap<(NodeId, Box<str>), Vec<u8>>);
 
 /// Encodes a message about the room `name`.
 ///
-/// If the message is a snapshot and the room has a fork record, the record is appended. A fork
-/// record holds the room's state at the time a node was lost, for a later merge. Server versions
-/// that do not know the record ignore it.
+/// A room can have a fork record: its state at the time a node was lost, kept for a later merge.
+/// This record is appended to a snapshot message. Server versions that do not know the record
+/// ignore it.
 pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     let fork = match message {
         ReplicaMessage::Snapshot(snapshot) => snapshot.state.fork.as_ref(),

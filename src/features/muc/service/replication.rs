@@ -37,9 +37,11 @@ const STEP_BYTES_MAX: usize = 4 << 20;
 /// the copy did not reach the node, for example because the node was lost.
 const TRIES_MAX: usize = 3;
 
-/// Wakes the task that waits for the backup node's answer. The signal is attached to the outgoing
-/// replication message, and fires when it is dropped. That happens when the backup node has
-/// accepted the message, or when the message comes back as undeliverable.
+/// Wakes the task that waits for the backup node's answer. Dropping this value is what wakes the
+/// task.
+///
+/// The value is attached to the outgoing replication message. It is dropped when the backup node
+/// has accepted the message, or when the message comes back as undeliverable.
 #[derive(Debug)]
 struct CopyAckSignal(
     #[expect(dead_code, reason = "dropping it wakes the waiting task")] oneshot::Sender<()>,
@@ -121,9 +123,9 @@ impl MucService {
     /// Makes `next` the room's backup node, and works out what must be sent. `step` is the room's
     /// latest change, if it has not been replicated yet.
     ///
-    /// Returns `None` if there is nothing to send. Otherwise returns a pair. The first element is
-    /// the update for `next`, absent if `next` is `None`. The second is the previous backup node,
-    /// if it must be told to delete its copy.
+    /// Returns `None` if there is nothing to send. Otherwise returns `(update, former)`:
+    /// - `update` is the message for `next`, or `None` if the room gets no backup node.
+    /// - `former` is the previous backup node, if it must be told to delete its copy.
     fn next_replica_message(
         &self,
         name: &BareJid,

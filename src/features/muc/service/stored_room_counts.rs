@@ -49,8 +49,8 @@ struct CountState {
     /// Start time of the last count, and the cluster members at that time. The members matter
     /// because they determine each room's home node.
     counted: Option<(Instant, Arc<ClusterMembers>)>,
-    /// Ownership changes made while a count is running. They are applied to its result, because the
-    /// scan may have missed them. `None` if no count is running.
+    /// Changes of room owners since the running count began, or `None` if no count is running. The
+    /// scan may miss these changes, so they are applied to the scan's result afterwards.
     changes: Option<Vec<OwnersChange>>,
 }
 
@@ -109,9 +109,11 @@ impl StoredRoomCounts {
         state.owners.apply(change);
     }
 
-    /// Marks a new count as started if the last one has expired or the cluster members have
-    /// changed. If this returns `true`, the caller must scan the rows and then call
-    /// [`Self::finish_count`]. Returns `false` if no count is due, or if one is still running.
+    /// Returns whether the caller must start a new count. If so, the count is marked as running:
+    /// the caller must scan the rows and then call [`Self::finish_count`].
+    ///
+    /// A count is due if the last one has expired or the cluster members have changed. Only one
+    /// count runs at a time.
     fn begin_count(&self, members: &Arc<ClusterMembers>) -> bool {
         let mut state = self.lock();
         let is_valid = state.counted.as_ref().is_some_and(|(begin, counted)| {

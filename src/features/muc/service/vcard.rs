@@ -62,8 +62,10 @@ impl MucService {
             .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
     }
 
-    /// Deletes the archive and the vCard stored under a room's name. Called when a room is removed,
-    /// and before a new room is created. The room's entry in the table of rooms is kept.
+    /// Deletes a room's archive and vCard, but not its row in the table of rooms.
+    ///
+    /// Called when a room is removed. Also called before a room is created, because an earlier room
+    /// with the same name may have left data behind.
     pub(super) async fn clear_room_data(&self, name: &BareJid) {
         self.clear_archive(name).await;
         if self.read_vcard(name).is_some() {

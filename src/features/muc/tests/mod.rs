@@ -139,8 +139,9 @@ impl RoomScenario {
     }
 
     /// Returns the stanzas that users receive from `step`, each as a line `recipient: summary`.
-    /// Also applies a replicated step to `self.copy`, and checks that the copy then equals the
-    /// room's state.
+    ///
+    /// Also checks that the steps reproduce the room's state. For that, each replicated step is
+    /// applied to a second state, `self.copy`, which must then equal `self.state`.
     fn deliver(&mut self, step: &RoomStep) -> Vec<String> {
         if step.is_replicated() {
             let written = postcard::to_stdvec(step).expect("plain");
