@@ -27,8 +27,8 @@ pub struct SessionHandover {
     pub directed_to: BTreeSet<Jid>,
     /// Sessions that have sent directed presence to this session.
     pub directed_from: BTreeSet<FullJid>,
-    /// Other sessions that were reported to the client as unavailable because their node was lost,
-    /// and that have not come back since.
+    /// The full JIDs of sessions that disappeared because their node was lost. The client has been
+    /// told that they are unavailable. A JID is listed only until its session comes back.
     pub lost_sessions: BTreeSet<FullJid>,
     /// Ids of the latest messages that the session has received, used to detect duplicates. The
     /// successor drops further copies of these messages.

@@ -39,9 +39,12 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 /// practically impossible.
 const RESOURCE_BITS: u32 = 96;
 
-/// Width of the counter in a bind stamp, in bits. A bind stamp is a number that orders the sessions
-/// of an account. Its high bits are the session's bind time, in milliseconds since 1970. Its low
-/// bits are the counter, which orders sessions that were bound in the same millisecond.
+/// Number of bits for the counter in a bind stamp.
+///
+/// A bind stamp is a number that orders the sessions of an account. It has two parts:
+///
+/// - The high bits are the time when the session was bound, in milliseconds since 1970.
+/// - The low bits are a counter. It orders sessions that were bound in the same millisecond.
 const STAMP_COUNTER_BITS: u32 = 16;
 
 /// The session rows of one account, each with the node and the number of its session.
@@ -276,9 +279,11 @@ impl SessionRegistry {
         self.local.iter().take(sessions_max).map(|entry| Arc::clone(entry.value())).collect()
     }
 
-    /// Removes a session from the session table, and sends the stream error `error` to ask its
-    /// client to reconnect to another node. Stanzas that are queued for the client are still
-    /// written, and stanzas that the client has sent are still handled.
+    /// Asks a session's client to reconnect to another node, by sending the stream error `error`.
+    /// Also removes the session from the session table.
+    ///
+    /// Stanzas that are queued for the client are still written. Stanzas that the client has sent
+    /// are still handled.
     pub fn move_away(&self, session: &BoundSession, error: &StreamError) {
         self.release(session);
         session.ask_to_move(error);

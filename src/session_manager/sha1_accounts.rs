@@ -19,8 +19,8 @@ use crate::store::value_cache::ValueCache;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Key prefix of the rows that mark accounts with only SCRAM-SHA-1 keys. In each key, the prefix is
-/// followed by the domain and the account.
+/// Key prefix of the marks. A mark is a row which says that an account has only SCRAM-SHA-1 keys.
+/// Its key consists of this prefix, the domain and the account.
 const NAME: &str = "accounts without SCRAM-SHA-256";
 
 /// Interval at which accounts with only SCRAM-SHA-1 keys are checked for new passwords. This is an
@@ -89,8 +89,8 @@ impl Sha1Accounts {
         Ok(false)
     }
 
-    /// Periodically removes the marks ([`Self::mark_change`]) of accounts that have a new password
-    /// or no longer exist. Never returns.
+    /// Periodically stops tracking accounts that have a new password or no longer exist. It does so
+    /// by removing the rows that [`Self::mark_change`] created for them. Never returns.
     pub async fn run_cleanup(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -100,10 +100,11 @@ impl Sha1Accounts {
         }
     }
 
-    /// Removes the marks ([`Self::mark_change`]) of accounts that now have SCRAM-SHA-256 keys or no
-    /// longer exist. Each account has one home node, which makes all changes to it. This node
-    /// handles only the accounts for which it is the home node, so no two nodes remove the same
-    /// mark.
+    /// Stops tracking accounts that now have SCRAM-SHA-256 keys or no longer exist. It does so by
+    /// removing the rows that [`Self::mark_change`] created for them.
+    ///
+    /// Each account has one home node, which makes all changes to it. Only that node removes the
+    /// account's row, so no two nodes remove the same row.
     async fn remove_renewed(&self) -> Result<(), ChangeError> {
         let cluster = self.durable.cluster();
         let mut from = Vec::new();

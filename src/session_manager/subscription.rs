@@ -80,9 +80,11 @@ impl SubscriptionState {
         }
     }
 
-    /// Adds the subscriptions in `other` to this state. `other` is the state that shared roster
-    /// groups give to the same contact. A pending request is dropped if `other` already has the
-    /// requested subscription.
+    /// Combines two subscription states for the same contact. `other` is the state that results
+    /// from shared roster groups.
+    ///
+    /// The result has the subscriptions of both states. It keeps the pending requests of `self`,
+    /// except those for a subscription that `other` already has.
     pub fn merged_with(self, other: Self) -> Self {
         let is_pending_in = self.is_pending_in() && !other.has_from();
         let is_pending_out = self.is_pending_out() && !other.has_to();

@@ -45,12 +45,14 @@ pub(super) struct SyncWait {
 }
 
 impl SyncWait {
-    /// Waits for missing rows. `unsynced` returns the nodes whose rows are missing at the moment.
+    /// Waits until offline messages may be handed out. The closure `unsynced` lists the nodes whose
+    /// rows are still missing.
     ///
-    /// Returns `true` when each of these nodes has either sent its rows or been waited for longer
-    /// than [`NODE_TIME_MAX`]. Returns `false` if that has not happened after [`REQUEST_TIME_MAX`].
-    /// In that case, the caller must not hand out offline messages yet, and has to call this
-    /// function again.
+    /// The wait for a node is over when its rows have arrived, or after [`NODE_TIME_MAX`]. Returns
+    /// `true` once the wait is over for all nodes.
+    ///
+    /// Returns `false` if this call has lasted [`REQUEST_TIME_MAX`]. The caller must then call
+    /// again before it hands out offline messages.
     pub(super) async fn wait(&self, unsynced: impl Fn() -> UnsyncedNodes) -> bool {
         let deadline = Instant::now() + REQUEST_TIME_MAX;
         while self.must_wait(&unsynced()) {

@@ -30,9 +30,11 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds `item` to the stanzas that this error hands back to the caller. Before a session writes
-    /// a new stanza, it writes those that it has held back from an inactive client (XEP-0352). If
-    /// that fails, the new stanza `item` is not written either, and must be handed back.
+    /// Adds the unwritten stanza `item` to this error, so that the caller gets it back.
+    ///
+    /// A session may hold back stanzas from an inactive client (XEP-0352). It writes them before it
+    /// writes a new stanza. If writing them fails, the new stanza is not written either. `item` is
+    /// that new stanza.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

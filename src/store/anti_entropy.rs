@@ -374,11 +374,14 @@ impl DurableCore {
         self.members.get(self.me).is_some_and(|me| me.state == NodeState::Joining)
     }
 
-    /// Requests the next page of rows. Waits instead if a request is still outstanding, or if too
-    /// many fetched rows have not been written yet.
+    /// Takes the next step in fetching the rows of a comparison:
     ///
-    /// When all pages have been written, finishes the comparison. If the pages were a copy of whole
-    /// tables, restarts the comparison instead, because rows may have changed during the copy.
+    /// - If a request is unanswered, or too many fetched rows are not written yet, it waits.
+    /// - Otherwise, if pages remain to be fetched, it requests the next one.
+    /// - Once all pages have been written, it finishes the comparison.
+    ///
+    /// After a copy of whole tables, the comparison is restarted rather than finished, because rows
+    /// may have changed during the copy.
     fn fetch_rows(
         &mut self,
         at: ClockReading,

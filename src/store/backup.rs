@@ -48,9 +48,9 @@ const PART_BYTES_MAX: u32 = 512 << 20;
 /// one reach this size.
 const PART_BYTES: usize = 1 << 20;
 
-/// Key prefix of the rows in `Table::Last` that record the addresses to which an account has sent
-/// messages (`features::abuse::contacted`). The full key consists of the account, a NUL, this
-/// prefix and the address.
+/// Identifies the rows in `Table::Last` that record whom an account has sent messages to
+/// (`features::abuse::contacted`). The key of such a row consists of the account, a NUL, these
+/// bytes and the recipient's address.
 pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
 
 /// Identifies the rows in `Table::Last` that contain an account's credentials for SCRAM-SHA-512
@@ -131,9 +131,11 @@ pub struct BackupRow {
     pub(super) table: Table,
     pub(super) key: Vec<u8>,
     pub(super) value: Bytes,
-    /// When the row was written, in milliseconds since 1970. If the row belongs to an account, this
-    /// time is never earlier than the account's creation. An earlier row would be mistaken for a
-    /// leftover from a removed account of the same name.
+    /// When the row was written, in milliseconds since 1970.
+    ///
+    /// A row that seems older than its account would be mistaken for a leftover from a removed
+    /// account of the same name. So for an account's rows, this time is never earlier than the
+    /// account's creation.
     pub(super) time: u64,
 }
 
@@ -312,8 +314,11 @@ fn write_backup(
 }
 
 /// Whether a row is a login token or the stored answer of an authentication service. Backups leave
-/// such rows out. They share `Table::Last` with rows that are backed up: an account's last
-/// activity, the addresses that it has sent messages to, and its credentials for SCRAM-SHA-512.
+/// such rows out.
+///
+/// Login rows are in `Table::Last`. That table also has three kinds of rows that are backed up: an
+/// account's last activity, the addresses that the account has sent messages to, and its
+/// credentials for SCRAM-SHA-512.
 fn is_login_row(table: Table, key: &[u8]) -> bool {
     let rest = key.get(owner_of(key).len() + 1..);
     let is_kept = |rest: &[u8]| rest.starts_with(CONTACTED_PREFIX) || rest.starts_with(SHA512_KEYS);

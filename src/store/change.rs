@@ -68,9 +68,11 @@ pub struct DurableChange {
     pub(super) key: Vec<u8>,
     pub(super) value: Option<Bytes>,
     pub(super) precondition: Precondition,
-    /// The old value from which the caller computed the new one, if [`Self::based_on`] was called.
-    /// Only the fields that differ between the two values are changed.
-    /// [`Self::record_changed_fields`] resets this to `None` once it has determined those fields.
+    /// The value that the caller read before it computed the new one. Only the fields that differ
+    /// between the two values are changed.
+    ///
+    /// This is `None` unless [`Self::based_on`] was called. It is `None` again after
+    /// [`Self::record_changed_fields`] has found the differing fields.
     #[serde(skip)]
     pub(super) base_value: Option<Bytes>,
     /// Whether the change fails if another node changes the row at the same time

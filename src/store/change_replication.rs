@@ -49,14 +49,18 @@ pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
 }
 
 impl ChangeReplication {
-    /// Whether the callers that requested the changes can be answered. Two conditions must be met:
+    /// Whether the changes can be answered to their callers.
     ///
-    /// - The write to the local disk has finished, because the next change to a row reads the row
-    ///   from that disk. There is one exception: if this node's store is failing
-    ///   (`has_lost_home_role`), it is enough that another node has stored the rows.
-    /// - All other nodes have answered, or enough disks have the rows and the wait for the
-    ///   remaining nodes is over. That wait lasts at most `ACKNOWLEDGE_TIME_MAX`. It is skipped for
-    ///   nodes that were recently late (`slow_nodes`) or are still joining the cluster.
+    /// First, the write to the local disk must have finished, because the next change to a row
+    /// reads the row from that disk. If this node's store is failing (`has_lost_home_role`), it is
+    /// enough that another node has stored the rows.
+    ///
+    /// Second, all other nodes must have answered. Once enough disks have the rows, a missing
+    /// answer is ignored in these cases:
+    ///
+    /// - `ACKNOWLEDGE_TIME_MAX` has passed.
+    /// - The node was recently late (`slow_nodes`).
+    /// - The node is still joining the cluster, and `DISKS_MIN` disks have the rows.
     pub(super) fn has_ended(
         &self,
         at: ClockReading,
@@ -83,9 +87,11 @@ impl ChangeReplication {
         self.members.get(node).is_some_and(|member| member.state == NodeState::Joining)
     }
 
-    /// How many disks must have the rows before the change is confirmed: `DISKS_MIN`, or the number
-    /// of working disks if that is lower. The disk of another node does not count as working if the
-    /// node is in the state `Joining`, because nodes with a failing disk also report that state.
+    /// How many disks must have the rows before the change is confirmed. This is `DISKS_MIN`, or
+    /// the number of working disks if that is lower.
+    ///
+    /// A node with a failing disk reports the state `Joining`. So the disks of other nodes in that
+    /// state are not counted as working.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();

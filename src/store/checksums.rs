@@ -69,8 +69,10 @@ impl JournalExtent {
         (0..=u8::MAX).min_by_key(|group| self.first_commit_after(*group)).unwrap_or(0)
     }
 
-    /// Records that the stored checksums of `group` include all commits before `as_of`. Returns the
-    /// numbers of the journal entries that are no longer needed.
+    /// Updates this record after the checksums of `group` have been saved. `as_of` is the first
+    /// commit that the saved checksums do not include.
+    ///
+    /// Returns the numbers of the journal entries that are no longer needed.
     pub fn record_group_written(&mut self, group: u8, as_of: u64) -> Range<u64> {
         if let Some(first_commit) = self.groups.get_mut(usize::from(group)) {
             *first_commit = as_of;
@@ -155,12 +157,12 @@ impl BucketChecksums {
         Ok((checksums, extent))
     }
 
-    /// Returns two writes for the commit that is being planned. One saves the checksums of `group`,
-    /// and the other saves the total number of rows.
+    /// Returns two writes that save the checksums of `group` and the total number of rows. The
+    /// writes become part of the commit that is being planned.
     ///
-    /// `last` holds that commit's changes to the checksums. The saved values are the sum of `self`
-    /// and `last`, so `last` must not have been added to `self` yet. `as_of` is the number of the
-    /// following commit, the first one that the saved values do not include.
+    /// - `self` must hold the checksums from before that commit.
+    /// - `last` is how that commit changes them. The saved values are `self` plus `last`.
+    /// - `as_of` is the number of the next commit, the first that the saved values do not include.
     pub fn encode_group(&self, group: u8, last: &ChecksumDelta, as_of: u64) -> [StoreWrite; 2] {
         let added = |bucket| last.buckets.get(&bucket).copied().unwrap_or(0);
         let buckets = (u16::from(group) << 8..=u16::MAX).zip(self.group(group));

@@ -16,9 +16,12 @@ use crate::store::row::hlc_from_millis;
 /// because later changes could not replace them.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// When another node refuses a row whose timestamp is more than this far in the future, the sender
-/// gives the row a new timestamp. A refused row that is less far ahead keeps its timestamp, and is
-/// accepted once enough time has passed. This is an unmeasured default.
+/// How far in the future a refused row's timestamp must be before it is replaced. This is an
+/// unmeasured default.
+///
+/// Nodes refuse rows whose timestamps are too far in the future. If a refused row is further ahead
+/// than this, the node that sent it gives it a new timestamp. Otherwise the row keeps its
+/// timestamp, and is accepted once enough time has passed.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
 /// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the
@@ -54,9 +57,10 @@ impl ClusterClock {
         Self { deviation_millis_max, offsets_millis: BTreeMap::new(), last_reading: None }
     }
 
-    /// Detects whether the local system clock has jumped since the last call. If it has, corrects
-    /// the recorded offsets of the other nodes' clocks. The caller must call this each time it
-    /// handles a `DurableEvent`.
+    /// Compensates for a jump of the local system clock. Must be called for each `DurableEvent`.
+    ///
+    /// The clocks of the other nodes are recorded as offsets from the local clock. If the local
+    /// clock has jumped since the last call, these offsets are corrected by the size of the jump.
     pub fn adjust_to_leap(&mut self, at: ClockReading) {
         if let Some(last) = self.last_reading {
             let leap = difference(at.wall, last.wall) - difference(at.steady, last.steady);
@@ -114,10 +118,12 @@ impl ClusterClock {
         offsets.filter(|(_, offset)| is_deviating(*offset)).collect()
     }
 
-    /// Returns the offsets of the clocks that agree with each other, in ascending order. An offset
-    /// is how many milliseconds a clock is ahead of the local clock. If a majority of the clocks
-    /// agree, their offsets are returned. Otherwise, the offsets of the clocks that agree with the
-    /// local clock are returned.
+    /// Returns the clocks that count for cluster time, as offsets in ascending order. An offset is
+    /// how many milliseconds a clock is ahead of the local clock.
+    ///
+    /// Two clocks agree if they differ by at most `deviation_millis_max`. The clocks that agree
+    /// with the median count, provided that they are a majority. Without such a majority, the
+    /// clocks that agree with the local clock count.
     fn agreeing_offsets(&self) -> Vec<i64> {
         let mut all: Vec<i64> = self.offsets_millis.values().copied().chain([0]).collect();
         all.sort_unstable();

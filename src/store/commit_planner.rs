@@ -26,14 +26,18 @@ use crate::store::row::{DurableRow, RowTimestamp};
 use crate::store::row_owners::account_times;
 use crate::store::{Table, owner_of};
 
-/// Every fourth commit saves the checksums of one group of buckets. Saving all checksums (half a
-/// MiB) in a single commit would delay other changes. Saving all 256 groups takes 1,024 commits, so
-/// a starting node reads at most about 1,024 journal entries. This is an unmeasured default.
+/// Interval, in commits, at which the checksums of one group of buckets are saved. This is an
+/// unmeasured default.
+///
+/// Saving all checksums (half a MiB) in a single commit would delay other changes. At this
+/// interval, all 256 groups are saved within 1,024 commits. So a starting node reads at most about
+/// 1,024 journal entries.
 const COMMITS_PER_GROUP: u64 = 4;
 
-/// When another node sends outdated rows, this node answers with its newer versions. This constant
-/// limits the size of the rows in that answer, in bytes. Rows beyond the limit are listed by key
-/// only. The first row is always sent in full.
+/// Size limit for the rows in an answer to another node, in bytes.
+///
+/// When another node sends outdated rows, this node answers with its newer versions. Rows beyond
+/// the limit are listed by key only. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
 /// Minimum number of rows in a received batch for which the planner uses range scans to find out
@@ -52,9 +56,9 @@ pub struct CommitPlanner {
     /// Whether the next commit must write the layout version, because the store is empty or has an
     /// older version.
     has_old_layout: bool,
-    /// The latest timestamp of any row that was sent to other nodes before it was written to the
-    /// local disk. If the local write fails, new timestamps must be later than this one
-    /// ([`Self::record_unwritten`]).
+    /// The latest timestamp among the changed rows that were sent to other nodes. Rows are sent
+    /// before they are written to the local disk. If that write fails, new timestamps must be later
+    /// than this one ([`Self::record_unwritten`]).
     sent_time_max: u64,
     /// Lower bound for the timestamps that this node assigns. It is later than the timestamp of any
     /// row that this node has sent to other nodes but failed to write to its own disk.
@@ -132,10 +136,11 @@ impl CommitPlanner {
         Self { field_codecs, ..self }
     }
 
-    /// Sets how long a row remembers when each of its fields was last written. This period is
-    /// `tombstones_kept` (how long records of removed rows are kept), but at least
-    /// `FIELD_TIMES_KEPT_MIN`. After a network split, the remembered times decide which side's
-    /// value of a field wins.
+    /// Sets how long a row remembers when each of its fields was last written. After a network
+    /// split, these times decide which side's value of a field wins.
+    ///
+    /// `tombstones_kept` is how long the records of removed rows are kept. Field times are kept
+    /// equally long, but at least for `FIELD_TIMES_KEPT_MIN`.
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
         Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }
@@ -162,14 +167,15 @@ impl CommitPlanner {
         Ok(checksums)
     }
 
-    /// Records that the rows of `plan` have been sent to other nodes ahead of the local write. If
-    /// that write fails, their timestamps must not be used again.
+    /// Remembers the latest timestamp in `plan`. Call this when the plan's rows are sent to other
+    /// nodes, which happens before the local write. If that write fails, the timestamps of these
+    /// rows must not be used again.
     pub fn record_sent(&mut self, plan: &CommitPlan) {
         self.sent_time_max = self.sent_time_max.max(plan.latest_time);
     }
 
-    /// Records that rows were sent to other nodes, but could not be written here. All later
-    /// timestamps of this node will be greater than those of the sent rows.
+    /// Makes all future timestamps of this node later than those of the rows sent so far. Call this
+    /// when rows were sent to other nodes, but could not be written to the local disk.
     pub fn record_unwritten(&mut self) {
         self.time_min = self.time_min.max(self.sent_time_max.saturating_add(1));
     }

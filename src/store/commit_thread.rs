@@ -40,17 +40,21 @@ const QUEUED_BYTES_MAX: usize = 128 << 20;
 /// intents is expected to take only slightly longer than syncing one.
 const BATCH_INTENTS_MAX: usize = 2_048;
 
-/// Approximate maximum size of the rows in one commit, in bytes. The limit is high so that a
-/// joining node can write its many rows in few commits. Each commit rewrites disk pages all over
-/// the bucket index (`layout`), so more commits would rewrite the same pages more often.
+/// Approximate maximum size of the rows in one commit, in bytes.
+///
+/// The limit is high for the sake of a joining node, which writes many rows. Each commit rewrites
+/// disk pages all over the index of rows by bucket (`layout`). With fewer, larger commits, the same
+/// disk pages are rewritten less often.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// Minimum pause between two attempts to use a failing store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After an attempt to recover a failing store, the next attempt is delayed by at least this many
-/// times the duration of the last one. An attempt on a large store takes seconds, during which the
-/// thread cannot handle changes from other nodes.
+/// Scales the pause between attempts to recover a failing store. The pause is at least the duration
+/// of the last attempt, multiplied by this factor.
+///
+/// An attempt on a large store takes seconds. Meanwhile, the thread cannot handle changes from
+/// other nodes.
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
 /// The size in bytes of a test write that must succeed before a store that failed is used again.

@@ -20,8 +20,8 @@ const REQUESTED_BUCKETS_MAX: usize = 1_024;
 pub(super) struct Comparison {
     pub(super) node: NodeId,
     pub(super) serial: u64,
-    /// Whether this node has missed rows while the comparison was running, for example because a
-    /// write failed. If so, it may still lack rows even after the comparison has succeeded.
+    /// Whether this node may still lack rows after this comparison has succeeded. That is the case
+    /// if it misses rows while the comparison is running, for example because a write fails.
     pub(super) has_missed_rows: bool,
     pub(super) step: ComparisonStep,
     pub(super) peer_freshness: Option<NodeFreshness>,
@@ -72,8 +72,8 @@ pub(super) enum PagePosition {
 }
 
 impl Comparison {
-    /// Returns the buckets to ask for in the next request: the first [`REQUESTED_BUCKETS_MAX`]
-    /// differing buckets that have not been fetched yet, or all of them if fewer are left.
+    /// Returns the buckets to ask for in the next request. These are the next differing buckets
+    /// that have not been fetched yet, at most [`REQUESTED_BUCKETS_MAX`].
     pub(super) fn chunk(&self) -> &[u16] {
         let rest = self.differing_buckets.get(self.buckets_done..).unwrap_or_default();
         rest.get(..REQUESTED_BUCKETS_MAX).unwrap_or(rest)

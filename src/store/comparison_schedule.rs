@@ -15,9 +15,11 @@ use crate::store::table_copy::TableCopy;
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// Maximum pause between comparisons, in milliseconds, after this node has refused rows with
-/// timestamps in the future. The pause is short because the rows may soon become acceptable. This
-/// is an unmeasured default.
+/// Maximum pause between comparisons while there are refused rows, in milliseconds. This is an
+/// unmeasured default.
+///
+/// This node refuses rows whose timestamps are in the future. Such rows may soon become acceptable,
+/// so the pause is short.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
 /// The times of the next comparisons with all other nodes, and the running comparison.
@@ -31,8 +33,9 @@ pub(super) struct ComparisonSchedule {
     /// rows since it began.
     pub(super) must_repeat: bool,
     pub(super) serial: u64,
-    /// Nodes from which this node has fetched all missing rows. A node is removed from the set when
-    /// it leaves the cluster. The set is cleared when this node misses rows again.
+    /// The nodes from which this node has fetched all missing rows. A node is removed from the set
+    /// when it leaves the cluster. If this node finds that it has missed rows, the whole set is
+    /// cleared.
     pub(super) caught_up_with: BTreeSet<NodeId>,
     /// The other members of the cluster. The value is [`ClusterMember::arrival`], a number that
     /// changes when the member leaves the cluster and returns.

@@ -48,19 +48,26 @@ pub(super) const QUICK_ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// comparison runs at a time, so a lost request delays all other comparisons by this long.
 pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A node's clock may differ from cluster time by at most `tombstones_kept` (how long removed rows
-/// are remembered) divided by this number. With the default settings, the limit is 42 hours. A node
-/// beyond the limit exchanges no rows with other nodes, because removed rows could be mistaken for
-/// new ones.
+/// Determines how far a node's clock may be from cluster time.
+///
+/// The limit is `tombstones_kept` (how long removed rows are remembered) divided by this number,
+/// but at least `AHEAD_MAX`. With the default settings, it is 42 hours. A node beyond the limit
+/// exchanges no rows with other nodes, because removed rows could be mistaken for new ones.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 
-/// Timeout of a request for an intact copy of a damaged row, and of a report about refused rows. It
-/// can be long, because these requests do not hold up any comparison.
+/// Timeout of two kinds of requests to other nodes:
+///
+/// - asking for an intact copy of a damaged row,
+/// - reporting rows that this node has refused.
+///
+/// The timeout can be long, because these requests do not hold up any comparison.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of retries for a change to one row. A change is retried if the home node does not
-/// answer, or if another node has a newer version of the row. This node makes the last attempt
-/// itself. If another node still has a newer version then, the change fails.
+/// Maximum number of retries for a change to one row.
+///
+/// A change is retried if the home node does not answer, or if another node has a newer version of
+/// the row. The last attempt is not forwarded to the home node, but made locally. The change fails
+/// if that attempt also meets a newer version.
 const TRIES_MAX: u32 = 5;
 
 /// What one node knows about the replication of its durable tables: other nodes, their clocks, and
@@ -270,10 +277,13 @@ impl DurableCore {
         }
     }
 
-    /// Returns the node that makes changes to `owner`'s rows. This is normally the owner's home
-    /// node. If the home node's clock is too far from cluster time, other nodes would refuse its
-    /// rows. In that case, returns the owner's backup node, which stands in for the home node. If
-    /// there is no backup node with a correct clock, returns this node.
+    /// Returns the node that makes changes to `owner`'s rows. It is the first of these that
+    /// applies:
+    ///
+    /// 1. The owner's home node, if its clock is close enough to cluster time. Otherwise, other
+    ///    nodes would refuse its rows.
+    /// 2. The owner's backup node (the stand-in for the home node), if its clock is close enough.
+    /// 3. This node.
     fn home_node(&self, owner: &[u8]) -> NodeId {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
@@ -497,8 +507,11 @@ impl DurableCore {
 }
 
 /// Returns the maximum number of retries for a change: [`TRIES_MAX`], plus one for each row after
-/// the first. Other nodes may have newer versions of several of the rows. They send those versions
-/// in answers of limited size, so this node may need one attempt for each row to get them all.
+/// the first.
+///
+/// A change is retried when another node answers with a newer version of one of its rows. An answer
+/// has a size limit, and may hold only one row. So getting the newer versions of all rows may take
+/// one attempt for each row.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
     TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))

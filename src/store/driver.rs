@@ -30,9 +30,10 @@ use crate::util::unix_time::now_millis;
 /// Shortest pause before a regular [`DurableEvent::Tick`].
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// Maximum pause after reading a page of rows for another node. The pause normally lasts as long as
-/// the read took. The limit ensures that, after one slow read, the next page is still sent before
-/// its request times out. This is an unmeasured default.
+/// Maximum pause after reading a page of rows for another node. This is an unmeasured default.
+///
+/// To limit its load, this node pauses after each read for as long as the read took. Without a
+/// maximum, one slow read could delay the next page until the request for it times out.
 const PAGE_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 impl DurableTables {

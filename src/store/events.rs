@@ -82,10 +82,11 @@ pub enum DurableEvent {
         /// The encoded answer, or why there is none.
         answer: Result<Bytes, NodeRequestError>,
     },
-    /// The commit thread is about to write these rows, which result from changes made at this node.
-    /// The core sends them to the other nodes without waiting for the local write, whose result
-    /// follows in [`Self::Written`]. Each entry has the `intent_number` of a
-    /// [`DurableAction::Write`] and the rows of that intent.
+    /// The commit thread is about to write rows for changes made at this node. Each entry has the
+    /// `intent_number` of a [`DurableAction::Write`] and the rows of that intent.
+    ///
+    /// The core sends the rows to the other nodes without waiting for the local write. The result
+    /// of that write follows in [`Self::Written`].
     Planned(Vec<(u64, StoredRows)>),
     /// The commit thread has finished a commit. Each entry has the `intent_number` of a
     /// [`DurableAction::Write`] and the result of that intent.
@@ -97,10 +98,11 @@ pub enum DurableEvent {
     },
 }
 
-/// Whether the row is an offline message or an archived message. When such a row arrives from
-/// another node, the rest of the server is notified ([`DurableAction::AnnounceNewRows`]). The
-/// server then delivers an offline message to clients, or moves an archived message that has
-/// arrived late to the end of its archive.
+/// Whether the rest of the server is notified when this row arrives from another node
+/// ([`DurableAction::AnnounceNewRows`]). That is the case for two kinds of rows:
+///
+/// - Offline messages, which the server then delivers to clients.
+/// - Archived messages. If one arrives late, the server moves it to the end of its archive.
 pub(super) fn is_announced(stored_key: &[u8]) -> bool {
     let table = stored_key.first().and_then(|prefix| Table::of_prefix(*prefix));
     matches!(table, Some(Table::Offline | Table::Archive))

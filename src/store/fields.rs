@@ -39,21 +39,22 @@ use crate::store::clock::hlc_after;
 use crate::store::incarnation::{change_id_tag, incarnation_tag};
 use crate::store::row::DurableRow;
 
-/// Minimum time for which a row remembers when each individual field was changed. If removed rows
-/// are remembered for longer (`tombstones_kept`), that period applies instead.
+/// Minimum period for which a row keeps a separate time for each changed field. The actual period
+/// is `tombstones_kept` (how long removed rows are remembered), if that is longer.
 ///
-/// All fields that were last changed before this period share one time, the latest of their times.
-/// So an old value can look newer than it is. In a merge, it may then win over a later change from
-/// a node that was away for longer than the period.
+/// Fields whose last change is older than the period share one time: the latest of their times. So
+/// an old value can look newer than it is. This matters when a node returns after being away for
+/// longer than the period. In the merge, the old value may win over a later change from that node.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
-/// Maximum number of fields of one row whose times are kept individually. If more fields were
-/// written, the least recently written ones share one time. If such a field is changed on both
-/// sides of a network split, the earlier change may win.
+/// Maximum number of fields in a row that each keep their own time.
 ///
-/// The limit is higher than the number of fields that one stanza can change: a stanza of 512 KiB
-/// can set 14,500 affiliations in a chat room. At 17 bytes per field, the times of a row take at
-/// most 272 KiB. They fit into one request between nodes, even together with the largest row.
+/// If more fields were written, the least recently written ones share one time. If such a field is
+/// changed on both sides of a network split, the earlier change may win.
+///
+/// The limit is high enough for all fields that one stanza can change: a stanza of 512 KiB can set
+/// 14,500 affiliations in a chat room. It is low enough for the largest row and its times to fit
+/// into one request between nodes. At 17 bytes per field, the times take at most 272 KiB.
 pub(super) const TIMES_MAX: usize = 16_384;
 
 /// Mixed into the checksum of the field times, so that the end of an ordinary value is not mistaken
@@ -92,15 +93,15 @@ pub struct FieldCodec {
 pub(super) struct FieldTimes {
     /// When the row was created; 0 if a version of the program without field times created it.
     pub(super) incarnation: u64,
-    /// Hashes ([`incarnation_tag`]) of the incarnations of removed rows that had the same key, such
-    /// as former accounts of the same name.
+    /// Identifies the removed rows that had the same key, such as former accounts of the same name.
+    /// Each entry is a hash ([`incarnation_tag`]) of the time when such a row was created.
     pub(super) former_tags: BTreeSet<u32>,
     /// The time that applies to every field without an entry in `fields`. It is the latest time at
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// The time of a change that has not been applied yet. It marks the fields to change: those
-    /// whose entry in `fields` equals this time. Always 0 in a stored row.
+    /// The time of a pending change, or 0 if there is none. It is always 0 in a stored row. The
+    /// change applies to those fields whose time in `fields` equals this time.
     pub(super) edit_time: u64,
     /// A time at which this row is known to have existed. In a merge, a removal from before this
     /// time does not remove this row, because it must refer to an earlier row with the same key.
@@ -122,9 +123,10 @@ pub fn without_field_times(value: &[u8]) -> &[u8] {
     split_field_times(value).0
 }
 
-/// Returns `content` followed by the field times of the value `stored`.
-/// [`based_on`](super::change::DurableChange::based_on) needs a value with field times. Use this
-/// function to build one if you have kept only the content.
+/// Appends the field times of the value `stored` to `content`, a value without field times.
+///
+/// Use this if you have kept a value without its field times, and want to pass it to
+/// [`based_on`](super::change::DurableChange::based_on), which needs them.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()
@@ -264,10 +266,12 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row, which may take the incarnation of `other`. It does so if this
-    /// row has no field times and was written after `other` was created. Such a row comes from an
-    /// older server version, and is treated as an update of `other`. Any other row is copied
-    /// unchanged.
+    /// Returns a copy of this row, and fills in its incarnation if an older server version wrote
+    /// it.
+    ///
+    /// Older versions write no field times, and so no incarnation. If such a row was written after
+    /// `other` was created, it is treated as an update of `other`, and gets the incarnation of
+    /// `other`. Any other row is copied unchanged.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

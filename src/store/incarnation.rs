@@ -12,9 +12,11 @@
 use crate::cluster::hash::stable_hash;
 use crate::store::row::{hlc_from_millis, millis_from_hlc};
 
-/// Width of the random part of a change id, in bits. This part lies below the tag, and
-/// distinguishes two changes to the same row. The top bit of the part is always 0. That leaves room
-/// to give consecutive ids to the rows of one change without overflowing into the tag.
+/// Number of low bits in a change id that are random. They distinguish two changes to the same row.
+/// The bits above them hold the tag.
+///
+/// The highest of these bits is an exception: it is always 0. So the rows of one change can get
+/// consecutive ids without overflowing into the tag.
 const RANDOM_BITS: u32 = 40;
 
 /// Width of the checksum in a **removal id**, in bits. A removal id is the id of a change that
@@ -45,9 +47,9 @@ pub(super) fn change_id(incarnation: u64, random: u64) -> u64 {
     u64::from(incarnation_tag(incarnation)) << RANDOM_BITS | random & ((1 << (RANDOM_BITS - 1)) - 1)
 }
 
-/// Returns the id of the change that removes the account with this incarnation. Unlike other ids,
-/// it has no random bits. It contains the incarnation itself, which [`removed_incarnation`]
-/// extracts.
+/// Returns the change id for removing the account with this incarnation. Such an id has no random
+/// bits. It contains the incarnation itself rather than its tag, so [`removed_incarnation`] can
+/// extract it.
 pub(super) fn removal_change_id(incarnation: u64) -> u64 {
     let millis = millis_from_hlc(incarnation);
     millis << CHECK_BITS | stable_hash(&millis.to_be_bytes()) >> (u64::BITS - CHECK_BITS)

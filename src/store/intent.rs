@@ -57,19 +57,21 @@ pub struct IncomingRows {
     /// The expiry cutoff for tombstones ([`RowTimestamp::time`]). An incoming tombstone that is
     /// older than this is ignored, unless this node has a row with the same key.
     pub horizon: u64,
-    /// Whether the sending node was away for longer than tombstones are kept. If so, an incoming
-    /// row is ignored if it is older than `horizon` and this node does not have it. Such a row must
-    /// have been removed while the sender was away.
+    /// Whether the sending node was away for longer than tombstones are kept.
+    ///
+    /// Such a node may send rows that were removed while it was away. So if an incoming row is
+    /// older than `horizon` and this node does not have it, the row is ignored.
     pub is_sender_stale: bool,
     /// The range in which to discard outdated local rows. Set only if this node was away for longer
     /// than tombstones are kept.
     pub discard: Option<DiscardRange>,
 }
 
-/// The range of rows that is covered by one page fetched from another node. It is used when this
-/// node was away for longer than tombstones are kept. A local row in this range is then discarded
-/// if it is older than `horizon` and missing from the page, because the other nodes must have
-/// removed it.
+/// Says which local rows to check against a page of rows fetched from another node.
+///
+/// After being away for longer than tombstones are kept, this node may have rows that the other
+/// nodes have removed. To find them, it checks its rows in the range that the page covers. A row is
+/// discarded if it is missing from the page and older than `horizon`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardRange {
     /// The buckets whose rows this node has requested from the other node, in ascending order.
@@ -79,7 +81,8 @@ pub struct DiscardRange {
     /// The position at which the page ends (exclusive). `None` if the page extends to the end of
     /// the last bucket.
     pub next: Option<BucketCursor>,
-    /// The other node has no tombstones with a timestamp before this time ([`RowTimestamp::time`]).
+    /// The other node's expiry cutoff for tombstones ([`RowTimestamp::time`]). That node has no
+    /// tombstones from before this time.
     pub horizon: u64,
 }
 
@@ -114,9 +117,9 @@ pub struct MergeOutcome {
     /// The rows that were refused because their timestamps are too far in the future: their keys in
     /// the store, and the timestamps.
     pub future_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// Row versions that the other node lacks: this node's version was newer, or the two versions
-    /// were merged. Once the list reaches a size limit, further entries have only a key and an
-    /// empty row.
+    /// Rows to send back to the other node, because it lacks these versions. Either this node's
+    /// version was newer, or the two versions were merged. The list has a size limit. Rows beyond
+    /// it are listed by key only, with empty data.
     pub later_rows: StoredRows,
     /// How many rows of this node were discarded, because other nodes had removed them while this
     /// node was away.

@@ -51,9 +51,12 @@ pub const PROBE_KEY: &[u8] = &[METADATA, b'p'];
 /// The version of the store's layout that this program writes.
 pub const FORMAT: u8 = 2;
 
-/// The layout versions that this program can read. Version 1 saved the checksums of all buckets in
-/// a single commit, whereas version 2 saves them one group of buckets at a time. In both, the
-/// journal contains the changes made by later commits.
+/// The layout versions that this program can read.
+///
+/// - Version 1 saves the checksums of all buckets in a single commit.
+/// - Version 2 saves them one group of buckets at a time.
+///
+/// In both versions, the journal says how the checksums have changed since they were saved.
 pub const READABLE_FORMATS: std::ops::RangeInclusive<u8> = 1..=FORMAT;
 
 /// A row's key in the store: the table's prefix, and the row's key in the table.

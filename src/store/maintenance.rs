@@ -15,8 +15,8 @@ use crate::store::intent::{IncomingRows, Intent};
 use crate::store::pending::{PendingIntent, PendingRowRequest};
 use crate::store::requests::topic;
 
-/// Maximum number of damaged rows that are being replaced at the same time. Further ones are
-/// requested when they are read again.
+/// Maximum number of damaged rows for which intact copies are requested at the same time. A row
+/// beyond the limit is skipped. Its copy is requested when the row is read again.
 const DAMAGED_ROWS_MAX: usize = 1_024;
 
 /// Maximum interval between [`DurableEvent::Tick`]s while this node is waiting for other nodes to
@@ -26,9 +26,10 @@ const DAMAGED_ROWS_MAX: usize = 1_024;
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum interval between [`DurableEvent::Tick`]s while no change and no write is in progress. It
-/// equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`). So a change that
-/// begins during the interval cannot time out before the next tick.
+/// Maximum interval between [`DurableEvent::Tick`]s while no change and no write is in progress.
+///
+/// A change that begins between two ticks must not time out before the second one. So this interval
+/// equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`).
 ///
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -102,9 +103,13 @@ impl DurableCore {
         self.submit_intent(PendingIntent::Housekeeping, Intent::Expire { horizon }, out);
     }
 
-    /// Prepares rows from another node for the commit thread, with the default rules for which rows
-    /// to accept. The caller must adjust the result if a node was away for longer than tombstones
-    /// are kept: set `is_sender_stale` if that was the sender, or `discard` if it was this node.
+    /// Prepares rows from another node for the commit thread.
+    ///
+    /// The result assumes that neither node was away for longer than tombstones are kept.
+    /// Otherwise, the caller must adjust it:
+    ///
+    /// - If the other node was away for that long, set `is_sender_stale`.
+    /// - If this node was away for that long, set `discard`.
     pub(super) fn incoming_rows(&self, at: ClockReading, rows: StoredRows) -> IncomingRows {
         IncomingRows {
             rows,

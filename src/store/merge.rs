@@ -97,9 +97,11 @@ fn removal_covers_until(removed: &DurableRow) -> u64 {
     removed_incarnation(removed.change_id).unwrap_or_else(|| removed_at(removed))
 }
 
-/// Returns when the row was removed. This is normally the time in the tombstone's timestamp. If a
-/// merge has given the tombstone a new timestamp, the original time is recovered from the node id
-/// in that timestamp (`removal_node`).
+/// Returns the time of the removal that the tombstone `row` records.
+///
+/// This is normally the time in the tombstone's timestamp. But a merge may give a tombstone a later
+/// timestamp. The merge then saves the original time in the timestamp's node id (`removal_node`),
+/// and this function reads it from there.
 fn removed_at(row: &DurableRow) -> u64 {
     let time = row.stamp.node.generation;
     match row.stamp.node == removal_node(time, row.change_id) {
@@ -108,9 +110,10 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Builds a synthetic node id that encodes `time`, the original time of a removal. A row's
-/// timestamp consists of a time and a node id. When a merge gives a tombstone a later timestamp,
-/// this node id preserves the original time for `removed_at`.
+/// Builds a fake node id that stores `time`, the original time of a removal.
+///
+/// A row's timestamp consists of a time and a node id. When a merge gives a tombstone a later time,
+/// it uses this fake id as the node id. `removed_at` can then recover the original time.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
@@ -151,10 +154,11 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
     DurableRow { stamp, change_id, value: Some(value) }
 }
 
-/// A change for the home node normally includes the row's existing field times. If the row has more
-/// than this many, only the times of the changed fields are sent, to keep the change small. The
-/// other times matter only if the home node runs the first release of this server, which stores the
-/// received value unmodified.
+/// Maximum number of existing field times that are sent to the home node with a change.
+///
+/// If a row has more, only the times of the changed fields are sent, to keep the change small. The
+/// omitted times matter only if the home node runs the first release of this server. That release
+/// stores the received value unmodified.
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value

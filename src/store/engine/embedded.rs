@@ -42,8 +42,8 @@ pub struct EmbeddedStore {
 /// An open store file.
 struct OpenDatabase {
     database: Database,
-    /// Whether the file is open for reading only. If so, any repairs that redb makes to the file
-    /// are kept in memory.
+    /// Whether the file is open for reading only. redb may repair a file when it opens it. If the
+    /// file is read-only, such repairs are kept in memory.
     is_read_only: bool,
 }
 
@@ -131,8 +131,8 @@ impl EmbeddedStore {
     }
 }
 
-/// Calls `open_medium` to open the store's file. Converts errors, and panics of redb, to
-/// [`StoreOpenError`], which contains `path`.
+/// Opens the store's file by calling `open_medium`. An error, or a panic in redb, is returned as a
+/// [`StoreOpenError`]. `path` is used only in that error.
 fn open(
     path: &Path,
     medium: &Arc<dyn StoreMedium>,
@@ -231,9 +231,11 @@ fn apply(
     Ok(())
 }
 
-/// Bulk-inserts the run of new rows at the start of `batch`, and returns the number of inserted
-/// rows. A run is a sequence of puts with new keys in ascending order, with no existing row between
-/// them. It is inserted through a cursor, which fills whole pages. If the run is shorter than
+/// Inserts the first rows of `batch` in bulk, if they form a run. Returns the number of inserted
+/// rows.
+///
+/// A run is a sequence of puts with new keys in ascending order, with no existing row between them.
+/// It is inserted through a cursor, which fills whole pages. If the run is shorter than
 /// [`RUN_ROWS_MIN`], nothing is inserted.
 fn insert_run(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,

@@ -127,8 +127,8 @@ impl StoreMedium for FileMedium {
     }
 }
 
-/// Handle through which redb reads and writes the data of a store. Records when written data may
-/// not have reached the disk.
+/// The handle through which redb reads and writes the data of a store. If a write or a sync fails,
+/// the handle records that data may be missing from the disk.
 pub(super) struct SyncTrackingBackend {
     backend: Box<dyn StorageBackend>,
     medium: Arc<dyn StoreMedium>,
@@ -144,8 +144,10 @@ struct WriteOverlay {
     /// divided by that size.
     blocks: BTreeMap<u64, Vec<u8>>,
     len: u64,
-    /// How many bytes at the start of the underlying file are still valid. Anything after that was
-    /// truncated by [`WriteOverlay::set_len`], and reads as zeros if the file grows again.
+    /// How many bytes at the start of the real file may still be read.
+    ///
+    /// [`WriteOverlay::set_len`] cannot truncate the real file, so it lowers this number. If the
+    /// length grows again, the bytes that were cut off read as zeros.
     valid_len: u64,
 }
 
@@ -277,8 +279,8 @@ impl SyncTrackingBackend {
     }
 }
 
-/// Whether the system rejected a write for lack of space. Such an error does not mean that the disk
-/// lacks earlier writes.
+/// Whether the system rejected a write for lack of space. Such an error does not affect data that
+/// was written earlier.
 fn is_out_of_space(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -378,9 +380,8 @@ pub(super) mod tests {
         dirty: BTreeSet<usize>,
         /// How many of the next syncs fail.
         pub(in crate::store::engine) failures: usize,
-        /// Index of the first page that cannot be written, because its sectors are bad; `None`: all
-        /// pages can be written. A sync writes the pages before this index, and fails if later
-        /// pages have to be written.
+        /// Index of the first bad page, or `None` if there is none. This page and all later ones
+        /// cannot be written. A sync writes the good pages, and fails if it has to write a bad one.
         pub(in crate::store::engine) bad_from: Option<usize>,
         /// How often the file was opened.
         pub(in crate::store::engine) opened: usize,

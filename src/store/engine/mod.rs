@@ -51,8 +51,8 @@ pub trait StoreReader {
     fn scan(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<StoredRows, StoreError>;
 }
 
-/// Bounds of the keys that begin with `prefix`. If `before` is given, only keys before it are
-/// included.
+/// Returns the lower and upper bound for a scan of the keys that begin with `prefix`. If `before`
+/// is given, the range includes only keys that are less than `before`.
 fn key_range(prefix: &[u8], before: Option<&[u8]>) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     // the first key after all keys with this prefix: the prefix up to its last byte below 0xFF,
     // with that byte increased
