@@ -57,27 +57,29 @@ pub struct AckSettings {
     pub timeout: Duration,
 }
 
-/// Time after which an unanswered request for an acknowledgement is overdue.
-/// `StreamConnection::take_overdue` then returns the unacknowledged items, so that the caller can
-/// store copies of them. Items are reported as overdue at most once in this time. The value is
+/// Time after which an acknowledgement that the server has requested is overdue. The value is
 /// longer than an awake phone takes to answer (not measured).
+///
+/// The connection stays open. Its owner gets the unacknowledged items from
+/// `StreamConnection::take_overdue`, and can store copies of them. This time is also the minimum
+/// interval between two such reports.
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
 /// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from
 /// the connection.
 ///
-/// This prevents a deadlock. During a pause, the peer's acknowledgements can be stuck behind up to
-/// 10 MB of unread data in socket buffers. With the normal limit, two clients that send a lot of
-/// data to each other could block forever: the server would wait for acknowledgements from both,
-/// but read from neither.
+/// This prevents a deadlock. Suppose that two clients send a lot of data to each other, and the
+/// server pauses reading from both. Their acknowledgements are then stuck behind up to 10 MB of
+/// unread data in socket buffers. With the normal limit, the server would stop writing to both
+/// clients, and could wait for those acknowledgements forever.
 const UNREAD_FACTOR: usize = 16;
 
 /// How late a peer's answer to a request for an acknowledgement is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckTimeout {
-    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. This is reported again only if more
-    /// stanzas have been written since the last report, or if the peer has answered without
-    /// acknowledging anything new.
+    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. The report is repeated only if:
+    /// - more stanzas have been written since the last report, or
+    /// - the peer has answered, but has acknowledged nothing new.
     Overdue,
     /// The answer has taken longer than [`AckSettings::timeout`]: the peer counts as lost.
     Lost,
@@ -87,9 +89,10 @@ pub(super) enum AckTimeout {
 #[derive(Debug)]
 pub(super) struct AckTracker<T> {
     settings: AckSettings,
-    /// Creates the empty token for an `<r/>` item, since every item needs a token. This field and
-    /// the next two are pointers to the [`OutboxToken`] functions of `T`, so that only `new` needs
-    /// the trait bound.
+    /// Creates the empty token for an `<r/>` item, since every item needs a token.
+    ///
+    /// This field and the next two store functions of `T` as pointers. That way, `new` is the only
+    /// method that needs `T` to implement [`OutboxToken`].
     empty_token: fn() -> T,
     note_written: fn(&T),
     delivered: fn(T),
@@ -115,8 +118,8 @@ struct PendingAckRequest {
     reported_at: Option<Instant>,
     /// Whether a stanza was written after `reported_at`.
     has_newer_stanzas: bool,
-    /// The peer has answered without acknowledging anything new. Another request is then sent, but
-    /// the time limit is not restarted.
+    /// Whether the peer has answered the latest `<r/>`, but has acknowledged nothing new. If so,
+    /// the server sends another `<r/>`, and the time limit keeps running.
     is_answered: bool,
 }
 
@@ -197,9 +200,12 @@ impl<T> AckTracker<T> {
         Some(item.token)
     }
 
-    /// Appends a request for an acknowledgement to `next`, the items that are written next. Does
-    /// nothing if the previous request is still unanswered. Also does nothing if all written
-    /// stanzas are acknowledged and `next` contains no stanza that the peer will count.
+    /// Asks the peer for an acknowledgement, by appending `<r/>` to `next`. `next` holds the items
+    /// that are about to be written.
+    ///
+    /// Does nothing if:
+    /// - the previous request is still unanswered, or
+    /// - there is no stanza to acknowledge, neither among the written items nor in `next`.
     pub(super) fn request_ack(&mut self, next: &mut VecDeque<OutboxItem<T>>) {
         if self.pending_request.as_ref().is_some_and(|request| !request.is_answered) {
             return;
@@ -223,8 +229,10 @@ impl<T> AckTracker<T> {
     }
 
     /// Handles an acknowledgement of the first `h` stanzas of the stream, and reports their tokens
-    /// as delivered. Returns `false` if the peer has acknowledged nothing new although stanzas are
-    /// outstanding. In that case, the time limit for its answer keeps running.
+    /// as delivered.
+    ///
+    /// Returns whether the acknowledgement settles the server's request. It does not if stanzas are
+    /// outstanding and the peer acknowledges none of them. The time limit then keeps running.
     pub(super) fn acknowledge(&mut self, h: u32) -> Result<bool, AckTooHigh> {
         let delivered = self.window.acknowledge(h)?;
         if delivered.is_empty() && !self.window.is_empty() {

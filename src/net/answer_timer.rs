@@ -8,21 +8,20 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A connection counts as busy if its last two answers arrived at most this far apart. This is an
-/// unmeasured default.
+/// Threshold for reusing the Tokio timer (`AnswerTimer::sleep`). If two answers arrive at most this
+/// far apart, the Tokio timer keeps running. This is an unmeasured default.
 ///
-/// On a busy connection, the Tokio timer (`AnswerTimer::sleep`) keeps running after an answer and
-/// is reused. That is faster, because setting or removing a Tokio timer takes a lock that all
-/// connections share. On other connections, the Tokio timer is removed after each answer, so that
-/// it does not wake an idle process.
+/// Reuse is faster on a busy connection, because setting or removing a Tokio timer takes a lock
+/// that all connections share. On a quiet connection, the Tokio timer is removed after each answer,
+/// so that it does not wake an idle process.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tells when the answer of a peer is overdue.
 #[derive(Debug, Default)]
 pub struct AnswerTimer {
-    /// The underlying Tokio timer, or `None` if none is running. It may still have the deadline of
-    /// an earlier answer. It then fires too early, and `poll` restarts it with the current
-    /// deadline.
+    /// The underlying Tokio timer, or `None` if none is running. A reused timer still has the
+    /// deadline for which it was started. It therefore fires too early, and `poll` then restarts it
+    /// with the current deadline.
     sleep: Option<Pin<Box<Sleep>>>,
     /// When the last answer arrived.
     answered_at: Option<Instant>,

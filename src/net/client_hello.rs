@@ -13,8 +13,9 @@ const HELLO_BYTES_MAX: usize = 2_048;
 /// The TLS extension type `extended_master_secret` (RFC 7627 §5.1).
 const EXTENDED_MASTER_SECRET: u16 = 23;
 
-/// Waits for the ClientHello and returns whether it offers the extended master secret, without
-/// consuming any bytes. Also returns `false` if the ClientHello did not arrive in one piece.
+/// Whether the client offers the extended master secret. Waits for the ClientHello and peeks at it,
+/// so no bytes are consumed. If the ClientHello does not arrive in one piece, the result is
+/// `false`.
 ///
 /// # Errors
 /// The connection is lost.

@@ -42,9 +42,8 @@ const SLICES_MAX: usize = 16;
 /// Event on a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ConnectionEvent {
-    /// New bytes are in [`StreamConnection::buffer`]. This event is also returned, without new
-    /// bytes, when the peer's acknowledgement is overdue. The caller finds that out with
-    /// [`StreamConnection::take_overdue`].
+    /// New bytes are in [`StreamConnection::buffer`], or the peer's acknowledgement is overdue. The
+    /// caller checks for the second case with [`StreamConnection::take_overdue`].
     Read,
     /// The peer has closed its sending direction: no more data will arrive.
     PeerClosed,
@@ -65,8 +64,8 @@ pub struct StreamConnection<T> {
     /// How many bytes of the first item in `unwritten_items` are written already. The item is kept
     /// whole, because it counts as undelivered if the connection ends before the rest is written.
     first_item_written_bytes: usize,
-    /// Delivery tokens of items that are written to the socket. They are reported as delivered
-    /// after the next flush.
+    /// Delivery tokens of the items that are written but not yet flushed. The next flush reports
+    /// these items as delivered.
     unflushed_tokens: SmallVec<[T; 2]>,
     /// Whether bytes were written since the last flush. Until the next flush, they may be in a
     /// buffer of the TLS library instead of the kernel.
@@ -114,8 +113,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         self.socket.is_secured()
     }
 
-    /// Whether this is the stream of a BOSH client (XEP-0124). Its peer is a task of this process,
-    /// which handles the client's HTTP requests.
+    /// Whether this is the stream of a BOSH client (XEP-0124). Such a connection does not lead to
+    /// the network, but to the task in this process that handles the client's HTTP requests.
     pub fn is_in_process(&self) -> bool {
         matches!(self.socket, Socket::InProcess(_))
     }
@@ -137,8 +136,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         poll_fn(|cx| self.poll_next_event(cx, outbox)).await
     }
 
-    /// Reads without writing, for data that the peer still sends after the server has ended its
-    /// stream. Returns when data has arrived or the peer has closed its sending direction. Safe to
+    /// Waits until data arrives or the peer closes its sending direction, and writes nothing. Use
+    /// this after the server has ended its stream, when the peer may still be sending. Safe to
     /// cancel.
     ///
     /// # Errors
@@ -214,9 +213,11 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Ok(())
     }
 
-    /// Returns all unacknowledged items if an acknowledgement has become overdue since the last
-    /// call, and `None` otherwise. The items stay with the connection, and the caller can store
-    /// copies of them. To be called after each [`ConnectionEvent::Read`].
+    /// Gives access to all unacknowledged items when the peer is late with an acknowledgement. The
+    /// items stay with the connection, and the caller can store copies of them.
+    ///
+    /// To be called after each [`ConnectionEvent::Read`]. Returns `None` if no acknowledgement has
+    /// become overdue since the last call.
     pub fn take_overdue(&mut self) -> Option<impl Iterator<Item = &mut OutboxItem<T>>> {
         let ack_tracker =
             self.ack_tracker.as_mut().filter(|ack_tracker| ack_tracker.has_overdue)?;
@@ -441,8 +442,10 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     }
 
     /// Appends received bytes to `buffer` and returns their number. A result of 0 means that the
-    /// peer has closed its sending direction. Reads into a buffer on the stack first, so that a
-    /// silent peer occupies no memory for a buffer.
+    /// peer has closed its sending direction.
+    ///
+    /// The bytes are first read onto the stack and then copied. That way, `buffer` needs no memory
+    /// while the peer is silent.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut chunk = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut read = ReadBuf::uninit(&mut chunk);

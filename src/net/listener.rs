@@ -30,8 +30,8 @@ const BACKLOG: i32 = 4096;
 /// unnoticed.
 const OUT_OF_DESCRIPTORS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Interval between attempts to reopen a listening socket, if another process took its port while
-/// it was closed. This is an unmeasured default.
+/// Interval between attempts to reopen a listening socket. Reopening fails if another process has
+/// taken the port since `Listener::close`. This is an unmeasured default.
 const LISTEN_AGAIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// After this time without data, the kernel probes whether the peer still exists (TCP keepalive).
@@ -120,20 +120,22 @@ impl Listener {
         self.listener.local_addr()
     }
 
-    /// Closes the socket: connections are refused until [`ClosedListener::reopen`]. Returns `None`
-    /// if the system does not report the socket's address, without which the socket cannot be
-    /// reopened.
+    /// Closes the socket: connections are refused until [`ClosedListener::reopen`].
+    ///
+    /// Reopening needs the socket's address. If the system does not report that address, the socket
+    /// is closed for good, and the result is `None`.
     pub fn close(self) -> Option<ClosedListener> {
         let address = self.address().ok()?;
         Some(ClosedListener { address, connection_permits: self.connection_permits })
     }
 
-    /// Accepts connections and runs `serve` for each of them, until `drain` announces the shutdown.
-    /// At shutdown, each `serve` future must end its connection, and this method returns when all
-    /// connections have ended.
+    /// Accepts connections and runs `serve` for each of them.
     ///
-    /// While `closed` is true, the listening socket is closed. The kernel then refuses new clients,
-    /// so that they try another address at once. Open connections are not affected.
+    /// Two signals control the listener:
+    /// - `drain` announces the shutdown. The listener stops accepting, and each `serve` future must
+    ///   end its connection. This method returns when all connections have ended.
+    /// - `closed` closes the listening socket for as long as it is true. The kernel then refuses
+    ///   new clients, so that they try another address at once. Open connections are not affected.
     pub async fn serve<F, S>(
         mut self,
         mut closed: watch::Receiver<bool>,

@@ -27,8 +27,8 @@ impl Network {
         self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
-    /// Whether the network is too large for an operator to block: its prefix is shorter than /8 for
-    /// IPv4, or /16 for IPv6. No internet provider has that many addresses for its customers.
+    /// Whether the network is too large for an operator to block. That is any network larger than a
+    /// /8 in IPv4, or a /16 in IPv6. No internet provider gives its customers so large a network.
     pub fn is_huge(&self) -> bool {
         let prefix_min = if matches!(self.0, IpNet::V4(_)) { 8 } else { 16 };
         self.0.prefix_len() < prefix_min

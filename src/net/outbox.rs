@@ -26,12 +26,12 @@ const ITEMS_PER_WRITE_MAX: usize = 64;
 /// outbox's size limit, because items stop counting towards that limit once they are taken.
 const BYTES_PER_WRITE_MAX: usize = 64 << 10;
 
-/// Factor between the soft limit (`bytes_max`) and the hard limit of a resumable stream's outbox.
-/// If the outbox allows bursts, the hard limit is also multiplied by [`BURST_FACTOR`].
+/// Factor by which the outbox of a resumable stream may exceed its soft limit (`bytes_max`).
 ///
-/// When the soft limit is exceeded, the connection is ended, and the client gets the items after it
-/// has resumed the stream. Until the connection has ended, the outbox accepts items up to the hard
-/// limit.
+/// Exceeding the soft limit ends the connection, and the client gets the items after it has resumed
+/// the stream. Items keep arriving until the connection has ended. The outbox accepts them up to a
+/// hard limit, which is the soft limit times this factor. If the outbox allows bursts, the hard
+/// limit is also multiplied by [`BURST_FACTOR`].
 const OVERRUN_FACTOR: usize = 2;
 
 /// An outbox from [`Outbox::with_bursts`] may briefly hold this many times its limit, because a
@@ -40,8 +40,10 @@ const OVERRUN_FACTOR: usize = 2;
 const BURST_FACTOR: usize = 3;
 
 /// How long an outbox may stay above its limit while the peer reads nothing. After that, the outbox
-/// counts as full. This is an unmeasured default, based on the assumption that a phone that has
-/// lost its network either reconnects within this time or stays offline.
+/// counts as full.
+///
+/// This is an unmeasured default. It assumes that a phone that has lost its network either
+/// reconnects within this time or stays offline.
 const BURST_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An item to write, with its delivery token. The connection reports the token as delivered when
@@ -106,15 +108,15 @@ struct OutboxQueue<T> {
     /// Items that wait until older ones are written: see [`Outbox::hold_back`].
     held_back: VecDeque<OutboxItem<T>>,
     hold_count: usize,
-    /// Whether [`Outbox::take_separately`] has been called, which happens when the connection ends.
-    /// From then on, held-back items are never written to the connection. They stay in `held_back`
-    /// until a caller removes them, for example by calling `take_separately` again.
+    /// Whether the connection has ended and [`Outbox::take_separately`] has been called. From then
+    /// on, held-back items are never released. They stay in `held_back` until a caller takes them
+    /// out, for example with another call of `take_separately`.
     is_detached: bool,
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
-    /// Total size in bytes of the items that [`Outbox::put_back`] and [`Outbox::push_returned`]
-    /// have added. This amount is included in the counter `bytes`, but does not count towards the
-    /// soft limit.
+    /// Total size in bytes of the items that an earlier connection left unwritten. They are added
+    /// by [`Outbox::put_back`] and [`Outbox::push_returned`]. Their size is included in `bytes`,
+    /// but does not count towards the soft limit.
     returned_bytes: usize,
     /// Time at which the outbox went above its limit, or `None` if it has not. Set back to `None`
     /// whenever the connection takes items.
@@ -287,7 +289,9 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Whether the outbox may contain `counted_bytes` for a moment, as a burst above the limit.
+    /// Whether the outbox may exceed its limit and grow to `counted_bytes`. The outbox must allow
+    /// bursts, and this burst must stay within `BURST_FACTOR` and `BURST_TIME_MAX`. Starts timing
+    /// the burst if it is a new one.
     fn is_allowed_burst(&self, queue: &mut OutboxQueue<T>, counted_bytes: usize) -> bool {
         counted_bytes <= self.bytes_max.saturating_mul(self.burst_factor)
             && self.burst_factor > 1
@@ -323,10 +327,11 @@ impl<T> Outbox<T> {
         self.take_items(&mut self.lock())
     }
 
-    /// Takes all waiting items when the connection has ended, and returns them in two lists: the
-    /// items that were ready to be written, and the items that were held back. It also acts as a
-    /// call of `hold_back` that is never released, so [`Self::push_or_hold`] holds back items from
-    /// then on.
+    /// Takes all waiting items after the connection has ended. Returns two lists: the items that
+    /// were ready to be written, and the items that were held back.
+    ///
+    /// The outbox stays open. From now on, [`Self::push_or_hold`] holds back new items, as after a
+    /// call of `hold_back` that is never released.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {

@@ -159,8 +159,8 @@ pub(crate) struct ReferenceIdentity<'a> {
 /// Decides whether a certificate in the chain satisfies a TLSA record.
 pub(super) type TlsaMatcher<'a> = &'a dyn Fn(&CertificateDer<'_>) -> bool;
 
-/// Decides whether the certification path from a server's certificate to a trust anchor is
-/// accepted.
+/// A check that accepts or rejects a certification path. The path leads from a server's certificate
+/// to a trust anchor.
 pub type PathRule<'a> = dyn Fn(&VerifiedPath<'_>) -> Result<(), webpki::Error> + 'a;
 
 /// Verifies that a certificate leads to one of the trust anchors, on a path that `rule` accepts.
@@ -184,12 +184,15 @@ pub fn verify_path(
 }
 
 /// Verifies that a server's certificate chain leads to one of the trust anchors. `chain` holds the
-/// certificates that the server has presented, its own first. This function does not check whether
-/// the certificate names the server: see [`matches_identity`].
+/// certificates that the server has presented, its own first.
 ///
-/// If `tlsa_matcher` is given, it must accept one of the authorities on the path. If the
-/// certificate names the domain only by SRV-ID or XmppAddr, the name constraints of all authorities
-/// must permit the domain.
+/// There are two further checks of the authorities on the path:
+/// - If `tlsa_matcher` is given, one of them must satisfy a TLSA record (DANE).
+/// - If the certificate names the domain of `identity` only by SRV-ID or XmppAddr, their name
+///   constraints must all permit that domain.
+///
+/// A certificate that does not name the server at all passes here. [`matches_identity`] checks the
+/// names.
 pub(crate) fn verify_chain(
     anchors: &[TrustAnchor<'_>],
     chain: &[CertificateDer<'_>],
@@ -244,12 +247,12 @@ pub fn names_domain(leaf: &CertificateDer<'_>, domain: &Domain) -> bool {
     matches_identity(leaf, ReferenceIdentity { domain, host: None })
 }
 
-/// Whether all authorities on a certification path may issue SRV-IDs and XmppAddrs for `domain`,
-/// according to their name constraints (RFC 5280 §4.2.1.10).
+/// Whether all authorities on a certification path may issue SRV-IDs and XmppAddrs for `domain`.
 ///
-/// The domain is checked against each authority's constraints for DNS names. An authority without
-/// any constraints permits every domain. An authority that constrains only other kinds of names
-/// permits none.
+/// This depends on the name constraints of each authority (RFC 5280 §4.2.1.10):
+/// - An authority without constraints may issue them for every domain.
+/// - If it has constraints for DNS names, `domain` must satisfy these.
+/// - If it has constraints only for other kinds of names, it may not issue them for any domain.
 pub fn permits_domain(path: &VerifiedPath<'_>, domain: &Domain) -> bool {
     let host = to_ascii(domain);
     let permits = |constraints: &NameConstraints<'_>| {
@@ -324,8 +327,8 @@ fn certificate_error(error: webpki::Error) -> S2sCertificateError {
     }
 }
 
-/// Whether one of the certificate's DNS-IDs names the domain or the host of `identity` (RFC 6125).
-/// A wildcard must be the whole first label.
+/// Whether the certificate has a DNS-ID (RFC 6125) that matches `identity.domain` or
+/// `identity.host`. A wildcard in a DNS-ID must be the whole first label.
 fn has_dns_id(certificate: &EndEntityCert<'_>, identity: ReferenceIdentity<'_>) -> bool {
     let host = identity.host.and_then(|host| ServerName::try_from(host.trim_end_matches('.')).ok());
     let mut names = server_name(identity.domain).into_iter().chain(host);

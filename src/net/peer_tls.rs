@@ -117,8 +117,9 @@ impl ResolvesClientCert for ClientCertResolver {
     }
 }
 
-/// Accepts any certificate if the peer proves that it has the private key. The peer's identity is
-/// checked elsewhere, or does not matter.
+/// A certificate verifier that does not check who the peer is. It accepts any certificate, provided
+/// that the peer proves that it has the private key. Use it where the peer's identity is checked
+/// elsewhere, or does not matter.
 #[derive(Debug)]
 pub struct AnyCertificateVerifier {
     provider: Arc<CryptoProvider>,

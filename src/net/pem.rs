@@ -22,10 +22,10 @@ const ENCRYPTED_MARKERS: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Ty
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateConfig {
-    /// The domains that the certificate is used for. An empty list makes it a default certificate,
-    /// used for all domains without a certificate of their own. If there are several default
-    /// certificates, a domain gets the first one that names it. If none names it, the domain gets
-    /// the first default certificate.
+    /// The domains that the certificate is used for. An empty list makes it a default certificate.
+    ///
+    /// A domain without a certificate of its own gets the first default certificate that is issued
+    /// for that domain. Failing that, it gets the first of all default certificates.
     #[serde(default)]
     pub domains: Vec<String>,
     /// The file with the certificate and its chain, in PEM.

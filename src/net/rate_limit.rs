@@ -39,12 +39,13 @@ impl TrafficRateLimit {
     }
 }
 
-/// Meter for one [`TrafficRateLimit`]: the algorithm runs once for bytes and once for stanzas.
+/// Measures traffic against one [`TrafficRateLimit`]. Bytes and stanzas are counted separately.
 #[derive(Debug, Clone, Copy)]
 pub struct TrafficMeter {
     rate: TrafficRateLimit,
-    /// The time by which all counted bytes would have passed at exactly the permitted rate. `None`
-    /// if no bytes were counted, or if their rate is not limited.
+    /// The time at which the permitted rate will have caught up with the counted bytes. Each
+    /// counted byte moves this time forward. `None` if no bytes were counted, or if their rate is
+    /// not limited.
     bytes_until: Option<Instant>,
     /// As `bytes_until`, for stanzas.
     stanzas_until: Option<Instant>,
@@ -73,8 +74,8 @@ impl TrafficMeter {
         until.checked_sub(self.rate.burst.get()).filter(|until| *until > now)
     }
 
-    /// Whether the meter can be replaced by a new one without any effect. That is the case when the
-    /// permitted rate has caught up with all counted traffic.
+    /// Whether the permitted rate has caught up with all counted traffic. The meter then behaves
+    /// like a new one, so it can be discarded.
     pub fn is_idle(&self, now: Instant) -> bool {
         self.bytes_until.max(self.stanzas_until).is_none_or(|until| until <= now)
     }

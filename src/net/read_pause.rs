@@ -34,9 +34,11 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         .await
     }
 
-    /// Like [`Self::next_event_unless_paused`], with reading paused while the timer `pause` is
-    /// running. Returns `None` when the timer fires, and the caller then decides whether to pause
-    /// again. Safe to cancel.
+    /// Waits for the next event, or for the end of a pause in reading. Safe to cancel.
+    ///
+    /// While the timer `pause` runs, the connection is only written to, as in
+    /// [`Self::next_event_unless_paused`]. When the timer fires, the result is `None`. The caller
+    /// then decides whether to pause again.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].

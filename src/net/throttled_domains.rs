@@ -14,16 +14,17 @@ use tracing::info;
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use crate::units::{Size, Span};
 
-/// Interval at which a slowed stream checks whether it may continue. This is an unmeasured default,
-/// chosen so that recipients need a few intervals to read half of a full queue.
+/// Interval at which the stream of a slowed domain checks whether it may read again. This is an
+/// unmeasured default. It is meant to be a fraction of the time that a recipient needs to read half
+/// of a full queue.
 pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The rate at which a slowed domain is read. It is the same as for a slowed client
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Maximum time for which a domain is slowed without a break. The domain then needs an equally long
-/// time at full speed before it can be slowed for this long again.
+/// Maximum time for which a domain is slowed without a break. This time is a budget: slowing uses
+/// it up, and reading at full speed refills it at the same rate.
 ///
 /// The value is meant to be shorter than the time after which other servers give up a connection
 /// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a
@@ -45,8 +46,8 @@ pub struct ThrottledDomains {
 struct DomainThrottle {
     since: Instant,
     until: Instant,
-    /// How much of [`THROTTLE_TIME_MAX`] the domain had already used up at `since`, the start of
-    /// the current period of slowing.
+    /// How much of the budget [`THROTTLE_TIME_MAX`] was already used up when the current period of
+    /// slowing began.
     time_before: Duration,
     meter: TrafficMeter,
     /// The last time that `ThrottledDomains::throttle` asked its caller to tell the other nodes
@@ -94,12 +95,13 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Slows a domain for the duration `time` from now. `THROTTLE_TIME_MAX` may shorten the
-    /// duration. Returns `true` if the caller must tell the other nodes that the domain is slowed.
+    /// Slows a domain for `time` from now, or for as long as its budget (`THROTTLE_TIME_MAX`)
+    /// lasts. Returns `true` if the caller must tell the other nodes that the domain is slowed.
     ///
-    /// `interval` limits how often the nodes are told. If the domain is already slowed and a call
-    /// returned `true` less than `interval` ago, this call changes nothing and returns `false`. It
-    /// also returns `false` if `THROTTLE_TIME_MAX` is used up or `DOMAINS_MAX` is reached.
+    /// Returns `false`, and does not start or prolong the slowing, if:
+    /// - the domain is already slowed, and the nodes were told less than `interval` ago,
+    /// - the domain has used up its budget, or
+    /// - the table is full (`DOMAINS_MAX`).
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {
         let (now, mut domains) = (Instant::now(), self.lock());
         if domains.len() >= DOMAINS_MAX {

@@ -182,10 +182,11 @@ impl Certificates {
         self.read_files(files, Vec::new())
     }
 
-    /// Like [`Self::replace`], but the previous certificates stay in use for domains that have no
-    /// certificate in `files`. Returns all files in use.
+    /// Switches to the certificates in `files`, and keeps the previous ones as a reserve. Unlike
+    /// with [`Self::replace`], a domain that has no certificate in `files` keeps its old one.
+    /// Returns all files in use.
     ///
-    /// This is needed when a new configuration replaces certificate files with ACME. The node
+    /// This is needed when a new configuration switches from certificate files to ACME. The node
     /// orders no certificates until it is restarted, so it needs the previous ones until then.
     ///
     /// # Errors
@@ -429,8 +430,9 @@ impl LoadedCertificates {
         self.find_own(domain).or_else(|| self.fallback()).cloned()
     }
 
-    /// Returns the certificate whose configuration lists `domain`. If there is none, uses
-    /// `find_valid` to look for a default or ACME certificate that names the domain.
+    /// Finds a certificate that is meant for `domain`. The first choice is the one that is
+    /// configured for the domain. The second is a default or ACME certificate that names the domain
+    /// (see `find_valid`).
     fn find_own(&self, domain: &str) -> Option<&Arc<CertifiedKey>> {
         let name = dns_name(domain);
         self.by_domain.get(&name).or_else(|| self.find_valid(&name))
@@ -442,9 +444,11 @@ impl LoadedCertificates {
         self.fallbacks.first().or(self.acme.first()).map(|certificate| &certificate.key)
     }
 
-    /// Finds a default or ACME certificate that names `name`, and prefers one that has not expired.
-    /// Returns `None` if there is only one such certificate, because `fallback` then supplies it
-    /// for every name. `name` must be in ASCII form, as [`dns_name`] returns it.
+    /// Finds a default or ACME certificate that is issued for `name`, and prefers one that has not
+    /// expired. `name` must be in ASCII form, as [`dns_name`] returns it.
+    ///
+    /// If the node has only one default or ACME certificate in total, there is nothing to choose.
+    /// The result is then `None`, and `fallback` supplies that certificate for every name.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {
@@ -498,9 +502,11 @@ impl ResolvesServerCert for ServerCertResolver {
     }
 }
 
-/// Encrypts and decrypts session tickets. A ticket becomes invalid when the node's certificates
-/// change, because the channel binding of a resumed TLS session refers to the certificate of the
-/// session's first connection (RFC 5929 §4).
+/// Encrypts and decrypts session tickets.
+///
+/// Tickets become invalid when the node's certificates change. The reason is channel binding: a
+/// resumed TLS session is bound to the certificate of its first connection (RFC 5929 §4), which the
+/// node may no longer have.
 #[derive(Debug)]
 struct Ticketer(Arc<Certificates>);
 

@@ -24,9 +24,10 @@ pub const TICKET_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// use. This is an unmeasured default.
 pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
-/// Time from the creation of a key until it no longer decrypts tickets. For the first
-/// `KEY_ROTATION_INTERVAL`, the key is only sent to the other nodes; for the second, it encrypts
-/// tickets. After that, it is kept until its last ticket expires.
+/// How long a key is kept after its creation. The key goes through three phases:
+/// - For one `KEY_ROTATION_INTERVAL`, it is sent to the other nodes, but not used yet.
+/// - For another such interval, it encrypts new tickets.
+/// - For `TICKET_LIFETIME`, it only decrypts, until its last ticket has expired.
 const KEY_LIFETIME: Duration =
     KEY_ROTATION_INTERVAL.saturating_mul(2).saturating_add(TICKET_LIFETIME);
 

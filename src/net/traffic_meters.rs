@@ -10,9 +10,11 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// Unused meters are removed only if the table has at least this many meters. The table must also
-/// have doubled in size since the last removal, which keeps the average cost of adding a meter
-/// constant. This is an unmeasured default.
+/// Minimum number of meters in the table for a sweep, which removes the unused meters. This is an
+/// unmeasured default.
+///
+/// A sweep also waits until the table has doubled in size since the last one. That keeps the
+/// average cost of adding a meter constant.
 const SWEEP_METERS_MIN: usize = 1_024;
 
 /// The meters for one direction of traffic: one for each remote domain or each account. All streams

@@ -50,8 +50,8 @@ pub fn decode_message(message: Bytes) -> Result<Bytes, XmlError> {
 /// Converts an `<open/>` element to an ordinary stream header. `ns` is the namespace to declare for
 /// the prefix `stream`.
 ///
-/// The header begins with an XML declaration. The framer rejects such a declaration inside an open
-/// stream, so a second `<open/>` causes an error.
+/// A second `<open/>` within an open stream needs no check here. The header begins with an XML
+/// declaration, which the framer rejects inside a stream.
 fn stream_header(open: &Raw, ns: &str) -> Bytes {
     write_header(&[
         ("xmlns", Some(CLIENT)),
@@ -109,12 +109,13 @@ impl WebSocketEncoder {
         Ok(())
     }
 
-    /// Sends an element as a WebSocket message, and adds a declaration for the namespace that the
-    /// element inherits from the stream.
+    /// Sends an element as a WebSocket message. The message is a document of its own, so the
+    /// namespace that the element inherits from the stream is declared in it.
     ///
-    /// A stream error that redirects the client is not sent, because WebSocket clients are
-    /// redirected by a URI in `<close/>`. If the error contains no such URI, the stream error
-    /// `<reset/>` is sent instead, which makes the client reconnect.
+    /// A stream error that redirects the client is not sent, because a WebSocket client needs a
+    /// URI:
+    /// - If the error contains a URI, the URI is sent later in `<close/>`.
+    /// - Otherwise the stream error `<reset/>` is sent, which makes the client reconnect.
     fn send_element(&mut self, raw: &Raw, send: &mut impl FnMut(&[&[u8]])) {
         let declared = match raw.head.ns {
             Ns::Inherited => format!(" xmlns='{CLIENT}'"),

@@ -19,9 +19,10 @@ use crate::xmpp::stanza::Stanza;
 /// service. This is an unmeasured default.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the name of the queue in which stanzas wait while `account` is looked up. They cannot
-/// wait in the queue for the account's changes, because the lookup must run a job there to create
-/// the account's row.
+/// Returns the name of the queue in which stanzas wait while `account` is looked up.
+///
+/// This is not the account's usual queue. The lookup creates the account's row by a job in the
+/// usual queue, and that job would be stuck behind the stanzas that wait for it.
 fn lookup_queue(account: &BareJid) -> String {
     format!("directory {account}")
 }

@@ -17,8 +17,10 @@ const WAITING_MAX: usize = 1_000;
 
 type AccountJob = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The waiting jobs of one account. The mutex is needed only because a future is not `Sync`. It is
-/// never contended, because the map gives exclusive access to the queue.
+/// The waiting jobs of one account.
+///
+/// The mutex only makes the type `Sync`, which the jobs are not. Nobody ever waits for it, because
+/// the map `AccountQueues::queues` already gives exclusive access.
 type AccountQueue = Mutex<VecDeque<AccountJob>>;
 
 /// The queues of all accounts.

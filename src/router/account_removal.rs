@@ -45,18 +45,19 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(2);
 /// nodes.
 const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Assumed maximum difference between the clocks of two nodes, in milliseconds.
-/// `belongs_to_former_account` allows for it when it compares an account's creation time with the
-/// time at which a session was bound.
+/// Assumed maximum difference between the clocks of two nodes, in milliseconds. An account counts
+/// as created after a session was bound only if the two times differ by more than this. See
+/// `belongs_to_former_account`.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
-/// Whether a session belongs to a former account of the same name. `session_incarnation` is the
-/// account's incarnation when the session was bound; `account_incarnation` is the current one.
+/// Whether a session belongs to an account that was removed and then created again.
 ///
-/// Accounts that an older version has created have no incarnation. If the current account has none,
-/// the result is `false`. If only the session has none, the result is whether the current account
-/// was created after the session was bound. `bound_millis` is the time of binding, in milliseconds
-/// since 1970.
+/// Normally this compares two incarnations: the account's current one, and the one that it had when
+/// the session was bound. But accounts that an older version has created have no incarnation:
+/// - If `account_incarnation` is `None`, the result is `false`.
+/// - If only `session_incarnation` is `None`, the result is whether the current account was created
+///   after the session was bound. `bound_millis` is the time of binding, in milliseconds since
+///   1970.
 fn belongs_to_former_account(
     session_incarnation: Option<AccountIncarnation>,
     bound_millis: u64,
@@ -175,8 +176,10 @@ impl Router {
     }
 
     /// Continues the interrupted removals of accounts whose home node is this one. Called when this
-    /// node starts and whenever nodes join or leave. If the database rows of new nodes have not
-    /// arrived yet, searches for interrupted removals again after they have arrived.
+    /// node starts and whenever nodes join or leave.
+    ///
+    /// A node that has just joined may know of further removals. If its database rows have not
+    /// arrived yet, the search is repeated when they have.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {
@@ -308,8 +311,9 @@ impl Router {
         }
     }
 
-    /// Queues the deletion of data that former accounts of this name have left on disk. Such data
-    /// is not visible, but would become visible if the current account were removed.
+    /// Queues the deletion of old data for an account that was removed and then created again. Data
+    /// of the removed account may still be on disk. It is hidden while the new account exists, but
+    /// would become visible if that account were removed too.
     fn queue_former_data_deletion(&self, account: BareJid) {
         let Some(router) = self.this.upgrade() else { return };
         let name = account.clone();

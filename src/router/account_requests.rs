@@ -87,9 +87,11 @@ impl Router {
         });
     }
 
-    /// Forwards a stanza to the home node of the sender's account, and returns `None`. If this node
-    /// must handle the stanza itself, returns the account, the stanza and its context instead. That
-    /// is the case if this node is the home node, or if the stanza has reached the hop limit.
+    /// Forwards a stanza to the home node of the sender's account, if necessary.
+    ///
+    /// The caller must handle the stanza itself if this node is the home node, or if the stanza has
+    /// reached the hop limit. It then gets the sender's account, the stanza and the context.
+    /// Otherwise the result is `None`.
     fn forward_to_senders_home(
         &self,
         stanza: Stanza,
@@ -198,9 +200,11 @@ impl Router {
         self.route_with(stanza, context);
     }
 
-    /// Runs `job` in the account queue to handle `stanza`. The stanza counts as delivered when the
-    /// job finishes. If the stanza is a request and the job is aborted, for example by a panic, the
-    /// sender gets an error.
+    /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
+    /// delivered when the job finishes.
+    ///
+    /// A job can be aborted, for example by a panic. The sender of a request then gets an error,
+    /// unless the delivery token causes the request to be handled again.
     pub(crate) fn run_in_account_queue<F>(
         &self,
         account: &str,

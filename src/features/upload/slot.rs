@@ -38,8 +38,10 @@ const MEDIA_TYPE_BYTES_MAX: usize = 100;
 /// file systems allow.
 const NAME_BYTES_MAX: usize = 200;
 
-/// This bit of [`FileId::stamp`] marks profile files, such as avatars. Earlier versions of the
-/// server read the bit as part of the timestamp, so they regard such a file as new and keep it.
+/// The bit of [`FileId::stamp`] that marks profile files, such as avatars.
+///
+/// Earlier versions of the server do not know this mark. To them, the stamp is a time in the far
+/// future, so they do not delete the file as old.
 const PROFILE_BIT: u64 = 1 << 36;
 
 /// What a file is for (XEP-0363 §5).
@@ -55,8 +57,8 @@ pub enum FilePurpose {
 /// client can download the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileId {
-    /// When the slot was granted, in seconds since 1970. For files of profiles, [`PROFILE_BIT`] is
-    /// set as well.
+    /// When the slot was granted, in seconds since 1970. For a profile file, such as an avatar,
+    /// [`PROFILE_BIT`] is added to that time.
     stamp: u64,
     seal: [u8; SEAL_BYTES],
 }
@@ -92,8 +94,8 @@ impl UploadSlot {
 }
 
 impl FilePurpose {
-    /// Computes the `stamp` of a [`FileId`], which combines this purpose with the time at which the
-    /// slot is granted. `now` is that time, in seconds since 1970.
+    /// Computes the `stamp` of a [`FileId`]. The stamp is `now`, in seconds since 1970, with
+    /// `PROFILE_BIT` set if this is a profile file.
     pub(super) fn stamp(self, now: u64) -> u64 {
         match self {
             Self::Message => now,
@@ -130,8 +132,9 @@ impl FileId {
     }
 }
 
-/// Makes the token for the URL of a slot. `secret` is the cluster secret, `stamp` comes from
-/// [`FilePurpose::stamp`], and `nonce` is a random number.
+/// Makes the token for the URL of a slot. The token describes the slot, and is authenticated with
+/// the cluster's `secret`. `stamp` comes from [`FilePurpose::stamp`], and `nonce` is a random
+/// number.
 pub(super) fn seal(secret: &[u8], stamp: u64, size: u64, media_type: &str, nonce: u32) -> String {
     let claim = UploadSlotClaim { stamp, size, media_type, nonce };
     let claim = postcard::to_stdvec(&claim).expect("postcard can serialize all its fields");

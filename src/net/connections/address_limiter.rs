@@ -10,9 +10,11 @@ use crate::net::connections::address_rate_limiter::{AddressRateError, AddressRat
 use crate::net::connections::config::PerAddressLimits;
 use crate::net::network::{self, Network};
 
-/// An address may make a burst of as many connection attempts as its rate limit allows in this many
-/// seconds. Bursts are allowed because all clients in an office share one address, and may
-/// reconnect together when a node fails. This is an unmeasured default.
+/// Size of the burst of connection attempts that an address may make, in seconds' worth of its rate
+/// limit. This is an unmeasured default.
+///
+/// Bursts are allowed because all clients in an office share one address, and may reconnect
+/// together when a node fails.
 const BURST_SECONDS: u32 = 10;
 
 /// Number of connection attempts that a wrong password counts as. This is an unmeasured default.
@@ -20,12 +22,15 @@ const BURST_SECONDS: u32 = 10;
 const WRONG_PASSWORD_ATTEMPTS: u32 = 10;
 
 /// Maximum number of large BOSH requests that an address may send at the same time; more are
-/// refused. This is an eighth of the limit for the whole node. `c2s::bosh` sets that limit, and
+/// refused. The whole node accepts eight times as many. `c2s::bosh` sets the node's limit, and
 /// defines which requests are large.
 const LARGE_REQUESTS_MAX: u32 = 8;
 
-/// Number of failed registrations that count as much as one new account. Without a limit for
-/// failures, clients could find out which accounts exist. This is an unmeasured default.
+/// Number of failed registrations that use up as much of an address's quota as one new account.
+/// This is an unmeasured default.
+///
+/// If failures were free, a client could try to register many names to find out which accounts
+/// exist.
 const FAILED_REGISTRATIONS_PER_ACCOUNT: u32 = 20;
 
 /// The limits for client addresses, and the current counts.
@@ -181,9 +186,8 @@ impl AddressLimiter {
         self.registrations.acquire(address, now)
     }
 
-    /// To be called when a registration has failed. Refunds most of the quota that
-    /// [`Self::admit_registration`] took, so that a failure costs the address less than a new
-    /// account.
+    /// Makes a failed registration cost the address less than a new account. Gives back most of the
+    /// quota that [`Self::admit_registration`] took for the attempt.
     pub fn refund_registration(&self, address: IpAddr) {
         self.registrations.refund(address, FAILED_REGISTRATIONS_PER_ACCOUNT);
     }

@@ -52,9 +52,10 @@ impl AddressRateLimiter {
 
     /// Takes one use from the address's quota.
     ///
-    /// The call succeeds as long as more than half a use is left. This matters for a quota of one
-    /// use: after a failure, [`Self::refund`] gives back slightly less than a whole use, and the
-    /// address must still be able to try again.
+    /// The call also succeeds if only part of a use is left, provided that it is more than half.
+    /// Suppose that the quota is a single registration, and the registration fails.
+    /// [`Self::refund`] then gives back slightly less than a whole use, but the address must be
+    /// able to try again.
     ///
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.
@@ -84,8 +85,7 @@ impl AddressRateLimiter {
     }
 
     /// Gives most of one use back to an address's quota. To be called when the counted event, such
-    /// as a registration, has failed. The amount is chosen so that `failures_per_use` failures cost
-    /// as much as one success.
+    /// as a registration, has failed. The failure then costs only `1 / failures_per_use` of a use.
     pub fn refund(&self, address: IpAddr, failures_per_use: u32) {
         if let Some(full_at) = self.lock().full_at.get_mut(&network::client_key(address)) {
             let use_interval = self.limit.use_interval;
@@ -102,8 +102,8 @@ impl AddressRateLimiter {
 }
 
 impl AddressUsage {
-    /// Whether another address can be stored. If the table is full, removes the addresses that have
-    /// their full quota again.
+    /// Whether the table has room for another address. A full table is first swept, at most once
+    /// per `SWEEP_INTERVAL`. The sweep removes the addresses whose quota has refilled completely.
     fn has_room(&mut self, now: Instant) -> bool {
         if self.full_at.len() < ADDRESSES_MAX {
             return true;

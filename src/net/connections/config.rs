@@ -43,9 +43,9 @@ pub struct PerAddressLimits {
     pub exempt: Vec<Network>,
 }
 
-/// Networks that are exempt by default: private ones (RFC 1918, RFC 4193) and this machine.
-/// Connections from there come through a load balancer that hides the clients' addresses, or from a
-/// network that its operator controls.
+/// Networks that are exempt from the per-address limits by default: private networks (RFC 1918,
+/// RFC 4193) and this machine. A peer there is either a load balancer, which hides many clients
+/// behind one address, or a host in a network that the operator controls.
 const PRIVATE_NETWORKS: [&str; 6] =
     ["127.0.0.0/8", "::1", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"];
 

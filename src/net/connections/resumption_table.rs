@@ -35,14 +35,16 @@ enum State<R> {
     /// The stream has a connection. The `Notify` tells the connection to end.
     Connected(Arc<Notify>),
     /// The stream has lost its connection, and its state is kept for resumption. A background task
-    /// ends the stream if it is not resumed in time. Dropping the sender cancels that task.
+    /// ends the stream if it is not resumed in time. Dropping the `oneshot::Sender` cancels that
+    /// task.
     Disconnected(Box<R>, oneshot::Sender<()>),
     /// [`ResumptionTable::change_state`] has taken the state out of the table to change it.
     Changing,
 }
 
-/// A connected stream that can be resumed later. The connection holds this entry until it ends. If
-/// the entry is dropped without [`Self::store_state`], the stream is removed from the table.
+/// A connection's handle for its stream in the `ResumptionTable`. When the connection ends, it
+/// calls [`Self::store_state`] to keep the stream resumable. Dropping the handle without that call
+/// removes the stream from the table.
 pub struct ResumptionEntry<K: PartialEq, R> {
     table: Arc<ResumptionTable<K, R>>,
     id: String,

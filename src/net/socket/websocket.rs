@@ -28,14 +28,18 @@ use crate::xml::error::XmlError;
 /// messages.
 const BUFFER_BYTES: usize = 1024;
 
-/// Maximum number of bytes that are read from the underlying socket at once. Bytes that do not fit
-/// into tungstenite's smaller buffer wait in `received`, whose memory is freed when it is empty.
+/// Maximum number of bytes that are read from the underlying socket at once. This is more than
+/// tungstenite's read buffer holds. The excess waits in `WebSocket::received`, which frees its
+/// memory when it is empty.
 const READ_BYTES: usize = 8 * 1024;
 
-/// Maximum total size, in bytes, of the outgoing frames that wait to be written. Above this size,
-/// the server stops reading from the peer, because each ping that it read would add a pong frame.
-/// Frames are also batched into one write up to this size. This is an unmeasured default, chosen to
-/// be the size of a few TLS records.
+/// Limit for the outgoing frames that wait to be written, in bytes. This is an unmeasured default,
+/// chosen to be the size of a few TLS records.
+///
+/// The limit has two uses:
+/// - Frames are batched into one write up to this size.
+/// - Above this size, the server stops reading, because each ping from the peer would add a pong to
+///   the waiting frames.
 const FRAMES_BYTES_MAX: usize = 64 * 1024;
 
 /// The server's side of a WebSocket.
@@ -51,9 +55,10 @@ pub struct WebSocket {
     /// Frames that the underlying socket has not accepted yet. Allocates no memory while it is
     /// empty.
     frames: BytesMut,
-    /// Number of bytes of the XMPP stream that `frames` contains. `poll_write` reports them as
-    /// written only when the underlying socket has accepted all of them. Until then, the caller can
-    /// still send them over another connection.
+    /// Number of XMPP bytes that `poll_write` has put into `frames`, but not yet reported as
+    /// written. It reports them only when the underlying socket has accepted all of `frames`. If
+    /// the connection fails before that, the caller can still send the bytes over another
+    /// connection.
     unreported_bytes: usize,
     ping_timer: PingTimer,
     close_state: WebSocketCloseState,
@@ -178,7 +183,8 @@ impl WebSocket {
         }
     }
 
-    /// Ends reading after an invalid message. Returns the error for the task that reads the stream.
+    /// Stops reading because the peer has sent an invalid message. `code` is saved for the closing
+    /// frame. `error` is returned as an I/O error, for the task that reads the stream.
     fn stop_reading(&mut self, (code, error): (CloseCode, XmlError)) -> io::Error {
         self.close_state = WebSocketCloseState::ReadingEnded(code);
         io::Error::new(io::ErrorKind::InvalidData, error)
