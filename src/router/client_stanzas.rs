@@ -59,9 +59,10 @@ impl Router {
     }
 
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
-    /// sender's archive and to the sender's other sessions. Returns `true` if the message also
-    /// changes the sender's account, because it contains a read marker that the account stores
-    /// (XEP-0490).
+    /// sender's archive and to the sender's other sessions.
+    ///
+    /// The message may contain a read marker (XEP-0490), which is to be stored in the sender's
+    /// account. Returns `true` in that case, to tell the caller that the account changes.
     fn send_message(&self, mut stanza: Stanza, context: RouteContext) -> bool {
         let marker = self.local_router.take_account_request(&mut stanza);
         let account = marker.as_ref().and_then(|marker| marker.to.as_ref()).map(Jid::bare);
@@ -144,8 +145,11 @@ impl Router {
         None
     }
 
-    /// Writes the error reply to `stanza` directly to the session that sent the stanza. Routing
-    /// could drop the reply, because its `from` is an address that the account may have blocked.
+    /// Answers `stanza` with an error, written directly to the session that sent it.
+    ///
+    /// The error is not routed, because routing could drop it. For example, a client writes to an
+    /// address that its account has blocked. The error has that address as its `from`, so it would
+    /// be blocked too.
     fn return_to_session(&self, session: &BoundSession, stanza: &Stanza, error: StanzaError) {
         let Some(answer) = stanza.error(error) else { return };
         let session_ref = SessionRef { owner: self.me(), number: session.number };

@@ -8,10 +8,14 @@ use crate::cluster::handle::Cluster;
 use crate::session_manager::all_nodes;
 use crate::util::supervision::spawn;
 
-/// After reading this many bytes from a stream, this node asks the other nodes to confirm that they
-/// have processed the data. If the same amount is read again before the confirmation arrives,
-/// reading pauses until it does. This is an unmeasured default, chosen to be much less than another
-/// node can queue for one recipient.
+/// Number of bytes that are read from a stream between two confirmations.
+///
+/// After this many bytes, this node asks the other nodes to confirm that they have processed them.
+/// Meanwhile it reads on. If it reads this many bytes again and still has no confirmation, it
+/// pauses until the confirmation arrives.
+///
+/// This is an unmeasured default, chosen to be much less than another node can queue for one
+/// recipient.
 const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 
 /// Counts the bytes from one stream that the other nodes may not have processed yet.
@@ -19,9 +23,9 @@ const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes for a confirmation.
     bytes: usize,
-    /// Shows whether a confirmation is outstanding. The task that waits for the confirmation holds
-    /// a clone of this `Arc`, and drops the clone when the confirmation arrives. The field is
-    /// `None` until the first confirmation is requested.
+    /// Shows, by its reference count, whether this node is waiting for a confirmation. A task holds
+    /// a second reference until the confirmation arrives. `None` if no confirmation has ever been
+    /// requested.
     pending_confirmation: Option<Arc<()>>,
 }
 

@@ -151,9 +151,11 @@ impl Router {
         context.token.forwarded();
     }
 
-    /// Writes a stanza to the session `session_ref` of this node. `session_refs` lists all sessions
-    /// that the stanza is being delivered to. If the write fails because the session has ended, the
-    /// stanza is routed again, unless another of the listed sessions still exists.
+    /// Writes a stanza to one session of this node, `session_ref`.
+    ///
+    /// The stanza may be going to several sessions, and `session_refs` lists them all. The list is
+    /// needed if `session_ref` has ended: the stanza is then routed again only if no other listed
+    /// session still exists.
     fn write_to_local_session(
         &self,
         session_ref: SessionRef,
@@ -214,9 +216,10 @@ impl Router {
         }
     }
 
-    /// Routes a serialised stanza again, unless it is a carbon copy that an account sends to one of
-    /// its own sessions. Such a copy is dropped, because each of the account's other sessions has
-    /// already received a copy of its own (XEP-0280).
+    /// Routes a serialised stanza again, unless it is a carbon copy (XEP-0280).
+    ///
+    /// A carbon copy is sent by an account to one of its own sessions. It is dropped here, because
+    /// the account's other sessions have already received their own copies.
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
         self.parse_for_routing(bytes, context, |stanza, context| {
             match is_from_own_account(&stanza) {
@@ -262,9 +265,11 @@ impl Router {
         context.token.returned();
     }
 
-    /// Handles a stanza that did not reach the sessions in `failed`. `session_refs` lists all
-    /// sessions that the stanza was sent to, including the failed ones. If any of the others still
-    /// exists, the stanza is not sent again, to avoid a duplicate. Otherwise it is routed again.
+    /// Decides whether to route a stanza again after a failed delivery.
+    ///
+    /// The stanza was sent to all sessions in `session_refs`, and did not reach those in `failed`.
+    /// If a session that has not failed still exists, the stanza is not routed again, because that
+    /// would cause a duplicate. Otherwise it is routed again.
     pub(super) fn handle_failed_delivery(
         &self,
         failed: FailedRecipient,
@@ -363,8 +368,11 @@ fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 1]> {
 // `iq_needs_subscription` only those who are subscribed to the session's presence may (RFC 6121
 // §8.5.3.1), because an answer reveals that the session is online.
 impl Router {
-    /// Checks whether a stanza for a session of this node is an IQ request from a sender without
-    /// permission. If so, sends an error to the sender and returns `true`. Returns `false` if the
+    /// Refuses an IQ request whose sender may not know that the addressed session is online (see
+    /// `may_see_session`). The session is on this node. The check is made only if
+    /// `iq_needs_subscription` is configured.
+    ///
+    /// Returns `true` if the request was refused: its sender gets an error. Returns `false` if the
     /// stanza may be delivered.
     pub(super) fn refuse_unpermitted_iq(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
         if !self.config.iq_needs_subscription || !bytes.starts_with(b"<iq") {

@@ -12,9 +12,9 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The domain that causes this stream to be read slowly, if any. Its stanzas have filled the
-    /// queues of their recipients. If there are several such domains, this is the one that sent a
-    /// stanza most recently.
+    /// The sending domain that makes this node read the stream slowly, if any. Stanzas from that
+    /// domain have filled the queues of their recipients. If this applies to several domains on the
+    /// stream, the field holds the one that sent a stanza most recently.
     slowed_domain: Option<Box<str>>,
 }
 

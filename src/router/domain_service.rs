@@ -43,9 +43,10 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// Whether this service sends envelopes with this command, and therefore receives them.
     fn has_command(&self, command: &EnvelopeCommand) -> bool;
 
-    /// Handles an envelope that the same service on the node `from` has sent. The envelope is
-    /// acknowledged when the service reports the outcome on `context.token`, for example that the
-    /// content was delivered.
+    /// Handles an envelope from the same service on the node `from`.
+    ///
+    /// The service reports what became of the content by calling a method of `context.token`, such
+    /// as `delivered`. That call acknowledges the envelope to `from`.
     fn receive_envelope(
         &self,
         from: NodeId,
@@ -138,9 +139,11 @@ pub struct ReturnedEnvelope {
     pub token: EnvelopeToken,
 }
 
-/// Builds the context for routing the stanza of a returned envelope again. Also returns the time at
-/// which the stanza was first sent (see [`RouteContext::time`]). `token` must contain a
+/// Prepares a new routing attempt for the stanza in a returned envelope. `token` must contain a
 /// [`StanzaEnvelopeToken`].
+///
+/// Returns the context for the new attempt, and the time at which the stanza was first sent (see
+/// [`RouteContext::time`]).
 pub fn retry_context(
     header: &EnvelopeHeader,
     token: EnvelopeToken,

@@ -53,8 +53,8 @@ pub enum EnvelopeCommand {
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Fetch the presence of the given account for a user's sessions on the receiving node. The
-    /// stanza is a presence probe whose `from` names that user.
+    /// Get the presence of the given account, and send it to a viewer's sessions on the receiving
+    /// node. The stanza is a presence probe, and its `from` is the viewer.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -64,9 +64,11 @@ pub enum EnvelopeCommand {
     /// The receiving node is the recipient's home node: deliver the stanza in the account queue, so
     /// that earlier changes of the account are made first.
     AccountQueue,
-    /// Write the stanza to the given session, which has replaced a session of the sending node by
-    /// stream resumption. The stanza was meant for the old session. An empty stanza means that the
-    /// old session has no more stanzas. Until then, new messages for the client are held back.
+    /// Write the stanza to the given session, which has taken over from an older one.
+    ///
+    /// The client had the old session on the sending node, and has resumed its stream on the
+    /// receiving node. The old session now passes on its remaining stanzas, and marks the end with
+    /// an empty stanza. New messages for the client are held back until that mark arrives.
     FromPredecessor(SessionNumber),
     /// The stanza is a PEP event: send it to the receiving node's sessions that want it.
     PepEvent {
@@ -78,9 +80,10 @@ pub enum EnvelopeCommand {
     /// The receiving node is the recipient's home node: record the presence or the capabilities of
     /// a contact on another server.
     RemotePepClient,
-    /// Add this message to an account's archive. The receiving node is the account's home node.
-    /// Afterwards it delivers the message if this is the recipient's archive, or sends carbon
-    /// copies if it is the sender's archive.
+    /// Add this message to an account's archive. The receiving node is the account's home node. Its
+    /// next step depends on whose archive it is:
+    /// - The recipient's: it delivers the message.
+    /// - The sender's: it sends carbon copies.
     Archive {
         /// The account in whose archive the message belongs.
         party: ArchiveParty,
@@ -127,8 +130,8 @@ pub enum ArchiveParty {
     Sender,
     /// The archive of the recipient.
     Recipient,
-    /// The personal archive of an occupant who has received the message from a chat room. The room
-    /// has already delivered the message, so the message is only archived.
+    /// The recipient of a message from a chat room. The message goes into this occupant's personal
+    /// archive. It is not delivered again, because the room has already delivered it.
     RoomReader,
 }
 
@@ -177,8 +180,9 @@ const SMALL_HEADER_BYTES: usize = 128;
 pub(super) struct StanzaEnvelopeToken {
     pub(super) token: DeliveryToken,
     /// When the message in the envelope was sent, in microseconds since 1970; 0 for other stanzas.
-    /// If the message comes back and goes to the offline store, this time is used to place it
-    /// before the sender's later messages.
+    ///
+    /// The envelope may be returned to this node, and the message may then go to the offline store.
+    /// There, this time places the message before later ones from the same sender.
     pub(super) time: u64,
 }
 
@@ -197,8 +201,9 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 }
 
 impl StanzaEnvelopeToken {
-    /// Wraps a stanza's delivery token, to be kept with the envelope that carries the stanza. This
-    /// node's responsibility ends when the receiving node acknowledges the envelope.
+    /// Wraps a stanza's delivery token in an `EnvelopeToken`. This node keeps the result while the
+    /// stanza's envelope is on its way. It stays responsible for the stanza until the receiving
+    /// node acknowledges the envelope.
     pub(super) fn envelope_token(token: DeliveryToken) -> EnvelopeToken {
         Self::with_time(token, 0)
     }

@@ -48,12 +48,12 @@ pub struct ExtensionInfo {
     pub host_features: &'static [&'static str],
     /// An additional identity of the server in disco#info, if there is one: category and type.
     pub host_identity: Option<(&'static str, &'static str)>,
-    /// A subdomain at which the extension also answers, as the pair of its first label and its
-    /// display name in disco#items. For example, the label `upload` adds `upload.example.org` to
-    /// the domain `example.org`. Some clients look for the service only at a subdomain.
+    /// A subdomain at which the extension also answers. Some clients look for a service only at a
+    /// subdomain. With `None`, the extension answers only at the server's own domains.
     ///
-    /// If this is `None`, the extension answers only at the server's own domains. A subdomain that
-    /// is listed in [`Modules::reserved_domains`] is not used.
+    /// The first string is the label that is put before each domain: `upload` turns `example.org`
+    /// into `upload.example.org`. The second string is the display name in disco#items. A subdomain
+    /// that is listed in [`Modules::reserved_domains`] is not used.
     pub subdomain: Option<(&'static str, &'static str)>,
     /// Features that disco#info lists for an account.
     pub account_features: &'static [&'static str],
@@ -63,13 +63,13 @@ pub struct ExtensionInfo {
     pub stream_feature: &'static str,
     /// Namespaces of the requests that the extension answers.
     pub requests: &'static [&'static str],
-    /// Namespaces in which a `set` request is addressed to the server but changes the sender's
-    /// account, as in registration. Each must also be listed in `requests`. The account's home node
-    /// answers such requests one after the other.
+    /// Namespaces of `set` requests that change the sender's account although they are addressed to
+    /// the server. Registration is an example. The account's home node answers such requests one
+    /// after the other. Each namespace must also be listed in `requests`.
     pub sender_account_requests: &'static [&'static str],
-    /// Prefix of the ids of requests that the extension sends in the name of one of this server's
-    /// domains. The router recognises the answers by this prefix (see [`encode_request_id`]). Empty
-    /// if the extension sends no requests.
+    /// The prefix for the ids of the extension's own IQ requests, or empty if it sends none. Such
+    /// requests are sent in the name of one of this server's domains. The router uses the prefix to
+    /// pass the answers to this extension (see [`encode_request_id`]).
     pub request_id_prefix: &'static str,
     /// The metrics of the extension. They are exported from the start of the server.
     pub metrics: &'static [Metric],
@@ -201,9 +201,10 @@ pub type IqResult = Result<IqReply, StanzaError>;
 
 /// The future that computes the answer to a request.
 ///
-/// Extensions do not use `async_trait`, to save compile time. That macro adds lifetime bounds to
-/// each function, which make the compiler check all types reachable from [`Modules`] again for
-/// every extension. Those checks would take a third of this crate's compile time.
+/// Extensions return this type by hand, because the `async_trait` macro would slow down
+/// compilation. The macro adds lifetime bounds to each function. For every extension, the compiler
+/// would then check all types reachable from [`Modules`] again. That would take a third of this
+/// crate's compile time.
 pub type Answer<'a> = Pin<Box<dyn Future<Output = IqResult> + Send + 'a>>;
 
 /// The future that waits for the answer to a request that this server has sent (see
@@ -237,13 +238,14 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// presence of accounts (XEP-0356 §7).
     fn send_presence_to_observers(&self, presence: &Stanza);
 
-    /// Must be called when a session of this node has just been allowed to see the presence of
-    /// these accounts. Calls [`PresenceHooks::accounts_visible`] of all extensions.
+    /// Tells all extensions that a session of this node may now see the presence of `accounts`
+    /// ([`PresenceHooks::accounts_visible`]). Must be called whenever a session gains that
+    /// permission.
     fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>);
 
-    /// Sends `presence`, the current presence of `session`, to the accounts in `viewers`, which
-    /// have just been allowed to see it. Accounts that have already received it are skipped. The
-    /// caller must hold the lock of [`BoundSession::sent_presence`].
+    /// Sends a session's current presence to new viewers. `viewers` are accounts that have just
+    /// been allowed to see the presence of `session`. Those that have already received `presence`
+    /// are skipped. The caller must hold the lock of [`BoundSession::sent_presence`].
     fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>);
 
     /// Adds a job to the account queue of an account, where it runs after all earlier ones. Returns
@@ -271,8 +273,8 @@ pub enum VisibleAccounts {
 pub enum WaitingPlace<'a> {
     /// The offline store. No client of the account has received the messages.
     OfflineStore,
-    /// The archive. Another client of the account has received the messages, and clients without a
-    /// session can fetch them there.
+    /// The account's archive. A connected client of the account has received the messages. The
+    /// clients that have no session can fetch them from the archive later.
     Archive,
     /// The queue of the session with this resource, whose client has lost its connection.
     Session(&'a str),
@@ -294,9 +296,9 @@ pub enum HookVerdict {
 pub enum CopySide<'a> {
     /// The other sessions of the sender, which is an account of this server.
     Sent,
-    /// The other sessions of the recipient, which is an account of this server. The first list has
-    /// all sessions of the account. The second list has the sessions that get the message itself,
-    /// and therefore no copy.
+    /// The other sessions of the recipient, which is an account of this server. The fields are:
+    /// - All sessions of the account.
+    /// - The sessions that get the original message, and therefore need no copy.
     Received(&'a [TableEntry<SessionRow>], &'a [SessionRef]),
 }
 
@@ -373,9 +375,9 @@ pub trait Extension: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// The item that clients get when they read the PubSub node `node` of the server itself, such
-    /// as information about its connections (XEP-0485). `None` if this extension does not publish
-    /// this node.
+    /// Returns the item that this extension publishes at `node`, a PubSub node of the server
+    /// itself. An example is information about the server's connections (XEP-0485). Returns `None`
+    /// if the extension publishes nothing there.
     fn published_item(&self, cx: &IqContext<'_>, node: &str) -> Option<Element> {
         let _ = (cx, node);
         None
@@ -474,9 +476,11 @@ pub trait StanzaHooks: fmt::Debug + Send + Sync {
 
 /// Hooks that change or copy every message of accounts of this server.
 pub trait MessageHooks: fmt::Debug + Send + Sync {
-    /// Extracts a request that a client of this server has embedded in a message for its own
-    /// account, such as a read marker (XEP-0490). Removes the request from the message and returns
-    /// it. The router handles the request before the message.
+    /// Removes an embedded request from a message, and returns the request.
+    ///
+    /// A client of this server can send a message that also asks its own account to do something,
+    /// such as storing a read marker (XEP-0490). The router handles that request before the
+    /// message.
     fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
         let _ = message;
         None
@@ -524,17 +528,21 @@ pub trait OfflineClientHooks {
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
     );
 
-    /// Whether the extension wants [`Self::messages_waiting`] to be called when a message for this
-    /// account is archived ([`WaitingPlace::Archive`]). Called for every message to an account that
-    /// has an archive.
+    /// Whether the extension wants to be told when a message for this account is archived. If so,
+    /// it is told through [`Self::messages_waiting`], with [`WaitingPlace::Archive`]. The router
+    /// asks this for every message to an account that has an archive.
     fn wants_archived_messages(&self, modules: &Modules, account: &BareJid) -> bool {
         let _ = (modules, account);
         false
     }
 
-    /// Tells the extension that the client with this resource is connected, or was until just now.
-    /// Called when the client fetches its offline messages, resumes its session, or loses its
-    /// connection. Runs on the node of the client's session and on the home node of its account.
+    /// Tells the extension that the client with this resource has just been active. Called when the
+    /// client:
+    /// - fetches its offline messages,
+    /// - resumes its session, or
+    /// - loses its connection, which means that it was connected until now.
+    ///
+    /// Runs on the node of the client's session and on the home node of its account.
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
         let _ = (modules, account, resource);
     }
@@ -556,8 +564,10 @@ pub trait PresenceHooks {
     }
 
     /// Called when a session of this node has broadcast presence. `was_available` says whether the
-    /// session was available before. If the session has just become available,
-    /// [`Self::accounts_visible`] is called next, unless the session has resumed an earlier one.
+    /// session was available before.
+    ///
+    /// If the session has just become available, [`Self::accounts_visible`] is called next. That
+    /// call is left out for a session that has resumed an earlier one.
     fn presence_sent(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -603,10 +613,11 @@ pub trait PresenceHooks {
     fn home_nodes_changed(&self) {}
 
     /// Sends a PEP event to the interested clients of this cluster node. Called on every cluster
-    /// node. `node` is the name of the PEP node, and `access` is its access model.
+    /// node.
     ///
-    /// `is_home` is true on the home node of the publishing account. In that case, the hook must
-    /// also send the event to other servers.
+    /// `node` is the name of the PEP node, not a cluster node. `access` is the PEP node's access
+    /// model. `is_home` is true if this cluster node is the home node of the publishing account.
+    /// The hook must then also send the event to other servers.
     fn deliver_pep_event(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -618,9 +629,12 @@ pub trait PresenceHooks {
     }
 }
 
-/// Creates the id of a request that the server itself sends. The answer may arrive at any cluster
-/// node, so the id includes `node`, the random part of the sending node's `NodeId`. `number`
-/// identifies the request. It must be random and secret, so that an answer cannot be forged.
+/// Creates the id of a request that the server itself sends. The id has three parts:
+/// - `prefix` identifies the module that sends the request.
+/// - `node` identifies the sending cluster node, because the answer may arrive at any node. It is
+///   the random part of the sending node's `NodeId`.
+/// - `number` identifies the request. It must be random and secret, so that an answer cannot be
+///   forged.
 pub fn encode_request_id(prefix: &str, node: u64, number: u64) -> String {
     format!("{prefix}{node:016x}-{number:016x}")
 }
@@ -678,8 +692,8 @@ impl From<StoreError> for StanzaError {
     }
 }
 
-/// The error for a request to change an account, if the external service that manages the account
-/// (`[[auth]]`) has refused the change or has failed.
+/// Converts an error of an external account service (`[[auth]]`) to a stanza error. Changes to the
+/// accounts that such a service manages are forwarded to it, and it may refuse them or fail.
 impl From<ForwardError> for StanzaError {
     fn from(error: ForwardError) -> Self {
         let text = "the accounts of this domain are managed elsewhere";

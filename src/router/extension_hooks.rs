@@ -166,9 +166,10 @@ impl Router {
         });
     }
 
-    /// Delivers carbon copies of a message (XEP-0280) to the sessions that they are for. `dedup_id`
-    /// is the id by which duplicates of the original message are recognised, or 0 if it has none.
-    /// The copies get an id that is derived from it.
+    /// Delivers carbon copies of a message (XEP-0280) to their sessions.
+    ///
+    /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The id of
+    /// the copies is derived from it, so that duplicates of the copies can be recognised too.
     pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
         for copy in copies {
             match copy {
@@ -224,9 +225,10 @@ impl Router {
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
 
-    /// Tells the extensions that a message was archived for an account. Does nothing if none of the
-    /// account's clients is connected: the message then also goes to the offline store, and is
-    /// reported from there.
+    /// Tells the extensions that a message was archived for an account.
+    ///
+    /// Does nothing if no client of the account is connected. In that case the message also goes to
+    /// the offline store, and the extensions are told about it when it is stored there.
     pub(crate) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
             self.report_waiting_messages(account, WaitingPlace::Archive, || {
@@ -235,8 +237,9 @@ impl Router {
         }
     }
 
-    /// Reports that the client of a session of this node is connected, or was connected until now.
-    /// The next message that waits for the client then causes a push notification at once.
+    /// Tells the extensions that the client of a session of this node has just been active. It is
+    /// either connected, or has only just lost its connection. The push extension then resets its
+    /// state for the client, so that the next waiting message causes a notification at once.
     pub(super) fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());

@@ -45,9 +45,11 @@ impl Router {
         }
     }
 
-    /// Protects a message that has just entered the cluster against being lost in a panic. Returns
-    /// `token`, extended so that the router routes the message again if the task handling it
-    /// panics. If the stanza is not a message, returns `token` unchanged.
+    /// Makes sure that a message is routed again if the task that handles it panics. Called for
+    /// stanzas that have just entered the cluster.
+    ///
+    /// Returns the delivery token to use from now on: `token` with this protection added. For
+    /// presence and IQs, returns `token` unchanged.
     pub fn recoverable_token(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
         match stanza.kind {
             Kind::Message(_) => token.with_queue_duty(self.recovery(), stanza),

@@ -23,8 +23,9 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::stanza::Stanza;
 
 impl Router {
-    /// Handles an envelope from another node. `ack_duty` sends the acknowledgement when the
-    /// recipient, or another node or store, has become responsible for the stanza.
+    /// Handles an envelope from another node. `ack_duty` is this node's duty to acknowledge the
+    /// envelope. The acknowledgement is sent once the recipient, another node or a store has taken
+    /// over the stanza.
     pub fn receive_envelope(&self, from: NodeId, envelope: &Bytes, ack_duty: AckDuty) {
         let (header, stanza) = match EnvelopeHeader::unpack(envelope) {
             Ok(unpacked) => unpacked,
@@ -86,9 +87,9 @@ impl Router {
         self.services().find(|service| service.has_command(command))
     }
 
-    /// Handles a command whose delivery is not tracked with a token. Such a command either asks
-    /// this node to do something, such as closing sessions, or carries a stanza for many
-    /// recipients.
+    /// Handles a command that needs no delivery token, because it is acknowledged as soon as this
+    /// function returns. Such a command either asks this node to do something, such as closing
+    /// sessions, or carries a stanza for many recipients.
     fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {
             EnvelopeCommand::Presence(accounts) => {

@@ -140,9 +140,10 @@ impl LocalRouter {
         address.local().is_none() && self.subdomain_service(address.domain()).is_some()
     }
 
-    /// Finds the extension that answers at the subdomain `name`. Returns the parent domain of
-    /// `name`, and a slice that contains only that extension. Returns `None` if no extension
-    /// answers there, or if `name` is reserved for another service.
+    /// Finds the extension that answers at the subdomain `name`, such as `upload.example.org`.
+    ///
+    /// Returns the parent domain (`example.org`), and the extension as a slice of one element.
+    /// Returns `None` if no extension answers there, or if `name` is reserved for another service.
     fn subdomain_service<'a>(&self, name: &'a str) -> Option<(&'a str, &[Box<dyn Extension>])> {
         let (label, domain) = name.split_once('.')?;
         let index = *self.by_subdomain.get(label)?;
@@ -165,9 +166,9 @@ impl LocalRouter {
         })
     }
 
-    /// Returns the change that a client's request to its own account makes to a flag of the
-    /// client's session, such as turning on message carbons. Returns `None` if the request changes
-    /// no flag.
+    /// Returns the session flag change that a request asks for, or `None` if it changes no flag.
+    /// `request` is from a client to its own account. For example, it may turn on message carbons
+    /// for the client's session.
     pub fn session_flag_change(&self, request: &Stanza) -> Option<SessionFlagChange> {
         let child = request.child.as_ref()?;
         let extension =
@@ -190,15 +191,16 @@ impl LocalRouter {
         self.first_objection(|hooks| hooks.filter_arriving(&self.modules, stanza))
     }
 
-    /// Whether the extensions let a stanza pass, both as sent by its sender and as arriving for its
-    /// recipient. Meant for stanzas between two accounts of this server.
+    /// Whether the extensions allow a stanza between two accounts of this server. The stanza must
+    /// pass two filters: the one for stanzas that an account sends, and the one for stanzas that
+    /// arrive for an account.
     pub fn allows(&self, stanza: &Stanza) -> bool {
         self.filter_sent(stanza) == HookVerdict::Pass
             && self.filter_arriving(stanza) == HookVerdict::Pass
     }
 
-    /// Extracts a request that a client has embedded in a message for its own account, such as a
-    /// read marker (XEP-0490). Removes the request from the message and returns it.
+    /// Removes an embedded request from a message, and returns the request. With such a request, a
+    /// client asks its own account to do something, such as storing a read marker (XEP-0490).
     pub fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
         self.message_hooks.iter().find_map(|hooks| hooks.take_account_request(message))
     }

@@ -30,14 +30,14 @@ use crate::xmpp::kind::PresenceType;
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum size of `nodes_to_announce_to`: the nodes that have asked for this node's presence but
-/// are not visible yet. If the set is full, it is cleared before the next node is added. The limit
-/// equals the maximum size of a cluster.
+/// Maximum number of nodes in `nodes_to_announce_to`. That set holds the nodes that have asked for
+/// this node's presence but are not visible yet. When it is full, it is cleared before the next
+/// node is added. The limit equals the maximum size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
-/// For this long after a node is lost, its last changes may still be on their way to this node's
-/// disk. `wait_for_lost_node_changes` waits for the disk only during this time. This is an
-/// unmeasured default, chosen to be longer than a change may wait for its home node.
+/// How long the last changes of a lost node may take to reach this node's disk. Once this time has
+/// passed since the loss, `wait_for_lost_node_changes` returns without waiting for the disk. This
+/// is an unmeasured default, chosen to be longer than a change may wait for its home node.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {

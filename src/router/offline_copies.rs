@@ -30,12 +30,15 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// If this node owes other nodes more acknowledgements than this, it also copies messages that came
-/// from other nodes. Once a copy is stored, this node can acknowledge the message without waiting
-/// for the client.
+/// Limit on the acknowledgements that this node owes to other nodes, above which it makes more
+/// offline copies.
 ///
-/// The limit exists because an acknowledgement between nodes can skip only a limited number of
-/// unfinished messages (`cluster/inbound`). With more, later messages cannot be acknowledged. The
+/// Normally, a message from another node is not copied, and that node waits for its acknowledgement
+/// until the client has the message. Above this limit, such messages are copied too, and can be
+/// acknowledged as soon as the copy is stored.
+///
+/// The reason is that an acknowledgement between nodes can skip only a limited number of unfinished
+/// messages (`cluster/inbound`). With more of them, later messages cannot be acknowledged. This
 /// value is a quarter of that number.
 const PENDING_ACKS_MAX: usize = 256;
 
@@ -107,9 +110,11 @@ impl Router {
         (copy, MessageToCopy { dedup_id, time, message: item.bytes.clone() })
     }
 
-    /// Asks the account's home node to store copies of messages, in their order. `holder` is the
-    /// session that still has the original messages. While that session is connected, no other
-    /// session gets the copies. If `holder` is `None`, any session of the account may get them.
+    /// Asks the account's home node to store offline copies of messages, in their order.
+    ///
+    /// `holder` is the session that is still trying to deliver the original messages. As long as it
+    /// is connected, the copies are kept from all other sessions. If `holder` is `None`, any
+    /// session of the account may get the copies.
     pub(super) fn store_offline_copies(
         &self,
         account: BareJid,

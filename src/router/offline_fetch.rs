@@ -39,10 +39,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Reacts to sessions that have appeared or changed on other nodes. If this node is the home
-    /// node of such a session's account, it tells the session to fetch the account's stored
-    /// messages. This ensures that messages stored during a network split are delivered when the
-    /// split ends.
+    /// Tells new or changed sessions on other nodes to fetch their stored messages. This applies
+    /// only to accounts whose home node is this node. It ensures that messages stored during a
+    /// network split are delivered when the split ends.
     pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()
@@ -99,8 +98,9 @@ impl Router {
         self.modules.cluster.deliver(session_ref.owner, header.pack(&Bytes::new()));
     }
 
-    /// Fetches stored messages for a session of this node, at the request of the account's home
-    /// node `home`. Asks `home` even if this node does not yet count it as a member of the cluster.
+    /// Fetches stored messages from the node `home` for a session of this node. Called when `home`,
+    /// as the account's home node, has told the session to fetch them. The fetch goes to `home`
+    /// even if this node does not yet count it as a member of the cluster.
     pub(super) fn fetch_offline_messages_from(&self, session_ref: SessionRef, home: NodeId) {
         if let Some(session) = self.modules.sessions.local(session_ref.number) {
             self.fetch_offline_messages(&session, Some(home));
@@ -237,9 +237,9 @@ impl Router {
         row.is_some_and(|row| row.priority.is_some_and(|p| p >= 0) && row.flags & DISCONNECTED == 0)
     }
 
-    /// Handles stanzas that a session has not written to its client. Messages that are still in the
-    /// offline store stay there for the account's next session. Returns all other stanzas, which
-    /// the caller must route again.
+    /// Returns the stanzas in `items` that the caller must route again. `items` are the stanzas
+    /// that a session has not written to its client. Messages that are still in the offline store
+    /// are not returned: they stay there for the account's next session.
     pub(super) fn leave_in_offline_store(
         &self,
         items: Vec<OutboxItem<DeliveryToken>>,

@@ -34,8 +34,9 @@ const UNSTORED_MAX: usize = 1_000;
 /// Messages of one account that wait to be stored, with their route contexts.
 pub(super) type UnstoredMessages = Vec<(Stanza, RouteContext)>;
 
-/// Guard for the task that stores an account's waiting messages. If the task fails, the guard drops
-/// the messages and their delivery tokens. Dropping a token causes its message to be routed again.
+/// Makes sure that an account's waiting messages are routed again if the task that stores them
+/// fails. In that case this guard drops the messages and their delivery tokens. Dropping a token
+/// causes its message to be routed again.
 struct UnstoredGuard<'a>(&'a Router, &'a BareJid);
 
 impl UnstoredGuard<'_> {

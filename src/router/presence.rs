@@ -92,10 +92,11 @@ impl Router {
         self.send_directed_presence(session, stanza);
     }
 
-    /// Sends unavailable presence for a session of this node after its removal from the session
-    /// table. Every address that received presence from the session gets one unavailable stanza. If
-    /// another session has taken over the same full JID, only the recipients of directed presence
-    /// get the stanza.
+    /// Sends unavailable presence for a session of this node that has been removed from the session
+    /// table. Each address that received presence from the session gets one stanza.
+    ///
+    /// There is one exception: another session may have taken over the same full JID. Then only the
+    /// recipients of directed presence get the stanza.
     pub fn send_unavailable_presence(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(
@@ -155,9 +156,11 @@ impl Router {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether the address `to` has received presence that was broadcast to its account. If so, it
-    /// needs no separate unavailable stanza. A bare JID or an available session has received it. An
-    /// address on another server is assumed to have, because that server distributes the broadcast.
+    /// Whether a presence broadcast to an account also reaches `to`, an address of that account. If
+    /// so, `to` needs no separate unavailable stanza. True for:
+    /// - a bare JID,
+    /// - the full JID of an available session,
+    /// - any address on another server, which is assumed to distribute the broadcast itself.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
         let is_available = || to.to_full().is_some_and(|full| self.has_other_session(&full, 0));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()

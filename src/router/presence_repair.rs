@@ -103,9 +103,9 @@ impl Router {
         }
     }
 
-    /// Records that the session `number` is sending its presence to `accounts`. The sessions of
-    /// these accounts that this node currently sees on other nodes are recorded as recipients. Must
-    /// be called before the presence is sent.
+    /// Remembers which sessions get the presence that the session `number` is about to send to
+    /// `accounts`. These are the accounts' sessions on other nodes, as far as this node knows them
+    /// now. Must be called before the presence is sent.
     pub(super) fn note_presence_sent_to_accounts(
         &self,
         number: SessionNumber,
@@ -202,10 +202,13 @@ impl Router {
             .collect()
     }
 
-    /// Whether the new session `number` has already sent its presence to all available sessions of
-    /// `account`, so that it need not be sent again. Returns `false` if the account has no
-    /// available session. Also returns `false` if the account has a session on this node, because
-    /// only recipients on other nodes are recorded.
+    /// Whether the new session `number` is known to have sent its presence to all available
+    /// sessions of `account`. If so, the presence need not be sent again.
+    ///
+    /// Also returns `false` in these cases:
+    /// - The account has no available session.
+    /// - The account has a session on this node. Only recipients on other nodes are recorded, so it
+    ///   is unknown whether that session has the presence.
     pub(super) fn has_sent_presence_to_all(
         &self,
         number: SessionNumber,

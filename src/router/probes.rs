@@ -88,9 +88,9 @@ impl Router {
 
     /// Sends the presence of all sessions of `account` to `viewer`.
     ///
-    /// If `viewer` is a bare JID of this server, this node asks each node with sessions of the
-    /// viewer to probe `account`. This detour ensures that the presence arrives after any stanzas
-    /// that this node has just sent to the viewer.
+    /// If `viewer` is a bare JID of this server, the presence takes a detour. This node contacts
+    /// each node on which the viewer has sessions, and that node then probes `account`. As a
+    /// result, the presence cannot overtake stanzas that this node has just sent to the viewer.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -191,10 +191,10 @@ impl Router {
         });
     }
 
-    /// Resends presence within shared roster groups after the node `to` has reconnected. The
-    /// presence of each session of this node goes to the members of its groups who are online on
-    /// `to`. Sessions that came online after the reconnection are skipped, because they have
-    /// already exchanged presence.
+    /// Sends presence again to members of shared roster groups on the node `to`, which has just
+    /// reconnected. Each session of this node sends its presence to those members of its groups who
+    /// are online on `to`. Sessions that came online after the reconnection are skipped, because
+    /// they have already exchanged presence.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();
@@ -264,8 +264,8 @@ impl Router {
         owners
     }
 
-    /// Whether an available session on any node has this full JID. This node's session with the
-    /// number `except` is ignored. Pass 0 to consider all sessions.
+    /// Whether an available session on any node has this full JID. `except` is the number of a
+    /// session of this node that is not to be counted, or 0 to count all sessions.
     pub(crate) fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.iter().any(|entry| {

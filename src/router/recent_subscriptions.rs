@@ -10,8 +10,8 @@ use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
 /// How long a subscription stanza is remembered. After this time, all nodes know the new state of
-/// the subscription. `CHANGE_TIME_MAX` in `session_manager::session` allows the same time for a
-/// change of an account to reach all nodes.
+/// the subscription. The value matches `CHANGE_TIME_MAX` in `session_manager::session`, the time
+/// allowed for any change of an account to reach all nodes.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Maximum number of remembered subscription stanzas. When the limit is reached, the oldest stanza
@@ -24,8 +24,10 @@ const SUBSCRIPTIONS_MAX: usize = 256;
 pub struct RecentSubscriptions(VecDeque<(Instant, BareJid, BareJid)>);
 
 impl RecentSubscriptions {
-    /// Returns whether a presence stanza must wait until an earlier subscription stanza between the
-    /// same accounts is processed. Subscription stanzas are remembered, and never wait themselves.
+    /// Decides whether a stanza must wait for an earlier subscription stanza. Presence must wait if
+    /// its sender has recently sent a subscription stanza to the same account.
+    ///
+    /// A subscription stanza itself never waits. This method remembers it for later calls.
     pub fn order(&mut self, stanza: &Stanza, now: Instant) -> InboundOrder {
         if self.0.is_empty() && !stanza.kind.is_subscription()
             || !matches!(stanza.kind, Kind::Presence(_))

@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use crate::session_manager::dedup::DedupId;
 
-/// The text of an id consists of two numbers, the time and the random number. Each has this many
-/// hexadecimal digits.
+/// Number of hexadecimal digits in each half of an id's text. The first half is the time, and the
+/// second half is the random number.
 const DIGITS: usize = 16;
 
 /// The id of an archived message. Ids sort in the order of the archive.
@@ -17,8 +17,8 @@ pub struct ArchiveId {
     /// When the message was archived, in microseconds since 1970. Always greater than for the
     /// previous message in the archive, even if the clock goes back.
     pub micros: u64,
-    /// The deduplication id of the message: a number that stays the same if nodes must send
-    /// the message again after a failure.
+    /// The deduplication id of the message. If a failure causes the message to be sent again, it
+    /// keeps this number, so that the duplicate can be recognised.
     pub dedup_id: DedupId,
 }
 

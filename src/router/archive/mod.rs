@@ -1,13 +1,15 @@
 //! The interface of message archives (XEP-0313): the trait [`MessageArchive`] and its types.
 //!
-//! Each account or room has a home node, which makes all changes to its data. A message's delivery
-//! token stands for the responsibility for the message, and is ended when a client or a store has
-//! the message. A message's deduplication id stays the same if the message is sent again after a
-//! failure. The durable tables are the database tables that every node has on its disk.
-//!
 //! The router, chat rooms and operators' commands use this interface, and the extension
 //! `features::archive` implements it. Without the extension, messages are delivered as on a server
 //! whose archives are turned off.
+//!
+//! Terms used here:
+//! - The home node of an account or room makes all changes to its data.
+//! - A delivery token stands for the responsibility for a message. It is ended when a client or a
+//!   store has the message.
+//! - A deduplication id identifies a message, even if it is sent again after a failure.
+//! - The durable tables are the database tables that every node has on its disk.
 
 pub mod config;
 pub mod content;
@@ -59,8 +61,8 @@ pub type ArchiveFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// [`MessageArchive::export_messages`] as `from`. On the last page, the cursor is `None`.
 pub type ArchiveExport = (Vec<Element>, Option<Vec<u8>>);
 
-/// Result of [`MessageArchive::old_messages`]: how many messages each account and room archived
-/// before the requested time. A long result is split into pages, and this is one page.
+/// One page of the result of [`MessageArchive::old_messages`]. That method is given a time, and
+/// counts the older messages of each account and room.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct OldMessageCounts {
     /// Accounts and rooms in the order of their names, each with the number of its messages from
@@ -81,10 +83,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         false
     }
 
-    /// Locks an account's archive and calls `deliver` once. The callback archives a message
-    /// ([`AccountArchive::add`]) and delivers it. The lock ensures that messages are archived in
-    /// the order in which they are delivered. `deliver` must not call this method again, or it
-    /// deadlocks.
+    /// Calls `deliver` once, while an account's archive is locked.
+    ///
+    /// `deliver` archives a message with [`AccountArchive::add`], and delivers it. Because of the
+    /// lock, messages are archived in the order in which they are delivered. `deliver` must not
+    /// call `with_account_archive` again: that would deadlock.
     fn with_account_archive(
         &self,
         account: &BareJid,
@@ -94,10 +97,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         deliver(&mut NoArchive);
     }
 
-    /// Returns the archive ids of an account's recent messages, keyed by deduplication id. With
-    /// them, the caller can recognise a message that is sent again after the loss of a node or a
-    /// connection. Some of the messages may not be on disk yet. Call [`Self::flush`] to wait until
-    /// they are.
+    /// Returns the archive ids of an account's recent messages, keyed by deduplication id.
+    ///
+    /// A message may be sent again after the loss of a node or a connection. The caller uses this
+    /// map to see whether such a message is already archived. Some of the listed messages may not
+    /// be on disk yet: [`Self::flush`] waits until they are.
     fn recent_ids<'a>(
         self: Arc<Self>,
         account: &'a BareJid,
@@ -131,23 +135,24 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         true
     }
 
-    /// Tells the archive that replication has copied archived messages from other nodes into this
-    /// node's database. Must be called whenever that happens. `keys` are the database keys of the
-    /// copied messages.
+    /// Tells the archive about messages that replication has copied from other nodes. Must be
+    /// called whenever archived messages are copied into this node's database. `keys` are their
+    /// database keys.
     ///
-    /// If clients may already have fetched newer messages, a copied message is moved to the end of
-    /// its archive, so that these clients do not miss it.
+    /// A copied message can arrive late, after clients have fetched newer messages. These clients
+    /// would miss it. Where that is possible, the message is moved to the end of its archive.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
 
-    /// Locks a room's archive and calls `handle` once, to process a stanza that was sent to the
-    /// room.
+    /// Calls `handle` once, while a room's archive is locked. `handle` processes a stanza that was
+    /// sent to the room, and can reserve a position in the archive for it.
     ///
-    /// If the room is archived, `handle` gets the next free position in the archive
-    /// ([`RoomArchiveState::On`]). To reserve that position for the stanza, `handle` returns it. If
-    /// the stanza is not to be archived, `handle` returns `None`. This method does not store the
-    /// message: the caller does that afterwards with [`Self::archive_room_message`].
+    /// If the room is archived, `handle` gets the next free position ([`RoomArchiveState::On`]). It
+    /// returns that position to reserve it, or `None` if the stanza is not to be archived.
+    ///
+    /// The message is not stored here. The caller stores it afterwards, with
+    /// [`Self::archive_room_message`].
     fn with_room_archive(
         &self,
         room: &BareJid,
@@ -289,9 +294,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok((Vec::new(), None))))
     }
 
-    /// Stores imported messages, which [`Self::import_message`] has converted to rows. Returns any
-    /// rows that belong in the durable tables instead, which the caller must write there. May be
-    /// called at any node.
+    /// Stores imported messages. `rows` are the messages as converted by [`Self::import_message`].
+    /// May be called at any node.
+    ///
+    /// Rows that belong in the durable tables are not stored by this method. They are returned, and
+    /// the caller must write them to those tables.
     fn store_imported<'a>(
         &'a self,
         account: &'a BareJid,

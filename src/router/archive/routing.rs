@@ -13,11 +13,11 @@ use crate::router::envelope::ArchiveParty;
 use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
 
-/// Routes the messages of accounts to the accounts' home nodes, and archives them there.
+/// Routes messages to the home nodes of accounts, and archives them there.
 ///
-/// The first three methods are called only while archiving is turned on. The last two handle
-/// envelopes between nodes. They are called even while archiving is off, because another node may
-/// be configured differently.
+/// Most methods are called only while archiving is turned on. The exceptions are
+/// `archive_on_this_node` and `resend_to_archive`, which handle envelopes between nodes. They are
+/// needed even while archiving is off here, because another node may have it turned on.
 pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     /// Archives a message for its sender, an account of this server, and then sends copies of it to
     /// the sender's other sessions. Returns `false`, and does nothing, if the message does not
@@ -33,9 +33,9 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     /// this server.
     fn archive_room_message(&self, router: &Router, message: &Stanza);
 
-    /// Archives and delivers a message on this node, which is the account's home node, or believes
-    /// so. `party` says whose archive the message belongs in, such as the sender's or the
-    /// recipient's.
+    /// Archives and delivers a message on this node. Called when this node considers itself the
+    /// account's home node. `party` says whose archive the message belongs in, such as the sender's
+    /// or the recipient's.
     fn archive_on_this_node(
         &self,
         router: &Router,

@@ -157,12 +157,13 @@ pub(super) fn full_roster_error() -> StanzaError {
     StanzaError::from(StanzaCondition::ResourceConstraint).with_text("the roster is full")
 }
 
-/// Works out what an account must store after its client has edited a contact that comes from a
-/// shared group. Only the differences from the group's definition are stored. Returns `None` if
+/// Returns the parts of a roster item that differ from what a shared group defines. When a client
+/// edits a contact from a shared group, the account stores only these parts. Returns `None` if
 /// nothing has to be stored.
 ///
-/// `shared` is the roster item as the shared group defines it, and `wanted` is the item that the
-/// client has sent. `before` is what the account has stored for the contact so far.
+/// - `shared` is the item as the shared group defines it.
+/// - `wanted` is the item that the client has sent.
+/// - `before` is what the account has stored for the contact so far.
 fn own_additions(
     shared: &RosterItem,
     mut wanted: RosterItem,
@@ -230,8 +231,10 @@ pub fn push(
     Ok(interested.into_iter().map(push).collect())
 }
 
-/// Builds the `<query/>` of a roster push. `contact` and `version` are the contact and the roster
-/// version after the change. If `version` is `None`, the client keeps its old version, and
+/// Builds the `<query/>` of a roster push for a changed contact. `contact` is the contact's new
+/// state, and `version` is the new roster version.
+///
+/// If `version` is `None`, the push has no version. The client then keeps its outdated one, and
 /// therefore receives the whole roster when it next connects.
 pub fn push_query(contact: &Contact, version: Option<String>) -> Bytes {
     let removed = || {

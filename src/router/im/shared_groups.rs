@@ -34,9 +34,9 @@ const CHECK_PAUSE: Duration = Duration::from_millis(100);
 /// that involve no write, such as a new configuration.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause between the roster pushes for a change of the groups and the presence of the new contacts.
-/// It gives the other nodes time to send their roster pushes too, so that clients know a new
-/// contact before its presence arrives. This is an unmeasured default, chosen to be a few times
+/// How long a node waits between sending roster pushes and sending presence, after shared groups
+/// have changed. Clients should know a new contact before its presence arrives, so the other nodes
+/// need time to send their pushes too. This is an unmeasured default, chosen to be a few times
 /// [`CHECK_PAUSE`].
 const PRESENCE_PAUSE: Duration = Duration::from_millis(300);
 
@@ -132,9 +132,11 @@ fn push_account_contacts(router: &dyn RouterHandle, account: &BareJid, update: &
     }
 }
 
-/// Sends a session a roster push for each contact in `changed`, unless the change of shared groups
-/// leaves the contact's roster item the same. `own` lists the contacts that the account has added
-/// itself.
+/// Sends a session the roster pushes for a change of shared groups.
+///
+/// `changed` lists the contacts that the change affects. `own` lists the contacts that the account
+/// has added itself. A roster item combines the data from both. A contact gets no push if its
+/// combined item looks the same as before.
 fn push_changed_contacts(
     router: &dyn RouterHandle,
     session: &BoundSession,
@@ -195,9 +197,11 @@ fn send_presence(router: &dyn RouterHandle, update: &GroupUpdate) {
     });
 }
 
-/// Sends the presence of one session to accounts that have just been allowed to see it, and
-/// unavailable presence to accounts that may no longer see it. `changed` are the contacts that have
-/// changed because of shared groups. Returns an upper limit for the number of recipients.
+/// Updates who sees the presence of one session, after shared groups have changed. `changed` lists
+/// the contacts that the change affects. Those that may now see the session get its presence. Those
+/// that may no longer see it get unavailable presence.
+///
+/// Returns the number of these contacts. Fewer may actually have been sent a stanza.
 fn send_presence_of_session(
     router: &dyn RouterHandle,
     session: &BoundSession,

@@ -208,10 +208,13 @@ async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
     }
 }
 
-/// Handles a request that concerns a subscription provided by a shared group (contacts that an
-/// administrator has put in the roster). An attempt to end such a subscription gets an error. An
-/// attempt to request or approve it is ignored, because the subscription already exists. Returns
-/// `None` if no shared group provides the subscription.
+/// Handles a request about a subscription that a shared group provides. A shared group consists of
+/// contacts that an administrator has put in the roster.
+///
+/// - An attempt to end the subscription gets an error.
+/// - An attempt to request or approve it is ignored, because it already exists.
+///
+/// Returns `None` if no shared group provides the subscription.
 fn handle_shared_contact_request(
     modules: &Modules,
     account: &BareJid,
@@ -237,9 +240,10 @@ fn handle_shared_contact_request(
     })
 }
 
-/// Merges the data from shared groups into `before` and `after`, the old and the new version of a
-/// contact. This is needed because a shared group (contacts that an administrator has put in the
-/// roster) may provide a subscription that the account has not stored.
+/// Adds the data from shared groups to both versions of a changed contact, `before` and `after`.
+///
+/// A shared group consists of contacts that an administrator has put in the roster. It may provide
+/// a subscription that is missing from the account's stored contact.
 fn merged(
     modules: &Modules,
     account: &BareJid,
