@@ -98,9 +98,11 @@ use crate::util::unix_time::now_millis;
 /// store. The prefixes are stored on disk and sent between nodes, so they must never change.
 macro_rules! tables {
     ($($(#[$doc:meta])* $name:ident = $prefix:literal,)*) => {
-        /// A durable table. Each key in a table begins with the row's owner. The owner is the bare
-        /// JID of an account or a chat room, except in `Nodes` and `Settings`, which use other
-        /// names. If the key has a second part, a NUL separates that part from the owner.
+        /// A durable table. Each key in a table begins with the row's owner. If the key has a
+        /// second part, a NUL separates that part from the owner.
+        ///
+        /// The owner is the bare JID of an account or a chat room. In `Nodes` and `Settings`, the
+        /// owner is a name instead, such as the name of a node.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
         pub enum Table { $($(#[$doc])* $name,)* }
 
@@ -131,9 +133,13 @@ tables! {
     Vcard = 6,
     /// Blocked addresses (XEP-0191). Key: account, address.
     Blocked = 7,
-    /// The last activity of each account. Key: account. The table also holds other data of the
-    /// account, under longer keys: its login tokens (XEP-0484), the addresses that it has written
-    /// to, the stored answer of an authentication service, and its credentials for SCRAM-SHA-512.
+    /// The last activity of each account. Key: account.
+    ///
+    /// The table also holds other data of the account, under longer keys:
+    /// - its login tokens (XEP-0484),
+    /// - the addresses that it has written to,
+    /// - the stored answer of an authentication service,
+    /// - its credentials for SCRAM-SHA-512.
     Last = 8,
     /// The nodes of this cluster by name: members, and nodes that were removed.
     Nodes = 9,
@@ -144,10 +150,12 @@ tables! {
     /// PEP nodes, their items and their subscribers. Key: account, a letter for the kind of row,
     /// PEP node, and for some rows the id of the item or the address of the subscriber.
     Pubsub = 11,
-    /// Archiving preferences, and some archived messages. Most archived messages are kept in a
-    /// separate log (`features::archive::store`). This table holds the rest, such as messages from
-    /// older server versions and from backups. Key of a message: account or chat room, position in
-    /// the archive and a random number. Key of the preferences: account.
+    /// Archiving preferences, and some archived messages.
+    /// - Key of the preferences: account.
+    /// - Key of a message: account or chat room, position in the archive and a random number.
+    ///
+    /// Most archived messages are kept in a separate log (`features::archive::store`). This table
+    /// holds the rest, such as messages from older server versions and from backups.
     Archive = 12,
     /// Persistent chat rooms. Key: the room's address.
     Rooms = 13,
@@ -218,8 +226,8 @@ pub struct DurableTables {
     runtime: Handle,
     started: Instant,
     next_number: AtomicU64,
-    /// Wakes [`Self::keep_in_sync`] early when another node may have missed rows. That task then
-    /// immediately asks the node to check for missing rows.
+    /// Wakes the task [`Self::keep_in_sync`] early. Used when another node may have missed rows, so
+    /// that the task can at once ask that node to check for them.
     tick_due: Notify,
     change_permits: Semaphore,
     /// Has a single permit, so that only one page of rows is read for other nodes at a time.
@@ -403,12 +411,13 @@ impl DurableTables {
         self.commit_handle.watch_finished()
     }
 
-    /// Returns a counter that increases with each write to the rows of `owner` in `table`. Data
+    /// Returns a counter that shows whether the rows of `owner` in `table` may have changed. Data
     /// read from those rows is up to date as long as the counter stays the same. Read the counter
     /// before the rows, so that a concurrent change is noticed.
     ///
-    /// Writes of archived messages are not counted. Several owners share one counter, so it may
-    /// also increase when the rows of `owner` have not changed.
+    /// Each write to those rows increases the counter, except a write of an archived message.
+    /// Several owners share one counter, so it may also increase when the rows of `owner` have not
+    /// changed.
     pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
         let counters = self.commit_handle.write_counters();
         let count_of = |table| counters.of_owner(table, owner.as_bytes());
@@ -416,9 +425,9 @@ impl DurableTables {
         count_of(table) + if table.belongs_to_accounts() { count_of(Table::Accounts) } else { 0 }
     }
 
-    /// For each other node, the number of this node's changes that it has failed to acknowledge in
-    /// time since this process started. Missing acknowledgements and refusals to store the rows
-    /// count too.
+    /// Returns the number of late acknowledgements from each other node since this process started.
+    /// A node must acknowledge each change that this node sends to it. A change is counted if the
+    /// node acknowledges it too late, does not acknowledge it, or refuses to store the rows.
     pub fn late_acks_by_node(&self) -> BTreeMap<NodeId, u64> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).late_acks().clone()
     }

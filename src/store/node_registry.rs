@@ -29,8 +29,8 @@ use crate::util::unix_time::now_millis;
 /// nodes were removed. In this way, several commits in a row cause only one check.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
-/// How often this node checks whether its own address has changed, if no commit to the durable
-/// tables triggers the check earlier.
+/// Interval at which this node checks whether its own address has changed. The node also checks
+/// after commits to the durable tables.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two attempts to add this node to the table of nodes.

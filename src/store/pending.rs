@@ -25,12 +25,11 @@ pub(super) struct CallerChange {
     pub(super) change_id: u64,
     pub(super) changes: Vec<DurableChange>,
     pub(super) tries: u32,
-    /// The home node to which the last attempt was sent, if that node did not answer; otherwise
-    /// `None`.
+    /// The home node that did not answer the last attempt to make this change. `None` if there was
+    /// no such failure. If that node is still the home node, this node makes the change itself.
     pub(super) silent_home: Option<NodeId>,
-    /// The earliest timestamp that the changed rows may get, in the format of
-    /// [`RowTimestamp::time`](super::row::RowTimestamp::time). It is the time when the change was
-    /// requested or last retried.
+    /// Lower bound for the timestamps of the changed rows: the time when the change was requested
+    /// or last retried. Has the format of [`RowTimestamp::time`](super::row::RowTimestamp::time).
     pub(super) time_min: u64,
 }
 
@@ -75,8 +74,8 @@ pub(super) struct FetchedPage {
 #[derive(Debug)]
 pub(super) enum PendingIntent {
     Change(ChangeOrigin),
-    /// Writes changed rows to the local disk while they are also being sent to the other nodes.
-    /// Contains the number of the
+    /// Writes changed rows to the local disk. The same rows are sent to the other nodes in
+    /// parallel. The `u64` identifies the
     /// [`ChangeReplication`](super::change_replication::ChangeReplication) that tracks these rows.
     Replicate(u64),
     /// Stores rows that another node has sent in a request.
@@ -84,9 +83,11 @@ pub(super) enum PendingIntent {
         request: u64,
         from: NodeId,
     },
-    /// Stores rows that other nodes have sent back, because their versions were newer than changes
-    /// made at this node. Contains who requested each of those changes. Once the newer rows are
-    /// stored, each change is retried or fails.
+    /// Stores newer versions of rows that this node has just changed. A node that receives changed
+    /// rows answers with its own version of a row if that version is newer.
+    ///
+    /// The list says who requested each of the affected changes. Once the newer rows are stored,
+    /// each change is retried or fails.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

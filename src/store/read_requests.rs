@@ -21,8 +21,9 @@ const PART_BYTES: usize = 256 << 10;
 /// size is reached. The request can set a lower target with a [`PageLimit`].
 const RANGES_PART_BYTES: usize = 512 << 10;
 
-/// Maximum size in bytes of the rows in an answer. A row that would exceed it is left for the next
-/// answer, unless it is the only one. An answer of this size fits into
+/// Upper limit in bytes for the rows in an answer. A row that does not fit is left for the next
+/// answer. The first row of an answer is always included, whatever its size. An answer at this
+/// limit fits into
 /// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX).
 const ANSWER_BYTES_MAX: usize = 896 << 10;
 

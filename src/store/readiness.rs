@@ -29,14 +29,16 @@ use crate::util::supervision::spawn;
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a starting node waits for the rows of all other members. After this time, the node
-/// serves without the missing rows, provided that it was in the cluster before or has the rows of
-/// at least one member. This is an unmeasured default: a million rows take a few seconds to
-/// transfer.
+/// serves without the missing rows. A new node still needs the rows of at least one member.
+///
+/// This is an unmeasured default: a million rows take a few seconds to transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits to accept further nodes as members, if other nodes report being
-/// connected to them. This is an unmeasured default, far longer than a node needs to connect to the
-/// whole cluster.
+/// How long a starting node waits for members that it does not see yet. It knows of them because
+/// other nodes report being connected to them. If it served without them, it would assume that
+/// their sessions are lost.
+///
+/// This is an unmeasured default, far longer than a node needs to connect to the whole cluster.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Time between two checks whether this node may serve clients.
@@ -154,8 +156,10 @@ fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
     )
 }
 
-/// Whether this new node may serve clients. It may if one of the other members (`others`) is
-/// already serving. It also may if a survey of the seeds shows no sign of an existing cluster.
+/// Whether this new node may serve clients. `others` are the other members that it sees. The node
+/// may serve in two cases:
+/// - One of `others` is already serving, so this node has joined a cluster.
+/// - A survey of the seeds shows no sign of an existing cluster, so this node may form one.
 async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[PeerView]) -> bool {
     let mut is_first = cluster.readiness.is_first.subscribe();
     if others.iter().any(|other| other.state != NodeState::Joining) {
@@ -185,11 +189,12 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
     may_serve
 }
 
-/// Returns the reason why this new node may not form a cluster after this `survey` of its seeds, or
-/// `None` if it may. `others` is the number of other new nodes that it has found.
+/// Checks whether this new node may form a cluster, given the `survey` of its seeds. Returns `None`
+/// if it may, and otherwise a message for the operator.
 ///
-/// Several new nodes may form a cluster together, unless a seed has refused this node. Such a seed
-/// may belong to an existing cluster with a different cookie (shared secret).
+/// `others` is the number of other new nodes that this node has found. If there are any, they may
+/// form a cluster together, unless a seed has refused this node. Such a seed may belong to an
+/// existing cluster with a different cookie (shared secret).
 fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     let may_begin = match others {
         0 => survey.may_begin_cluster(),

@@ -42,8 +42,10 @@ const REQUEST_ROWS_BYTES: usize = 256 << 10;
 /// for the length prefixes of keys and rows.
 const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 
-/// How long a change waits for a second disk. Must be less than `HOME_TIME_MAX` in `core`: a node
-/// that has forwarded a change to this node waits only that long for the answer, and then makes the
+/// How long a change waits until a second disk has its rows.
+///
+/// Must be less than `HOME_TIME_MAX` in `core`. That is how long another node waits for the answer
+/// after it has forwarded a change to this node. If no answer arrives in time, that node makes the
 /// change a second time.
 const SECOND_DISK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
@@ -63,8 +65,8 @@ struct ReplicationBatch {
     origins: Vec<(ChangeOrigin, StoredRows)>,
     rows: StoredRows,
     bytes: usize,
-    /// The number of one of the intents that write the rows. One is enough, because all are in the
-    /// same commit.
+    /// Identifies one of the intents that write this batch to the local disk. It can stand for all
+    /// of them, because they are in the same commit.
     intent_number: u64,
 }
 
@@ -324,9 +326,11 @@ impl DurableCore {
         }
     }
 
-    /// Retries a change that was superseded: it was made here while another node had a newer
-    /// version of one of its rows. Called after this node has stored the newer version. If the
-    /// change came from another node, tells that node to retry instead.
+    /// Arranges the retry of a superseded change. A change is superseded if another node turns out
+    /// to have a newer version of one of its rows. Called after this node has stored that version.
+    ///
+    /// If a local caller requested the change, this node retries it. If another node requested it,
+    /// that node is told to retry.
     pub(super) fn handle_superseded(
         &mut self,
         at: ClockReading,

@@ -55,9 +55,10 @@ pub struct ChangeRequest {
     /// change is retried.
     pub change_id: u64,
     /// When the change was requested, in the format of [`RowTimestamp::time`]. The timestamps of
-    /// the new rows are based on this time, not on when the receiver makes the change. So if the
-    /// receiver was suspended and makes the change much later, it does not overwrite what other
-    /// nodes have written in the meantime.
+    /// the new rows are based on this time.
+    ///
+    /// This matters if the home node is suspended and makes the change much later. The rows then
+    /// still get old timestamps, so they do not overwrite what other nodes have written meanwhile.
     pub requested_at: u64,
     /// The rows to write or remove. They are changed atomically.
     pub changes: Vec<DurableChange>,
@@ -93,8 +94,8 @@ pub struct MergeAnswer {
     pub wall: u64,
     /// The refused rows: their keys in the store and their timestamps.
     pub refused_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// If the answering node has a later version of a row in the request, that version is listed
-    /// here. Once the list reaches a size limit, further entries have only a key and an empty row.
+    /// The answering node's own versions of rows in the request, where those versions are later.
+    /// Once the list reaches a size limit, further entries have only a key and an empty row.
     #[serde(with = "encoded_rows")]
     pub later_rows: StoredRows,
 }
@@ -115,8 +116,8 @@ pub struct GroupChecksumsAnswer {
     pub wall: u64,
     /// How current the answering node's rows are.
     pub freshness: NodeFreshness,
-    /// The time up to which the answering node has discarded expired tombstones, in the format of
-    /// [`RowTimestamp::time`]. The node has no older tombstones.
+    /// The answering node's expiry cutoff: it has discarded all tombstones older than this time.
+    /// Has the format of [`RowTimestamp::time`].
     pub horizon: u64,
     /// The checksums of all groups of buckets, in order.
     pub groups: Vec<u64>,
@@ -165,8 +166,9 @@ pub struct BucketRowsRequest {
 /// Answer to a [`BucketRowsRequest`]: a page of rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BucketRowsAnswer {
-    /// The rows of the requested buckets, starting at the request's `from`. The page ends before
-    /// `next`, or with the last row if `next` is `None`.
+    /// One page of the rows in the requested buckets. The page begins at the position `from` of the
+    /// request. It ends just before the position `next` of this answer, or with the last row if
+    /// `next` is `None`.
     #[serde(with = "encoded_rows")]
     pub rows: StoredRows,
     /// The position at which the next request begins, or `None` if there are no more rows.

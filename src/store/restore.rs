@@ -49,12 +49,12 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Decides whether the rows of `table` are left out by default. Rows are left out if they could
-/// bring back what users have since read or deleted, such as offline messages or blocked addresses.
-/// Returns their label for [`RestoreSummary::left_out`], or `None` if they are restored.
+/// Decides whether a default restore leaves out the rows of `table`. If so, returns their label for
+/// [`RestoreSummary::left_out`]. Returns `None` if the rows are restored.
 ///
-/// `missing_were_removed` is `false` if the cluster has lost its data since the backup. In that
-/// case, only offline messages are left out.
+/// Rows are left out if they could bring back what users have since read or deleted, such as
+/// offline messages or blocked addresses. But if the cluster has lost its data since the backup
+/// (`missing_were_removed` is `false`), only offline messages are left out.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
@@ -181,9 +181,10 @@ impl DurableTables {
         Ok(summary)
     }
 
-    /// Whether this row of the backup still exists on this node with the same write time. A single
-    /// such row proves that the cluster has kept its data since the backup, so any missing rows
-    /// were removed and not lost.
+    /// Whether this node still has `backup_row`, with the same timestamp as in the backup.
+    ///
+    /// A single such row proves that the cluster has not lost its data since the backup. Rows of
+    /// the backup that are missing in the cluster must then have been removed.
     fn is_same_as_backup(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         let row = self.row(backup_row.table, &backup_row.key)?;
         Ok(row.is_some_and(|row| {
@@ -191,9 +192,9 @@ impl DurableTables {
         }))
     }
 
-    /// Whether the account in `backup_row` has the same name as an account on this node, but is a
-    /// different account. That happens if the local account was created after the backup, or on the
-    /// other side of a network split.
+    /// Whether the account in `backup_row` and the current account of that name are two different
+    /// accounts. That happens if the current account was created after the backup, or on the other
+    /// side of a network split.
     fn is_other_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         let backup_incarnation =
             split_field_times(&backup_row.value).1.map_or(0, |times| times.incarnation);

@@ -32,9 +32,10 @@ pub struct RowTimestamp {
 pub struct DurableRow {
     /// When and by which node the row was written.
     pub stamp: RowTimestamp,
-    /// The id of the change that wrote the row. When a change is retried, this id shows that the
-    /// row has already been written. `row_owners` also uses the id to tell whether the row belongs
-    /// to the current account or to a removed account of the same name.
+    /// The id of the change that wrote the row. It has two uses:
+    /// - A change that is retried recognises the rows that it has already written.
+    /// - The id shows whether the row belongs to the current account or to a removed account of the
+    ///   same name (see `row_owners`).
     pub change_id: u64,
     /// The content; `None` for a tombstone.
     pub value: Option<Bytes>,

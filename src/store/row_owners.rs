@@ -17,7 +17,7 @@ use crate::store::{DurableTables, Table, owner_of};
 pub struct AccountIncarnation(u64);
 
 impl AccountIncarnation {
-    /// The incarnation of an account that was created at this time, in milliseconds since 1970.
+    /// Creates an incarnation from an account's creation time, in milliseconds since 1970.
     #[cfg(test)]
     pub(crate) fn of(millis: u64) -> Self {
         Self(hlc_from_millis(millis))
@@ -43,8 +43,9 @@ pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
     split_field_times(&DurableRow::decode(&stored?)?.value?).1
 }
 
-/// Caches the field times (`fields`) of the account that was looked up last. They show which rows
-/// belong to the account. One entry is enough, because an account's rows are read consecutively.
+/// Helps to check which account a row belongs to. The check needs the times when the fields of the
+/// account were last written (see `fields`). This cache holds those times for the account that was
+/// looked up last. One entry is enough, because an account's rows are read consecutively.
 #[derive(Debug, Default)]
 pub(super) struct RowOwnerCache {
     last_account: Option<(Vec<u8>, Option<FieldTimes>)>,
@@ -100,10 +101,11 @@ impl DurableTables {
         Ok(account_times(self.store.get(&row_key(Table::Accounts, owner))?))
     }
 
-    /// Chooses the id of a change, which is stored in every row that the change writes. The id
-    /// contains a hash of the creation time of the account or chat room that owns the rows. This
-    /// keeps a later account or room of the same name from seeing these rows. The remaining bits
-    /// are random, unless the change removes the account or room itself.
+    /// Chooses the id of a change. The id is stored in every row that the change writes.
+    ///
+    /// One part of the id is a hash of the time when the rows' owner (an account or a chat room)
+    /// was created. This keeps a later owner of the same name from seeing these rows. The other
+    /// part is random, unless the change removes the owner itself.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };

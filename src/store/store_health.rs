@@ -36,8 +36,9 @@ struct State {
     commit_started: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
-    /// When the store began to work again after a failure. While this is set, this node cannot be a
-    /// home node. The field becomes `None` again once the store has worked for long enough.
+    /// The time at which the store recovered from a failure. After a recovery, the store must work
+    /// for a while before this node can be a home node again. The field is `None` outside that
+    /// waiting period.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
     is_reported_down: bool,

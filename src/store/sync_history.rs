@@ -19,9 +19,9 @@ use crate::store::row::hlc_from_millis;
 /// one time. When the maximum is reached, a new name replaces the oldest one.
 const KNOWN_MAX: usize = 1_024;
 
-/// Number of steps per retention period in which tombstones expire: one step per hour if the period
-/// is a week. Because expiry is not continuous, nodes whose clocks differ slightly still remove the
-/// same tombstones.
+/// Tombstones expire in batches, and this is the number of batches per retention period. With a
+/// period of a week, one batch expires every hour. Batches let nodes whose clocks differ slightly
+/// remove the same tombstones.
 const EXPIRY_STEPS: u64 = 168;
 
 /// A node that is cut off from all other nodes keeps its tombstones beyond the retention period,
@@ -36,15 +36,15 @@ pub struct SyncHistory {
     pub last_running: u64,
     /// When this node was last in sync with other nodes, or `None` if it has always been alone.
     pub last_in_sync: Option<u64>,
-    /// When this node was last stopped for longer than the retention period. Becomes `None` again
-    /// when this node has adopted the rows of a more up-to-date node, or has been running for a
-    /// full retention period.
+    /// The last period in which this node was stopped for longer than the retention period. It
+    /// marks this node's rows as possibly outdated. It is cleared when this node has either:
+    /// - synchronised its rows with a more up-to-date node, or
+    /// - been running for a full retention period.
     pub downtime: Option<Downtime>,
     /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
-    /// When this node last ran before the current process started. [`Self::judge_downtime`]
-    /// computes `downtime` from this time. It is `None` once `downtime` no longer needs to be
-    /// recomputed.
+    /// When this node last ran before the current process started. [`Self::judge_downtime`] needs
+    /// this time to compute `downtime`, which it does repeatedly. `None` once that result is final.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
 }
@@ -115,10 +115,11 @@ impl SyncHistory {
         history
     }
 
-    /// Sets `downtime` if this node was stopped for longer than the retention period before the
-    /// current process started. `started` is when the process started. A correction of the clock
-    /// can still change that time, so this method is called repeatedly. After
-    /// [`Self::record_sync`], it does nothing.
+    /// Computes `downtime` from how long this node was stopped before the current process started.
+    /// `downtime` is set only if the stop was longer than the retention period.
+    ///
+    /// `started` is the start time of the process. A correction of the clock can change `started`,
+    /// so this method is called repeatedly. After [`Self::record_sync`], it does nothing.
     pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
         if let Some(last_running) = self.last_running_before_start {
             let is_down = has_elapsed(last_running, started, tombstones_kept);
@@ -164,12 +165,15 @@ impl SyncHistory {
     }
 
     /// Returns the expiry cutoff as a row timestamp: tombstones older than the cutoff have expired.
-    /// `now` is the cluster's time in milliseconds.
+    /// `now` is the cluster's time in milliseconds. To allow for clock differences, tombstones are
+    /// kept one eighth longer than `tombstones_kept`.
     ///
-    /// To allow for clock differences, tombstones are kept one eighth longer than
-    /// `tombstones_kept`. The cutoff stands still while `downtime` is set, or once this node has
-    /// been alone for a retention period, because other nodes may not know of the removals yet.
-    /// `ISOLATED_KEPT_FACTOR` limits this delay.
+    /// The cutoff stops advancing while other nodes may not know of the removals yet. That is so
+    /// if:
+    /// - this node was stopped for longer than the retention period (`downtime` is set), or
+    /// - this node has been alone for a retention period.
+    ///
+    /// `ISOLATED_KEPT_FACTOR` limits how far the cutoff can fall behind.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);
@@ -182,9 +186,10 @@ impl SyncHistory {
         hlc_from_millis(until.saturating_sub(kept.saturating_add(kept / 8)) / step * step)
     }
 
-    /// Remembers the name of a node that this node has been in sync with. `visible` lists the
-    /// current members of the cluster. If `KNOWN_MAX` names are already remembered, the oldest name
-    /// that is not a current member is forgotten.
+    /// Remembers that this node has been in sync with the node `name`.
+    ///
+    /// At most `KNOWN_MAX` names are remembered. To make room, the oldest name that is not in
+    /// `visible` is forgotten. `visible` lists the current members of the cluster.
     pub fn remember_node(&mut self, name: &NodeName, visible: impl IntoIterator<Item = NodeName>) {
         let hash_of = |name: &NodeName| stable_hash(name.as_str().as_bytes());
         let hash = hash_of(name);

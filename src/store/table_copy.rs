@@ -10,9 +10,9 @@ use crate::store::Table;
 use crate::store::layout::BUCKETS;
 use crate::store::requests::{KeyRange, StoreSummary};
 
-/// The tables are copied only if at least a quarter (1 divided by this number) of the non-empty
-/// buckets differ between the two nodes. This is an unmeasured default, which assumes that fetching
-/// a row by bucket costs several times as much as copying it.
+/// Threshold for copying whole tables. With the value 4, tables are copied only if at least 1/4 of
+/// the non-empty buckets differ between the two nodes. This is an unmeasured default, which assumes
+/// that fetching a row by bucket costs several times as much as copying it.
 const DIFFERING_SHARE_DIVISOR: u64 = 4;
 
 /// Progress of copying whole tables from other nodes. Each range of keys is copied at most once
@@ -34,12 +34,13 @@ impl Default for TableCopy {
 
 impl TableCopy {
     /// Decides whether to copy tables from another node, and returns the ranges of keys to copy.
-    /// Returns `None` if everything has been copied, if fetching only the differing buckets is
-    /// faster, or if the other node does not support copying.
+    /// Returns `None` in these cases:
+    /// - Everything has been copied already.
+    /// - Fetching only the differing buckets is faster.
+    /// - The other node's version does not support copying (`peer` is `None`).
     ///
-    /// `own_rows` is the number of rows on this node. `peer` is the size of the other node's store,
-    /// or `None` if that node's version does not support copying. `differing_buckets` is the number
-    /// of buckets that differ between the two nodes.
+    /// `own_rows` is the number of rows on this node. `peer` is the size of the other node's store.
+    /// `differing_buckets` is the number of buckets that differ between the two nodes.
     pub(super) fn ranges_to_copy(
         &self,
         own_rows: u64,

@@ -12,9 +12,9 @@ use dashmap::mapref::one::RefMut;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// How often a waiting stanza recomputes its route. If the route equals that of the stanzas in
-/// transit again, the wait ends. This is an unmeasured default, short enough that users hardly
-/// notice the delay.
+/// How often the route of a waiting stanza is recomputed. The route may change back to the one that
+/// the stanzas in transit use, and the stanza can then stop waiting. This is an unmeasured default,
+/// short enough that users hardly notice the delay.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tracks the current route of each flow. `K` identifies a flow, and `R` is a route. A flow uses
@@ -34,8 +34,8 @@ pub struct FlowGuard<K: Eq + Hash, R> {
     key: K,
 }
 
-/// Marks a stanza as waiting for earlier stanzas of its flow. While the waiter exists, later
-/// stanzas of the flow wait too. Drop the waiter only after the stanza has been sent or abandoned.
+/// Represents a stanza that waits for earlier stanzas of its flow. As long as this value exists,
+/// later stanzas of the flow wait too. Drop it only after the stanza has been sent or abandoned.
 #[derive(Debug)]
 pub struct FlowWaiter<K: Eq + Hash, R> {
     order: Arc<FlowOrder<K, R>>,
@@ -59,9 +59,9 @@ impl<K: Eq + Hash, R> Default for FlowOrder<K, R> {
 }
 
 impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
-    /// Registers a stanza that is sent without waiting, and returns the route that it must take. If
-    /// earlier stanzas of the flow are in transit, the stanza must take their route. Otherwise it
-    /// takes `route`.
+    /// Chooses the route for a stanza that is sent at once, and marks the stanza as in transit. If
+    /// earlier stanzas of the flow are still in transit, returns their route, so that the stanza
+    /// cannot overtake them. Otherwise returns `route`.
     pub fn follow(self: &Arc<Self>, key: &K, route: R) -> (R, FlowGuard<K, R>) {
         let mut flow = self.lock(key, route);
         let route = if flow.is_free_for(route) { route } else { flow.route };

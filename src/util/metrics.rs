@@ -16,9 +16,9 @@ pub const MESH_REFUSED: &str = "jabiru_cluster_mesh_refused_total";
 pub const GOSSIP_BYTES: &str = "jabiru_cluster_gossip_bytes_total";
 /// Bytes that were written to connections between nodes, before TLS.
 pub const MESH_BYTES: &str = "jabiru_cluster_mesh_bytes_total";
-/// Number of other nodes that are not acknowledging this node's messages. A node is counted when
-/// the oldest message in its queue has waited for at least `blocked_after` (see
-/// `cluster::core_settings`).
+/// Number of other nodes that are not acknowledging this node's messages. This node keeps a queue
+/// of messages for each other node. A queue counts as blocked when its oldest message has waited
+/// for at least `blocked_after` (see `cluster::core_settings`).
 pub const QUEUES_BLOCKED: &str = "jabiru_cluster_queues_blocked";
 /// Messages to other nodes of the cluster that were not sent, because they exceed the maximum size
 /// of such a message.
@@ -53,8 +53,8 @@ pub const AUTHENTICATION_FAILED: &str = "jabiru_c2s_authentication_failed_total"
 /// Answers of the authentication services configured in `[[auth]]`, labelled by the kind of answer.
 /// The label value `cached` counts answers that came from this node's cache instead of the service.
 pub const AUTH_ANSWERS: &str = "jabiru_auth_answers_total";
-/// Routes to components that are connected to this node. Each connection of a component has one
-/// route for each of its domains.
+/// Number of routes to the components that are connected to this node. A route is a pair of a
+/// component's connection and one of the domains that it serves.
 pub const COMPONENTS: &str = "jabiru_component_routes";
 /// Stanzas that this node has received from components.
 pub const COMPONENT_STANZAS_IN: &str = "jabiru_component_stanzas_in_total";
@@ -85,9 +85,9 @@ pub const OFFLINE_STORED: &str = "jabiru_session_manager_offline_stored_total";
 /// full or had failed.
 pub const OFFLINE_REFUSED: &str = "jabiru_session_manager_offline_refused_total";
 
-/// Messages and requests whose handling was abandoned, for example because of a panic. The label
-/// `reason` names the kind of message or request, not the cause. An abandoned message is retried a
-/// few times at most.
+/// Messages and requests whose handling stopped before it was finished, for example because of a
+/// panic. Such a message is retried a few times at most. Despite its name, the label `reason` gives
+/// the kind of message or request, not the cause.
 pub const DELIVERIES_ABANDONED: &str = "jabiru_delivery_abandoned_total";
 /// Seconds until the certificate in a file expires. Negative after that.
 pub const CERTIFICATE_SECONDS_LEFT: &str = "jabiru_certificate_seconds_left";
@@ -113,8 +113,9 @@ pub const ROWS: &str = "jabiru_store_rows";
 /// stored, or held in the memory of two nodes (see `session_manager::client_tokens`). Measured only
 /// for clients that use stream management.
 pub const DELIVERY_TIME: &str = "jabiru_delivery_seconds";
-/// Unfinished work of this node, by kind. Examples are the number of accounts with queued jobs, and
-/// of messages that other nodes have not acknowledged (`queue_lengths` in `admin::activity`).
+/// Amount of unfinished work on this node, by kind. For example, one kind counts the accounts with
+/// queued jobs. Another counts the messages that other nodes have not acknowledged. `queue_lengths`
+/// in `admin::activity` lists all kinds.
 pub const WORK_IN_PROGRESS: &str = "jabiru_waiting";
 /// Resident memory of the process. Like [`DESCRIPTORS`] and [`DESCRIPTORS_MAX`], this metric has
 /// the standard name that Prometheus client libraries use.

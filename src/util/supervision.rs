@@ -19,9 +19,11 @@ use crate::util::metrics;
 static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
     LazyLock::new(|| watch::Sender::new(None));
 
-/// A guard that reports the panic of a critical task or thread. Contains the task's name. The task
-/// owns the guard, so a panic drops the guard during unwinding. Cancelling the task also drops the
-/// guard, but is not reported: cancellation is normal when the runtime or the parent task ends.
+/// Reports the panic of a critical task or thread. Contains the task's name.
+///
+/// The task owns this guard, and the guard reports if it is dropped during a panic. It does not
+/// report if it is dropped because the task is cancelled. Cancellation is normal when the runtime
+/// or the parent task ends.
 struct CriticalTaskGuard(&'static str);
 
 impl Drop for CriticalTaskGuard {

@@ -13,11 +13,12 @@ use crate::xml::limits::Limits;
 use crate::xml::namespaces::Scope;
 use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
-/// Maximum length in bytes of the namespaces that are compared to detect duplicate attributes. Two
-/// attributes such as `a:x` and `b:x` are duplicates if their prefixes have the same namespace. If
-/// either namespace exceeds this length, the tag is rejected without a comparison. Comparing long
-/// namespaces in every tag could take seconds for one stanza. This is an unmeasured default, well
-/// above the length of any known namespace.
+/// Limits the cost of detecting duplicate attributes. Two attributes such as `a:x` and `b:x` are
+/// duplicates if their prefixes have the same namespace, so the namespaces must be compared. With
+/// long namespaces in every tag, that could take seconds for one stanza.
+///
+/// If either namespace is longer than this many bytes, the tag is rejected without a comparison.
+/// This is an unmeasured default, well above the length of any known namespace.
 const COMPARED_NS_BYTES_MAX: usize = 256;
 
 /// State of a first-level element that is not complete yet.
@@ -70,8 +71,9 @@ impl Assembly {
     /// the beginning of the first-level element.
     ///
     /// # Errors
-    /// [`XmlError`]. After an error, the caller must call [`Self::inherit`]. If that call adds a
-    /// missing namespace declaration, the element is read again. Otherwise the stream is invalid.
+    /// [`XmlError`]. One error is recoverable: the element uses a prefix that only the stream
+    /// header declares. So after any error, the caller must call [`Self::inherit`], which repairs
+    /// that case. If it returns `true`, the element is read again. Otherwise the stream is invalid.
     pub(super) fn step(
         &mut self,
         bytes: &[u8],
@@ -266,10 +268,11 @@ impl Assembly {
         Ok((attributes, kind))
     }
 
-    /// Resolves the namespace of an element's name. A first-level element may use the prefixes that
-    /// the stream header declares for the stream and dialback namespaces. Any other use of a prefix
-    /// that only the header declares returns an error. [`Self::inherit`] then recovers by copying
-    /// the declaration into the element.
+    /// Resolves the namespace of an element's name.
+    ///
+    /// A prefix that only the stream header declares normally causes an error. [`Self::inherit`]
+    /// then recovers by copying the declaration into the first-level element. The stream and
+    /// dialback prefixes are an exception: they are accepted in the name of a first-level element.
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();
@@ -280,10 +283,12 @@ impl Assembly {
         ns.ok_or(XmlError::NotWellFormed)
     }
 
-    /// If the first-level element uses a prefix that only the stream header declares, copies the
-    /// header's declarations into the element, so that it has the same meaning on any other stream.
-    /// In that case returns `true`, and the element is read again from its beginning. Otherwise
-    /// returns `false` and changes nothing.
+    /// Copies the stream header's namespace declarations into the first-level element, if needed.
+    /// They are needed if the element uses a prefix that only the header declares. With the
+    /// declarations, the element has the same meaning on any other stream.
+    ///
+    /// Returns `true` if they were copied. The element is then read again from its beginning.
+    /// Otherwise returns `false` and changes nothing.
     pub(super) fn inherit(&mut self, buffer: &mut BytesMut, root: &Root) -> bool {
         let Some(used) = self.inherited.take() else { return false };
         let mut reader = Reader::new(buffer, 0);

@@ -51,9 +51,11 @@ fn last_chunk(bytes: &[u8]) -> Option<[u8; CHUNK_BYTES]> {
     Some(chunk)
 }
 
-/// Fast path for non-ASCII text: returns the number of leading bytes that encode characters from
-/// U+0080 to U+07FF or from U+1000 to U+CFFF. These ranges cover most alphabets, and XML allows
-/// every character in them. [`wide`] checks all other non-ASCII characters.
+/// Fast path for validating non-ASCII text. Returns the length in bytes of the run of common
+/// non-ASCII characters at the start of `bytes`.
+///
+/// The common characters are U+0080 to U+07FF and U+1000 to U+CFFF. They cover most alphabets, and
+/// XML allows all of them. [`wide`] checks all other non-ASCII characters.
 pub fn letters(bytes: &[u8]) -> usize {
     let mut rest = bytes;
     while let [0xC2..=0xDF, 0x80..=0xBF, after @ ..]

@@ -24,9 +24,9 @@ pub struct Element {
     pub name: String,
     /// The namespace.
     pub ns: String,
-    /// Name and value of each attribute. A name includes its prefix. The list also contains the
-    /// `xmlns:` declaration of each prefix used, so that the element has the same meaning wherever
-    /// it is written.
+    /// Name and value of each attribute. A name includes its prefix, as in `a:x`. For each prefix
+    /// used, the list also has the declaration, such as `xmlns:a`. The element therefore keeps its
+    /// meaning when it is inserted into other XML.
     attributes: Vec<(String, String)>,
     children: Vec<Node>,
 }

@@ -43,8 +43,9 @@ pub struct Framer {
 enum State {
     /// Nothing was read yet.
     Start,
-    /// A new header is expected after a restart. White space before it is skipped, because clients
-    /// may send a line break after the last element of the former stream.
+    /// The stream was restarted, and the framer waits for the new header. White space before the
+    /// header is skipped, because clients may send a line break after the last element of the
+    /// former stream.
     Again,
     /// The XML declaration was read, or there is none. The header follows.
     Prolog,
@@ -77,9 +78,9 @@ impl Framer {
         Self { state: State::Stream, ..Self::new(limits) }
     }
 
-    /// Creates a framer for the content of a parent element. `declared` lists the prefixes that the
-    /// parent declares, each with its namespace as written in the XML. A child element that uses
-    /// one of these prefixes gets a copy of the declaration.
+    /// Creates a framer that reads the children of an element, the parent. `declared` lists the
+    /// namespace declarations of the parent, as pairs of prefix and namespace (as written in the
+    /// XML). A child that uses one of these prefixes gets a copy of the declaration.
     pub(super) fn within_declarations<'a>(
         limits: Limits,
         declared: impl Iterator<Item = (&'a str, &'a str)>,

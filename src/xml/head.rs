@@ -49,7 +49,8 @@ pub enum Ns {
     /// The namespace is declared in the element itself. The span locates the value of the
     /// declaration, in which references are not resolved yet.
     Declared(Span),
-    /// `http://etherx.jabber.org/streams`, to which the stream header binds the element's prefix.
+    /// The stream namespace, `http://etherx.jabber.org/streams`. The element has a prefix, usually
+    /// `stream`, that the stream header declares for this namespace.
     Stream,
     /// `jabber:server:dialback`, to which the stream header binds the element's prefix.
     Dialback,
@@ -87,12 +88,13 @@ pub struct Head {
     pub has_text: bool,
 }
 
-/// A complete first-level element.
+/// A complete first-level element, such as a stanza.
 ///
-/// The element declares all prefixes that it uses, so its bytes have the same meaning in any
-/// context with the same default namespace. The only exception is the prefix in the name of a
-/// stream or dialback element, such as `stream:features`, which may be declared in the stream
-/// header.
+/// The element is self-contained: it declares all prefixes that it uses. So its bytes have the same
+/// meaning in any context with the same default namespace.
+///
+/// Stream and dialback elements, such as `stream:features`, are the only exception. The prefix in
+/// their name may be declared in the stream header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Raw {
     /// The element from `<` to `>`.

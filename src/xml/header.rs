@@ -23,10 +23,10 @@ const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 /// default.
 const DECLARATION_BYTES_MAX: usize = 256;
 
-/// Maximum total size in bytes of the prefixes and namespaces that stanzas can inherit from the
-/// header. This limits how much a stanza grows before it is forwarded. Declarations beyond the
-/// limit are not inherited, and stanzas that need them are rejected. This is an unmeasured default:
-/// clients declare only one or two prefixes.
+/// Limits how much a stanza can grow when the header's declarations are copied into it. This is the
+/// maximum total size in bytes of the copied prefixes and namespaces. Declarations beyond the limit
+/// are not copied, and stanzas that need them are rejected. This is an unmeasured default: clients
+/// declare only one or two prefixes.
 const INHERITED_BYTES_MAX: usize = 1_024;
 
 /// Information from the root tag that is needed to read stanzas.
@@ -73,12 +73,12 @@ impl Root {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }
 
-    /// Returns the `xmlns:` attributes to add to an element that uses the header's prefix `used`
-    /// without declaring it. `own` lists the prefixes that the element declares itself.
+    /// Builds the `xmlns:` attributes that an element inherits from the header. `used` is a prefix
+    /// that the element uses without declaring it. The result always declares `used`.
     ///
-    /// The result always declares `used`. It also declares the header's other prefixes, in case the
-    /// element uses them too. Of those other prefixes, it omits the ones in `own`, the stream
-    /// prefix and the dialback prefix.
+    /// The element may use more of the header's prefixes, so the result declares those too, except:
+    /// - the prefixes in `own`, which the element declares itself,
+    /// - the stream prefix and the dialback prefix.
     pub(super) fn declarations(&self, used: &str, own: &[&str]) -> String {
         let is_wanted = |prefix: &str| {
             prefix == used || (self.meaning(prefix).is_none() && !own.contains(&prefix))

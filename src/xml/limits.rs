@@ -35,12 +35,12 @@ impl Limits {
         }
     }
 
-    /// Limits for the first parsing pass over input from WebSocket and BOSH clients. A second pass
-    /// applies the configured limits.
+    /// Limits for XML that is checked again later. Input from WebSocket and BOSH clients is parsed
+    /// twice: first with these limits, then with the configured ones.
     ///
-    /// The first pass limits only the number of attributes and of namespace declarations in a tag,
-    /// because the time to parse a tag grows with the cube of their number. So these clients can
-    /// never have more than 256 of either, even if the configured limits are higher.
+    /// A tag may have at most 256 attributes and 256 namespace declarations, because the time to
+    /// parse it grows with the cube of their number. These clients cannot exceed 256 even if the
+    /// configured limits are higher. Nothing else is limited here.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

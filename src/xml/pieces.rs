@@ -9,10 +9,11 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// Maximum number of children for which [`children`] copies the parent's namespace declarations
-/// into the children. Each child that gets the declarations grows by up to 1 KiB, and causes the
-/// payload to be copied once. With more children, [`children`] fails if one of them needs a
-/// declaration from the parent. This is an unmeasured default: stanzas have few children.
+/// Limits the cost of copying a parent's namespace declarations into its child elements. Each child
+/// that gets the declarations grows by up to 1 KiB, and causes one copy of the payload.
+///
+/// If a parent has more children than this, [`children`] copies no declarations, and fails if a
+/// child needs one. This is an unmeasured default: stanzas have few children.
 const INHERITING_MAX: u32 = 16;
 
 /// Splits a payload into its elements, and leaves out the white space between them. The payload

@@ -9,7 +9,8 @@ pub enum Application {
     Named(&'static str, &'static str),
     /// The file exceeds this size in bytes (XEP-0363 §6).
     FileTooLarge(u64),
-    /// The next upload is possible at this time, in the format of XEP-0082 (XEP-0363 §6).
+    /// Tells the client when it may upload again (XEP-0363 §6). Contains the time as text, in the
+    /// format of XEP-0082.
     Retry([u8; 20]),
 }
 

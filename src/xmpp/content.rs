@@ -19,12 +19,13 @@ use crate::xmpp::stanza::Stanza;
 /// Which declarations of a content namespace [`translated`] replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// Replaces all declarations, even within elements of other namespaces. Used for the content
-    /// namespace of components, which must never reach a recipient.
+    /// Replaces the declarations at any depth, even within elements of other namespaces. Used for
+    /// stanzas from components, because the namespace of a component's stream must never reach a
+    /// recipient.
     All,
-    /// Replaces a declaration only if its element and all of that element's ancestors are in the
-    /// stream's content namespace. A forwarded stanza that is wrapped in an element of another
-    /// namespace therefore keeps its declaration (XEP-0297 §3.2).
+    /// Replaces declarations only in the stanza's own elements. Such an element and all its
+    /// ancestors are in the stream's content namespace. For example, a stanza inside `<forwarded/>`
+    /// keeps its declaration, because `<forwarded/>` has another namespace (XEP-0297 §3.2).
     Content,
 }
 
@@ -44,8 +45,10 @@ pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
     stanza
 }
 
-/// Replaces the namespace `from` with the namespace `to` in the declarations that `depth` selects.
-/// If an element would inherit `to` from its stream anyway, its declaration is removed instead.
+/// Replaces declarations of the namespace `from` with declarations of `to`. `depth` selects which
+/// ones are replaced.
+///
+/// A declaration that would be redundant is removed: its element inherits `to` from the stream.
 /// Incomplete XML is returned unchanged (the stream parser never lets it through).
 pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
     if memchr::memmem::find(bytes, from.as_bytes()).is_none() {

@@ -5,9 +5,8 @@ use bytes::Bytes;
 use crate::xmpp::namespaces::{CLIENT, FORWARD};
 use crate::xmpp::stanza::Stanza;
 
-/// Wraps `stanza` for forwarding. Returns the XML of an element with the given `name` and `ns`,
-/// which contains `<forwarded/>`, which in turn contains `stanza`. The result is meant as the
-/// payload of another stanza.
+/// Wraps `stanza` so that it can be sent as the payload of another stanza. The result has the form
+/// `<NAME xmlns='NS'><forwarded>STANZA</forwarded></NAME>`.
 pub fn forwarded(stanza: &Stanza, name: &str, ns: &str) -> Bytes {
     let written = stanza.write();
     // within other elements the stanza must declare its namespace
@@ -19,9 +18,11 @@ pub fn forwarded(stanza: &Stanza, name: &str, ns: &str) -> Bytes {
     [before.as_bytes(), begin, declared.as_bytes(), rest, after.as_bytes()].concat().into()
 }
 
-/// Extracts a forwarded stanza from the child element of `stanza` that has the given `name` and
-/// `ns`. The forwarded stanza may be directly in that child, or wrapped in `<forwarded/>`. Returns
-/// `None` if there is no such child, and `Some(None)` if the child contains no stanza.
+/// Extracts the stanza that is forwarded inside `stanza`. `name` and `ns` identify the wrapper, a
+/// child element of `stanza`. The forwarded stanza may be directly in the wrapper, or in a
+/// `<forwarded/>` within the wrapper.
+///
+/// Returns `None` if there is no wrapper, and `Some(None)` if the wrapper contains no stanza.
 pub fn inside(stanza: &Stanza, name: &str, ns: &str) -> Option<Option<Stanza>> {
     let elements = stanza.elements().unwrap_or_default();
     let outer = elements.iter().find(|element| element.is(name, ns))?;

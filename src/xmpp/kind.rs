@@ -61,9 +61,12 @@ pub enum IqType {
 }
 
 impl Kind {
-    /// Determines the kind of a stanza from its element name and its `type` attribute (`kind`).
-    /// Returns `None` if the element is not a stanza, and `Some(None)` if it is a stanza with an
-    /// invalid type.
+    /// Determines the `Kind` of a stanza. `name` is the element's name, and `kind` is the value of
+    /// its `type` attribute. Returns:
+    /// - `None` if the element is not a stanza,
+    /// - `Some(None)` if it is a presence or an IQ with an invalid type.
+    ///
+    /// A message with an unknown type counts as a normal message.
     pub fn read(name: &str, kind: Option<&str>) -> Option<Option<Self>> {
         match name {
             "message" => Some(Some(Self::Message(match kind {

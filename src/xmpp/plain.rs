@@ -13,9 +13,9 @@ pub(super) struct PlainJidParts {
     pub(super) bare: usize,
 }
 
-/// Bit flag for bytes that are allowed in the local part of a plain address. Likewise, `DOMAIN` and
-/// `RESOURCE` flag the bytes allowed in the domain and in the resource. `HYPHEN` flags `-`, which
-/// is not allowed at the start or end of a domain label.
+/// Bit flags that classify the bytes of a plain address:
+/// - `LOCAL`, `DOMAIN` and `RESOURCE`: the byte is allowed in that part of the address.
+/// - `HYPHEN`: the byte is `-`, which is not allowed at the start or end of a domain label.
 const LOCAL: u8 = 1;
 const DOMAIN: u8 = 2;
 const RESOURCE: u8 = 4;
@@ -67,9 +67,10 @@ pub(super) fn parts(text: &str) -> Option<PlainJidParts> {
     Some(PlainJidParts { local: at.unwrap_or(0), bare })
 }
 
-/// Checks that `bytes`, one part of an address, contains only bytes that have the flag `class` in
-/// `CLASSES`. Returns the union of the flags of all its bytes. Returns `None` if a byte lacks the
-/// flag, or if the part is empty or too long.
+/// Checks one part of a plain address. `class` is the flag of that part, such as `LOCAL`. Every
+/// byte must have this flag in `CLASSES`, and the part must be neither empty nor too long.
+///
+/// Returns `None` if the check fails. Otherwise returns the flags of all bytes, combined with OR.
 fn byte_classes(bytes: &[u8], class: u8) -> Option<u8> {
     let both = |(all, any): (u8, u8), byte: &u8| {
         let of = CLASSES.get(usize::from(*byte)).copied().unwrap_or(0);

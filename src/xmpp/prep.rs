@@ -149,9 +149,10 @@ fn lowercase(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Normalises a text with `prepare`. Returns `None` if the text is invalid. Also returns `None` if
-/// normalising the result a second time would change it, because such an address could name two
-/// different users.
+/// Normalises `text` with `prepare`, and checks that the result is stable. A result is stable if
+/// normalising it again does not change it. An unstable address could name two different users.
+///
+/// Returns `None` if the text is invalid or the result is unstable.
 fn normalise_once<'a>(
     text: &'a str,
     prepare: impl Fn(&str) -> Option<Cow<'_, str>>,

@@ -193,9 +193,9 @@ impl Stanza {
         Bytes::from(out)
     }
 
-    /// The length of the serialised stanza, assuming that its attributes need no escaping, which is
-    /// nearly always true. Used as the buffer's capacity: a `Vec` that is exactly full converts to
-    /// `Bytes` without another allocation.
+    /// Estimates the length of the serialised stanza. The estimate is exact unless an attribute
+    /// needs escaping, which is rare. It is used as the capacity of the output buffer, because a
+    /// `Vec` that is exactly full converts to `Bytes` without another allocation.
     fn written_bytes(&self) -> usize {
         let length = |opening: &str, value: Option<&str>| {
             value.map_or(0, |value| opening.len() + value.len() + 1)
@@ -288,12 +288,10 @@ impl Fault {
     }
 
     /// Builds the error answer to the invalid stanza, as XML for the stream on which the stanza
-    /// arrived. Returns `None` if the invalid stanza was itself an answer (an error or an IQ
-    /// result).
+    /// arrived. Pass the sender of the invalid stanza as `to`. The answer comes from the address
+    /// that the sender tried to reach, even if that address is invalid.
     ///
-    /// The parameter `to` is the recipient of the answer: pass the sender of the invalid stanza.
-    /// The answer's `from` is the address to which the invalid stanza was sent, even if that
-    /// address is invalid.
+    /// Returns `None` if the invalid stanza was itself an answer (an error or an IQ result).
     pub fn answer(&self, to: &Jid) -> Option<Bytes> {
         if self.is_answer {
             return None;
