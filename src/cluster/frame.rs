@@ -181,7 +181,8 @@ pub struct Envelope {
 /// processed, except those in `unprocessed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvelopeAck {
-    /// All envelopes up to this number have been received, or were returned to their sender.
+    /// All envelopes up to this number have been received, except those that the sending node has
+    /// given up (see `Envelope::base`).
     pub received: u64,
     /// Highest envelope number that the list `unprocessed` covers. Later envelopes may be
     /// unprocessed even though they are not listed.

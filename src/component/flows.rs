@@ -50,8 +50,7 @@ impl ComponentFlowId {
     /// Computes the id of the flow from `from` to `to`.
     ///
     /// A flow is normally identified by the two bare JIDs. If `policy` chooses the instance by the
-    /// full JID of the sender, the resource of `from` counts too. The same holds for the recipient
-    /// and `to`.
+    /// full JID of the sender or of the recipient, that full JID is used instead of the bare one.
     pub(super) fn new(policy: &BalancePolicy, from: &Jid, to: &Jid) -> Self {
         let from = if policy.by == BalanceKey::Source { from.as_str() } else { from.bare_str() };
         let to = if policy.by == BalanceKey::Destination { to.as_str() } else { to.bare_str() };

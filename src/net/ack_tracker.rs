@@ -61,8 +61,8 @@ pub struct AckSettings {
 /// longer than an awake phone takes to answer (not measured).
 ///
 /// The connection stays open. Its owner gets the unacknowledged items from
-/// `StreamConnection::take_overdue`, and can store copies of them. This time is also the minimum
-/// interval between two such reports.
+/// `StreamConnection::take_overdue`, and can store copies of them. The owner gets overdue items
+/// at most once in this time.
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
 /// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from

@@ -330,8 +330,8 @@ impl<T> Outbox<T> {
     /// Takes all waiting items after the connection has ended. Returns two lists: the items that
     /// were ready to be written, and the items that were held back.
     ///
-    /// The outbox stays open. From now on, [`Self::push_or_hold`] holds back new items, as after a
-    /// call of `hold_back` that is never released.
+    /// The outbox stays open. From now on, [`Self::push_or_hold`] holds back new items, and never
+    /// releases them for writing.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {

@@ -127,8 +127,8 @@ impl Router {
         }
     }
 
-    /// Writes a stanza to the sessions in `session_refs` that are on this node. All of them share
-    /// its delivery token.
+    /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions
+    /// share the stanza's delivery token.
     pub(super) fn write_to_local_sessions(
         &self,
         session_refs: &SessionRefs,
@@ -368,8 +368,8 @@ fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 1]> {
 // `iq_needs_subscription` only those who are subscribed to the session's presence may (RFC 6121
 // §8.5.3.1), because an answer reveals that the session is online.
 impl Router {
-    /// Refuses an IQ request whose sender may not know that the addressed session is online (see
-    /// `may_see_session`). The session is on this node. The check is made only if
+    /// Refuses an IQ request if its sender is not allowed to know that the addressed session is
+    /// online (see `may_see_session`). The session is on this node. The check is made only if
     /// `iq_needs_subscription` is configured.
     ///
     /// Returns `true` if the request was refused: its sender gets an error. Returns `false` if the

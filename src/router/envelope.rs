@@ -49,7 +49,8 @@ pub enum EnvelopeCommand {
     /// Send the presence of all the receiving node's sessions again, because the sending node had
     /// lost its connection to the receiving node.
     ResendPresence,
-    /// Tell this session of the receiving node to fetch its stored messages from the sending node.
+    /// The sending node has stored messages for the given session, which is on the receiving node.
+    /// The session must fetch them.
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),

@@ -1,5 +1,5 @@
-//! Remembers the latest subscription stanzas on a stream, because other presence stanzas between
-//! the same two accounts must be processed after them.
+//! Remembers the latest subscription stanzas on a stream, because other presence stanzas from the
+//! same sender to the same recipient must be processed after them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

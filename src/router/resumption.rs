@@ -54,9 +54,9 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of late stanzas in one queue of a former session. They wait there while earlier
-/// stanzas are being forwarded to the successor. If the queue is full, a stanza is routed like any
-/// other, outside the handover. This is an unmeasured default.
+/// Maximum length of each queue of a former session. The queues hold stanzas that arrive while
+/// earlier stanzas are being forwarded to the successor. If a queue is full, a stanza is routed
+/// like any other, outside the handover. This is an unmeasured default.
 const LATE_STANZAS_MAX: usize = 1_000;
 
 /// A former session of this node that was resumed, here or on another node.

@@ -162,8 +162,9 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
-/// that the caller has read. The result is `new`, followed by field times that mark the fields in
-/// which `new` differs from `base_value`. Returns `None` if either value cannot be parsed.
+/// that the caller has read. `new` is the value that it wants. The result contains `new`, and
+/// marks the fields in which the two values differ. Returns `None` if either value cannot be
+/// parsed.
 pub(super) fn encode_edit(
     codec: &FieldCodec,
     base_value: &[u8],

@@ -541,9 +541,9 @@ fn archive_preferences(table: &LuaTable) -> Element {
     preferences_element(default, exceptions)
 }
 
-/// Converts a time in seconds since 1970 to the format of XEP-0082; `None` if it is out of range.
+/// Converts a time in seconds since 1970 to the format of XEP-0082. A negative or invalid number
+/// counts as 0. Returns `None` if the system cannot represent the time.
 pub(super) fn storage_time(seconds: f64) -> Option<String> {
-    // an invalid number of seconds counts as 0
     Some(utc(UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).unwrap_or_default())?))
 }
 

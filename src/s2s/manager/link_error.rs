@@ -38,7 +38,7 @@ pub enum S2sLinkError {
 /// Why a stanza cannot be sent to another server.
 ///
 /// If a link has failed, this is the category of its [`S2sLinkError`]. Other nodes are told only
-/// the category, not the full error. If this node did not try to send at all, this is the reason.
+/// the category, not the full error. Some categories also apply before any link is tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S2sLinkErrorKind {
     /// No server was found for the domain, or links to other servers are disabled.

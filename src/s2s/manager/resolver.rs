@@ -36,7 +36,7 @@ const ENDPOINTS_MAX: usize = 16;
 /// unmeasured default, chosen to be more than any host needs.
 const ADDRESSES_MAX: usize = 8;
 
-/// The lowest port from DNS to which this server connects, apart from `HTTPS_PORT`. Lower ports
+/// This server does not connect to a lower port that DNS names, except to `HTTPS_PORT`. Lower ports
 /// belong to other services (RFC 6335 §6).
 const SYSTEM_PORTS: u16 = 1024;
 

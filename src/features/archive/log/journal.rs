@@ -328,8 +328,8 @@ impl JournalFile {
             .unwrap_or_default()
     }
 
-    /// Reads the record at `place`. `content` is the result of [`Self::read_content`]. If it is
-    /// `None`, the record is read from the file.
+    /// Reads the record at `place`. `content` has the bytes of the file, if [`Self::read_content`]
+    /// has read them already. If it is `None`, the record is read from the file.
     fn read(&self, place: RecordPlace, content: Option<&Bytes>) -> io::Result<LogRecord> {
         if place.is_removal() {
             return Ok(LogRecord { id: place.id, value: None });
