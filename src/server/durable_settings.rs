@@ -13,11 +13,11 @@ const FIELD_CODECS: &[FieldCodec] = &[accounts::FIELDS, muc::fields::FIELDS];
 
 /// Builds the settings for the durable tables from the `[cluster]` section and [`FIELD_CODECS`].
 pub(super) fn durable_settings(config: &Config) -> DurableSettings {
-    let defaults = DurableSettings::default();
     let tombstones_kept = config.cluster.tombstones_kept.get();
     // Connected nodes regularly compare their rows and record that these are equal. The interval of
     // these comparisons must be much shorter than `tombstones_kept`, after which a node counts as
     // having been away for too long.
-    let comparison_interval = defaults.comparison_interval.min(tombstones_kept / 8);
-    DurableSettings { tombstones_kept, comparison_interval, field_codecs: FIELD_CODECS, ..defaults }
+    let comparison_interval =
+        DurableSettings::default().comparison_interval.min(tombstones_kept / 8);
+    DurableSettings { tombstones_kept, comparison_interval, field_codecs: FIELD_CODECS }
 }
