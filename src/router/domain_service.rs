@@ -140,7 +140,7 @@ pub struct ReturnedEnvelope {
 }
 
 /// Prepares a new routing attempt for the stanza in a returned envelope. `token` must contain a
-/// [`StanzaEnvelopeToken`].
+/// `StanzaEnvelopeToken`.
 ///
 /// Returns the context for the new attempt, and the time at which the stanza was first sent (see
 /// [`RouteContext::time`]).
