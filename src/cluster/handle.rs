@@ -290,9 +290,9 @@ impl Cluster {
         self.request_flush();
     }
 
-    /// Sends `body` to another node reliably: it either arrives, or comes back as a
+    /// Sends `body` to another node reliably: it either arrives, or is returned as a
     /// [`ClusterEvent::Returned`] event. `body` must not be empty. If it exceeds
-    /// [`ENVELOPE_BYTES_MAX`], it comes back at once.
+    /// [`ENVELOPE_BYTES_MAX`], it is returned at once.
     pub fn deliver(self: &Arc<Self>, to: NodeId, body: Bytes) {
         self.deliver_with_token(to, body, EnvelopeToken::default());
     }

@@ -181,7 +181,7 @@ impl Components {
     }
 
     /// Removes an instance from the component table. This does not reroute the instance's unhandled
-    /// stanzas. They stay in its outbox, and whoever closes the outbox must reroute them.
+    /// stanzas. They stay in its outbox, and the code that closes the outbox must reroute them.
     pub fn release(&self, instance: &ComponentInstance) {
         let mut was_registered = false;
         for (_, number) in &instance.domains {

@@ -19,7 +19,7 @@ type AccountJob = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The waiting jobs of one account.
 ///
-/// The mutex only makes the type `Sync`, which the jobs are not. Nobody ever waits for it, because
+/// The mutex only makes the type `Sync`, which the jobs are not. No task ever waits for it, because
 /// the map `AccountQueues::queues` already gives exclusive access.
 type AccountQueue = Mutex<VecDeque<AccountJob>>;
 

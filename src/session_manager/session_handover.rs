@@ -28,7 +28,7 @@ pub struct SessionHandover {
     /// Sessions that have sent directed presence to this session.
     pub directed_from: BTreeSet<FullJid>,
     /// The full JIDs of sessions that disappeared because their node was lost. The client has been
-    /// told that they are unavailable. A JID is listed only until its session comes back.
+    /// told that they are unavailable. A JID is listed only until its session is available again.
     pub lost_sessions: BTreeSet<FullJid>,
     /// Ids of the latest messages that the session has received, used to detect duplicates. The
     /// successor drops further copies of these messages.

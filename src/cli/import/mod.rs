@@ -122,8 +122,9 @@ struct ImportRunReport {
     /// Accounts that are not imported, because the node refuses them or their entry in the file is
     /// invalid. If an account has no address, its position in the file is stored instead.
     refused_accounts: HashSet<String>,
-    /// Accounts that are skipped because nobody could log in to them. Such an account has data in
-    /// the files, but neither a password there nor an external authentication service on the node.
+    /// Accounts that are skipped because no client could log in to them. Such an account has data
+    /// in the files, but neither a password there nor an external authentication service on the
+    /// node.
     unclaimed_accounts: HashSet<String>,
     /// Domains that are exempt from the final warning that the files contain no passwords for a
     /// domain. A domain is exempt if one of its accounts has a password in the files, or if the

@@ -66,7 +66,7 @@ const FULL_QUEUES_MAX: usize = 256;
 
 /// The links of this node to other servers.
 ///
-/// Each stanza carries a delivery token of type `T`. Whoever holds the token is responsible for
+/// Each stanza carries a delivery token of type `T`. The holder of the token is responsible for
 /// delivering the stanza.
 #[derive(Debug)]
 pub struct S2sLinks<T> {

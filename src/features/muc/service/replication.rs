@@ -41,7 +41,7 @@ const TRIES_MAX: usize = 3;
 /// task.
 ///
 /// The value is attached to the outgoing replication message. It is dropped when the backup node
-/// has accepted the message, or when the message comes back as undeliverable.
+/// has accepted the message, or when the message is returned as undeliverable.
 #[derive(Debug)]
 struct CopyAckSignal(
     #[expect(dead_code, reason = "dropping it wakes the waiting task")] oneshot::Sender<()>,
