@@ -80,8 +80,9 @@ pub fn init(mut args: InitArgs) -> Exit {
     }
 }
 
-/// Asks the operator for the domains and the seeds, if standard input is a terminal, and adds them
-/// to `args`. Returns whether `args` contains a domain.
+/// Asks the operator for the domains, and also for the seeds if `args` has none. Stores the answers
+/// in `args`, and returns whether a domain was entered. If standard input is not a terminal, asks
+/// nothing and returns `false`.
 fn ask_for_domains(args: &mut InitArgs) -> bool {
     if !io::stdin().is_terminal() {
         return false;

@@ -20,8 +20,8 @@ const DELIMITERS: [u8; 4] = [b'\t', b';', b',', b' '];
 /// Detects the column separator from the first line of the file.
 ///
 /// - If the line begins with a JID, the separator is the character after the JID.
-/// - Otherwise the line is a header. A space in it may be part of a column name, so the entries of
-///   [`DELIMITERS`] are tried in order. The first that occurs in the line is the separator.
+/// - Otherwise the line is a header, and the separator is the first entry of [`DELIMITERS`] that
+///   occurs in it. The space is tried last, because it may be part of a column name.
 fn delimiter(line: &[u8]) -> u8 {
     let line = line.trim_ascii();
     let first = line.iter().position(|byte| DELIMITERS.contains(byte));

@@ -27,7 +27,8 @@ pub(super) struct ArchivedMessage {
 }
 
 /// Wraps an archived message in an element of XEP-0227. `id` is the message's id in the old
-/// server's archive. `stamp` is the time at which it was archived, in the format of XEP-0082.
+/// server's archive. `stamp` is the time at which the message was archived, in the format of
+/// XEP-0082.
 pub(super) fn archive_element(id: &str, stamp: String, message: Element) -> Element {
     let delay = Element::new("delay", DELAY).attr("stamp", stamp);
     let forwarded = Element::new("forwarded", FORWARD).child(delay).child(message);

@@ -118,7 +118,8 @@ impl AccountDataBlock {
         if self.bytes > BLOCK_BYTES_MAX { self.flush(sink) } else { Ok(()) }
     }
 
-    /// Passes all data of the block on to `sink`.
+    /// Empties the block into `sink`, one owner after the other. The records of each owner are
+    /// sorted by their keys, and duplicates are dropped.
     pub(super) fn flush(&mut self, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
         self.bytes = 0;
         for (owner, mut records) in std::mem::take(&mut self.records) {

@@ -160,8 +160,9 @@ pub(super) fn parse_message(stored: &str, owner: &str, peer: &str) -> Option<Ele
 }
 
 impl<'a> Decompressor<'a> {
-    /// Reads the next byte of the compressed message. Returns `None` if no byte is left, or if the
-    /// decompressed XML already exceeds `XML_BYTES_MAX`.
+    /// Reads the next byte of the compressed message, which is a code or part of a length prefix.
+    /// Returns `None` if no byte is left, or if the decompressed XML already exceeds
+    /// `XML_BYTES_MAX`.
     fn number(&mut self) -> Option<u8> {
         if self.xml.len() > XML_BYTES_MAX {
             return None;

@@ -20,9 +20,10 @@ use crate::xmpp::namespaces::{
     BLOCKING, CLIENT, DATA, MUC_ADMIN, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER, VCARD,
 };
 
-/// Tables whose rows are collected in memory before they are imported. This is necessary because
-/// the data of an account must be sent together, but the tables of a dump come in any order. The
-/// archive tables are not listed here: the module `archives` reads them in a second pass.
+/// The tables that are read completely into memory before they are imported. The data of an account
+/// must be sent to the node together, but it is spread over these tables, which come in any order.
+///
+/// The archive tables are not listed here: the module `archives` reads them in a second pass.
 const TABLES: [&str; 21] = [
     "users",
     "rosterusers",
@@ -53,7 +54,7 @@ const TABLES: [&str; 21] = [
 /// read incrementally.
 pub(super) const TABLES_BYTES_MAX: usize = 4 << 30;
 
-/// The data of one account.
+/// The data of one account or chat room.
 #[derive(Default)]
 struct EjabberdAccount {
     /// Position in the dump of the row that defines the account or chat room. `None` if the dump
@@ -105,8 +106,9 @@ struct EjabberdReader {
     affiliations: HashMap<String, Vec<ErlangTerm>>,
     /// Maps the ids in MongooseIM's archive tables to the addresses of accounts and chat rooms.
     archive_owners: HashMap<String, String>,
-    /// Each account's rows from the table `mam_config`, with the position of the first row in the
-    /// dump. The key is the account's id, as in `archive_owners`.
+    /// The archive preferences of each MongooseIM account, by the account's id in `archive_owners`.
+    /// The value holds the account's rows of `mam_config`, and the position of the first of them in
+    /// the dump.
     archive_preferences: BTreeMap<String, (ImportOrigin, PreferenceRows)>,
     bytes: usize,
     /// Whether the dump has an account whose domain is unknown. The import then fails, because the
@@ -229,10 +231,10 @@ impl EjabberdReader {
         Ok(())
     }
 
-    /// Adds to each account the rows that belong to it only indirectly.
+    /// Adds the rows that do not name their account or chat room to the owner's data in `accounts`.
     ///
-    /// Such a row does not name an account. It refers to another table by an id, such as the id of
-    /// a PEP node. So call this only after all tables have been read.
+    /// Such a row has only an id, for example that of a PEP node, and another table says who owns
+    /// that id. So call this only after all tables have been read.
     fn assign_rows(&mut self) {
         let accounts = &mut self.accounts;
         for (id, (origin, jid, options)) in std::mem::take(&mut self.mongooseim_rooms) {

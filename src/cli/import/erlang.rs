@@ -62,8 +62,10 @@ impl ErlangTerm {
     }
 
     /// Decodes a term from Erlang's external format, as `term_to_binary` writes it. A map becomes a
-    /// list of pairs. Returns `None` if the term is not valid. Types that do not occur in stored
-    /// messages, such as numbers, are not supported and also give `None`.
+    /// list of pairs.
+    ///
+    /// Returns `None` if the term is not valid, or contains an unsupported type such as a number.
+    /// Only the types that occur in stored messages are supported.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.strip_prefix(&[FORMAT_VERSION])?;
         let Some(compressed) = bytes.strip_prefix(&[COMPRESSED]) else {

@@ -42,9 +42,8 @@ pub(super) struct LuaError {
 pub(super) struct LuaParser<'a> {
     text: &'a [u8],
     at: usize,
-    /// Where the most recent item begins: its byte offset and its line number. The current line
-    /// number is counted from this point, because counting from the start of the file each time
-    /// would be slow.
+    /// The byte offset and the line number at which the latest `item(…)` begins. `line` counts line
+    /// feeds from here, because counting from the start of the file each time would be slow.
     item_start: (usize, u64),
 }
 
@@ -163,8 +162,8 @@ impl<'a> LuaParser<'a> {
         }
     }
 
-    /// Recovers from an error in an item by moving to the next line that begins an item. Returns
-    /// `false` if there is no such line.
+    /// Skips an item for which `next_item` has returned an error, by moving to the next line that
+    /// begins with `item(`. Returns `false` if there is no such line.
     pub(super) fn skip_damaged_item(&mut self) -> bool {
         let (start, _) = self.item_start;
         let rest = self.text.get(start..).unwrap_or_default();

@@ -60,8 +60,9 @@ const ROOM_JSON_BYTES_MAX: usize = LINE_BYTES_MAX - (16 << 10);
 
 /// Maximum number of bytes of an account's data that are held back until its SCRAM keys are read.
 ///
-/// The first request for an account must contain the keys, but other data may precede them in the
-/// file. If that data exceeds this limit, the node refuses the account.
+/// The first part of an account must contain the keys, but other data may precede them in the file.
+/// If the data that is held back exceeds this limit, the first part is sent without the keys, and
+/// the node refuses the account.
 ///
 /// This is an unmeasured default, chosen to exceed the size of an account without its archive.
 const WAITING_BYTES_MAX: usize = 64 << 20;
@@ -103,8 +104,8 @@ pub struct ImportArgs {
 
 /// The contents of one request: parts of the data of one or more accounts.
 ///
-/// `origins[i]` says where the data of `parts[i]` was found in the input files. Its first entry
-/// locates the account, and each further entry locates one element of the part.
+/// `origins[i]` holds the positions in the input files for `parts[i]`: first the position of the
+/// account, then that of each element of the part.
 #[derive(Debug, Default)]
 struct ImportBatch {
     parts: Vec<ImportPart>,
@@ -122,13 +123,13 @@ struct ImportRunReport {
     /// Accounts that are not imported, because the node refuses them or their entry in the file is
     /// invalid. If an account has no address, its position in the file is stored instead.
     refused_accounts: HashSet<String>,
-    /// Accounts that are skipped because no client could log in to them. Such an account has data
-    /// in the files, but neither a password there nor an external authentication service on the
-    /// node.
+    /// Accounts that are skipped because no client could log in to them. The files contain data for
+    /// such an account but no password, and the node has no external authentication service for it.
     unclaimed_accounts: HashSet<String>,
-    /// Domains that are exempt from the final warning that the files contain no passwords for a
-    /// domain. A domain is exempt if one of its accounts has a password in the files, or if the
-    /// node does not serve it.
+    /// Domains that `domains_without_passwords` leaves out, so that the summary does not warn about
+    /// them. A domain is added if the node does not serve it, or if a part of one of its accounts
+    /// gets an outcome other than `Unclaimed`. Such an outcome normally means that the files have
+    /// the account's password.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -138,11 +139,13 @@ struct ImportRunReport {
 struct ImportDispatcher<'a> {
     worker_queues: Vec<(SyncSender<ImportBatch>, ImportBatch)>,
     current_account: Option<(ImportPart, Vec<ImportOrigin>, usize)>,
-    /// Data of the current account that was read before the account's SCRAM keys. It is held back,
-    /// because the first request for an account must contain the keys.
+    /// Elements of the current account that are held back while its first part waits for the SCRAM
+    /// keys. The first part must contain the keys, so it cannot be sent yet even if it is full. The
+    /// elements that do not fit into it wait here.
     waiting: Vec<ImportElement>,
     waiting_bytes: usize,
-    /// Accounts read so far, with the number of their archived messages.
+    /// All accounts and chat rooms that were read so far, each with the number of its archived
+    /// messages. Also shows whether a record continues an account that has appeared earlier.
     archived_counts: HashMap<String, u64>,
     /// Accounts for which data has been read, but no password or SCRAM keys yet.
     without_password: HashSet<String>,
@@ -337,17 +340,17 @@ fn send_batches(
     Exit::Done
 }
 
-/// For each account, the values from the node's latest answer that the account's next part must
-/// carry:
+/// The values that the next part of each account must carry, by the account's address. They are
+/// copied from the node's latest answer for that account:
 ///
 /// - The ticket, which proves that this import may add more data to the account.
 /// - The times of the last imported messages, which keep messages in order across parts.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending.
+/// Prepares the parts of a batch for sending, by filling in each account's values from `tickets`.
 ///
-/// If the node has refused an account (`is_left_out`), the parts that continue it are dropped.
-/// Every other part gets the values that `tickets` holds for its account.
+/// A part is dropped if it continues an account that the node has rejected. `is_left_out` says
+/// which accounts these are.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,
@@ -654,8 +657,9 @@ impl ImportRunReport {
         domains.filter(|domain| !self.settled_domains.contains(*domain)).collect()
     }
 
-    /// Called after a file has been read completely. Prints a warning, and adds it to the report,
-    /// if the file contained no records.
+    /// Warns if the file at `path` has no accounts, no chat rooms and no data of either. The
+    /// warning is printed and added to the report file. Call this after the file has been read
+    /// completely.
     fn record_file(&mut self, path: &Path, has_records: bool) {
         if !has_records {
             let line = format!("{}: no accounts, chat rooms or data of them", path.display());

@@ -20,7 +20,8 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, DATA, PUBSUB};
 use crate::xmpp::stanza::Stanza;
 
-/// Length of the name of a hash function in `pass_details`, such as `===SHA1===`.
+/// Length of the marker that names a hash function in the column `pass_details`, such as
+/// `===SHA1===` or `==SHA256==`.
 const HASH_NAME_BYTES: usize = 10;
 
 /// Parses the SCRAM keys in the column `pass_details` of the table `users`. Returns an empty list

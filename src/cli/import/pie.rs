@@ -94,13 +94,14 @@ struct PieReader {
     buffer: Vec<u8>,
     file: Arc<Path>,
     line: Rc<Cell<u64>>,
-    /// How many elements have begun and not ended yet, to limit the depth to `DEPTH_MAX`.
+    /// Number of elements whose start tag has been read, but not yet their end tag. Detects a file
+    /// that ends within an element.
     open_elements: usize,
     include_depth: usize,
 }
 
-/// The next thing inside the current element: either the start tag of a child, or the element's
-/// end. `is_empty` is true if the child is self-closing, as in `<a/>`.
+/// What comes next inside the current element: the start tag of a child, or the end of the current
+/// element. `is_empty` is true if the child is self-closing, as in `<a/>`.
 enum NextChild {
     Element { element: Element, is_empty: bool },
     End,
@@ -371,8 +372,8 @@ impl PieReader {
         Self::open(&path, self.include_depth + 1)?.read_as_included(level, sink)
     }
 
-    /// Reads a file that another one includes. Its elements are handled as if they stood in place
-    /// of the `<include/>`. `level` is the element that contains the `<include/>`.
+    /// Reads this reader's file as if its elements stood in place of the `<include/>` that names
+    /// it. `level` is the parent of that `<include/>`.
     fn read_as_included(
         &mut self,
         level: &PieLevel,

@@ -93,11 +93,11 @@ pub(super) fn read_all(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), Imp
     host_folders(path).try_for_each(|path| read_host(&path, sink))
 }
 
-/// Returns the local part of the account or chat room that a file is named after, or `None` if the
-/// name is not valid.
+/// Decodes the local part of an account or chat room from the name of its file. Returns `None` if
+/// the name is not valid.
 ///
-/// The file extension is removed. This cannot cut the local part, because Prosody writes the dots
-/// in a local part as `%2e`.
+/// The file extension is removed first. A dot in the local part cannot be mistaken for the start of
+/// the extension, because Prosody writes it as `%2e`.
 fn decoded_name(path: &Path) -> Option<String> {
     decode_percent(path.file_stem()?.to_str()?).map(String::from)
 }
@@ -166,9 +166,8 @@ fn read_host(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileErr
 
 /// Finds the accounts of a host by listing the files in its stores.
 ///
-/// The keys of the result are file names without their extension. Each stands for one account,
-/// because an account's files have the same name in every store. The value is the first file that
-/// was found for the account.
+/// The result maps the file name of each account, without extension, to the first file that was
+/// found for it. The name identifies the account, because it is the same in every store.
 fn account_files(host_folder: &Path) -> BTreeMap<String, PathBuf> {
     let mut accounts = BTreeMap::new();
     let stores = ACCOUNT_VALUES.iter().chain(&ACCOUNT_LISTS);
@@ -368,9 +367,9 @@ impl ProsodyListEntry {
     }
 }
 
-/// Returns the records with which the import of an account begins. The first has the address and
-/// the password. A second has the SCRAM keys, if there are any. `account` is the account's table in
-/// the store `accounts`.
+/// Returns the records with which the import of an account begins: an `Account` record, followed by
+/// a `Data` record if the account has SCRAM keys. `account` is the account's table in the store
+/// `accounts`.
 pub(super) fn account_records(jid: String, account: &LuaTable) -> Vec<ImportRecord> {
     let password = account.get("password").and_then(LuaValue::text).map(ToOwned::to_owned);
     let keys = scram_credentials(account).map(ImportRecord::Data);
@@ -547,8 +546,9 @@ pub(super) fn storage_time(seconds: f64) -> Option<String> {
     Some(utc(UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).unwrap_or_default())?))
 }
 
-/// Adds the recipient `to` and a `<delay/>` element with the time `stamp` to an offline message. An
-/// existing `to` attribute or `<delay/>` element is kept.
+/// Completes an offline message with its recipient and the time at which it was stored. The
+/// parameter `to` becomes the attribute of that name, and `stamp` becomes a `<delay/>` element.
+/// Each is added only if the message lacks it.
 pub(super) fn offline_message(message: Element, stamp: Option<String>, to: &str) -> Element {
     let message = if message.attribute("to").is_some() { message } else { message.attr("to", to) };
     let has_delay = message.find("delay", DELAY).is_some();

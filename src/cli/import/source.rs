@@ -40,10 +40,11 @@ pub(super) enum ImportRecord {
         /// The password, if the other server stores it as text.
         password: Option<String>,
     },
-    /// The start of an account's data. Unlike [`Self::Account`], this record has no password.
+    /// The start of data that belongs to an account. Unlike [`Self::Account`], this record does not
+    /// define the account, and has no password.
     ///
-    /// Normally an earlier `Account` record has supplied the password. If there was no such record,
-    /// the other server stores no password for the account: either an external service checks its
+    /// Normally an earlier `Account` record has defined the account. Without such a record, the
+    /// other server stores no password for the account: either an external service checks its
     /// logins, or the account was removed.
     AccountData {
         /// The bare JID of the account, as the other server writes it.
@@ -97,8 +98,8 @@ pub(super) enum ImportFileError {
     /// The file cannot be read.
     #[error("{0}: {1}")]
     File(String, #[source] io::Error),
-    /// A request to the node failed, so the records of the file are no longer accepted. The error
-    /// was already printed.
+    /// The sink accepts no more records, because a request to the node has failed. The error of
+    /// that request was already printed.
     #[error("stopped")]
     Stopped,
 }

@@ -28,9 +28,8 @@ const CALL_DEPTH_MAX: usize = 4;
 pub(super) struct SqlRow<'a> {
     columns: &'a [String],
     values: &'a [Option<String>],
-    /// Whether this row may be damaged, because its SQL statement contains invalid UTF-8. A
-    /// statement can have many rows, so the invalid bytes may also be in another row. They were
-    /// replaced with U+FFFD.
+    /// Whether the SQL statement that contains this row had invalid UTF-8, which was replaced with
+    /// U+FFFD. A statement can have many rows, so this row may still be intact.
     is_statement_damaged: bool,
 }
 
@@ -51,7 +50,8 @@ impl SqlRow<'_> {
         self.values.iter().flatten().map(String::len).sum()
     }
 
-    /// Reports the row to `sink` if one of its texts is not UTF-8.
+    /// Reports the row to `sink` if one of its values had invalid UTF-8. The report is a `Skipped`
+    /// record, but the row is still imported, with U+FFFD in place of the invalid bytes.
     pub(super) fn report_damage(
         &self,
         origin: &ImportOrigin,
@@ -249,8 +249,8 @@ fn blank_comment(comment: Option<&mut [u8]>) {
     }
 }
 
-/// Whether a quote opens a PostgreSQL string with escape sequences, written `E'…'`. `before` is the
-/// text in front of the quote.
+/// Whether a quote opens a PostgreSQL string with escape sequences, written `E'…'`. The parameter
+/// is the text that precedes the quote.
 fn is_escape_prefix(before: &[u8]) -> bool {
     match before {
         [.., letter, b'E' | b'e'] => !letter.is_ascii_alphanumeric() && *letter != b'_',
