@@ -123,9 +123,9 @@ impl From<StoredAbuseReport> for AbuseReportInfo {
     }
 }
 
-/// Returns a page of at most `limit` reports, oldest first. The page starts at the report with the
-/// id `from`, or at the oldest report if `from` is empty. Also returns the id at which the next
-/// page starts, or `None` if this is the last page.
+/// Returns a page of at most `limit` reports, oldest first, and the id at which the next page
+/// starts (`None` after the last page). `from` is the id at which this page starts, or empty for
+/// the first page.
 ///
 /// # Errors
 ///

@@ -158,7 +158,7 @@ fn parse_subscription(word: &str) -> Result<SubscriptionState, ControlResponse> 
     }
 }
 
-/// Removes `contact` from the roster of the account with the address `text`.
+/// Removes `contact` from an account's roster. `text` is the account's bare JID.
 pub async fn remove_contact(admin: &Admin, text: &str, contact: &str) -> ControlResponse {
     match (existing_account(admin, text), parse_bare_jid(contact)) {
         (Ok(jid), Ok(contact)) => {
@@ -182,8 +182,8 @@ pub fn list_offline(admin: &Admin, text: &str) -> ControlResponse {
     }
 }
 
-/// Builds the summary of an offline message that operators see: sender, time and size. The time
-/// comes from the start of `key`, in microseconds since 1970.
+/// Builds the summary of an offline message that operators see: sender, time and size. `key` begins
+/// with the time at which the message was stored, in microseconds since 1970.
 fn offline_message_info((key, message): (Vec<u8>, Bytes)) -> OfflineMessageInfo {
     let micros = key.first_chunk().map_or(0, |time| u64::from_be_bytes(*time));
     let when = system_time(Duration::from_micros(micros));

@@ -150,8 +150,7 @@ pub fn list_banned(admin: &Admin, from: &str) -> ControlResponse {
     }
 }
 
-/// Sends `command` to the only node that may change `account`, called its home node. Returns that
-/// node's result.
+/// Sends `command` to the home node of `account`, and returns the result from that node.
 pub async fn send_command(
     admin: &Admin,
     account: &BareJid,

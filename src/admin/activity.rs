@@ -20,7 +20,7 @@ use crate::util::unix_time::now_millis;
 /// Interval between two samples of this node's counters of stanzas and logins.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Number of sample intervals between two counts of the sessions.
+/// The sessions on each node are counted once in this many sample intervals.
 const SESSION_COUNT_EVERY: u32 = 2;
 
 /// Maximum number of samples in memory. They span one minute: 13 samples have 12 intervals.
@@ -163,8 +163,8 @@ pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
 }
 
 /// Restores this node's history of session counts, which is lost in a restart. Asks the other nodes
-/// for their histories, and picks the one that reaches back furthest. From that history, copies the
-/// samples that are older than this node's own. Returns whether any node answered.
+/// for their histories, and copies the missing older samples from the one that reaches back
+/// furthest. Returns whether any node answered.
 async fn adopt_longest_history(admin: &Admin) -> bool {
     let first = |history: &SessionHistory| history.day.first().map_or(u64::MAX, |first| first.at);
     let reports = request_reports(admin, WITH_HISTORY).await;

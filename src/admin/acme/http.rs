@@ -37,8 +37,8 @@ const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// Encrypt last a week.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-/// The time at which the authority will accept requests again, in seconds since 1970. The value 0
-/// means that there is no need to wait.
+/// Passes a `Retry-After` pause from the HTTP client to the task that orders certificates. Holds
+/// the end of the pause, in seconds since 1970, or 0 if there is no need to wait.
 pub(super) type SharedRetryAfter = Arc<Mutex<u64>>;
 
 /// HTTPS client for the ACME authority. It trusts only the root certificates that are passed to

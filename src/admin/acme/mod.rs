@@ -221,8 +221,9 @@ impl Acme {
     }
 
     /// Requests a new certificate for `domain`, or for all domains if `domain` is `None`. The
-    /// request applies even if the current certificate is not due for renewal, or if an order has
-    /// just failed. Returns the domains for which a certificate was requested.
+    /// certificate is then ordered even if the current one is not due for renewal, and without the
+    /// pause that follows a failed order. Returns the domains for which a certificate was
+    /// requested.
     ///
     /// # Errors
     /// [`RenewError`].
@@ -342,8 +343,8 @@ impl Acme {
     }
 }
 
-/// Stores the ACME challenges that another node has sent in `request`. Every node must be able to
-/// answer them, because the authority may connect to any node.
+/// Handles the request in which another node shares ACME challenges: stores the challenges and
+/// confirms their receipt. Every node needs them, because the authority may connect to any node.
 ///
 /// Returns `None` if the request was handled. A request with a different topic is given back to the
 /// caller.

@@ -39,11 +39,11 @@ use crate::util::error_chain::error_chain;
 /// certificate.
 const POLLS: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(120));
 
-/// Time limit for collecting the validation results of a failed order. When one name fails, the
-/// authority may still be checking the other names. This is an unmeasured default.
+/// How long to wait for the results of the other names after one name of an order has failed
+/// validation. The authority may still be checking them. This is an unmeasured default.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// How often this node asks the authority whether it has checked the names.
+/// Pause between two polls for the validation results of a failed order (`refused_names`).
 const NAMES_PAUSE: Duration = Duration::from_millis(500);
 
 /// Time limit for another node to confirm that it has received the challenges of an order. Every
@@ -132,8 +132,7 @@ impl Acme {
     /// Orders a certificate for `names`.
     /// - `domain` is the domain under which the certificate is stored.
     /// - `replaced` is the present certificate, if there is one.
-    /// - `retry_after` is an output. If the authority asks for a pause, it receives the time at
-    ///   which the pause ends.
+    /// - `retry_after` is an output: it is set to the end of any pause that the authority asks for.
     pub(super) async fn order(
         &self,
         (domain, names): (&str, &BTreeSet<String>),
@@ -265,9 +264,9 @@ impl Acme {
         }
     }
 
-    /// Encrypts `secret` with the cluster's cookie, and stores it in the settings table under
-    /// `key`. `secret` holds the credentials of the cluster's account at the authority. `directory`
-    /// is the URL of the authority's ACME directory.
+    /// Stores `secret`, the credentials of the cluster's ACME account, encrypted with the cookie.
+    /// `key` is the key of the row in the settings table. `directory` is the URL of the authority's
+    /// ACME directory; the same URL is needed to decrypt the credentials.
     async fn store_account(
         &self,
         key: Vec<u8>,

@@ -49,8 +49,8 @@ pub(super) struct IssuedCertificate {
 /// that older versions can still decode the row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OrderAttempt {
-    /// The node that started this attempt. It is used to detect a crash: the attempt is still
-    /// marked as running, but this node is no longer in the cluster.
+    /// The node that started the attempt. If it is no longer in the cluster while `is_running` is
+    /// still set, a crash has interrupted the attempt.
     pub(super) node: NodeId,
     /// Whether the attempt has not finished yet.
     pub(super) is_running: bool,

@@ -34,9 +34,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// Time limit for an order. This is an unmeasured default.
 const ORDER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How long an order must be due before the backup node may place it. Normally the home node places
-/// all orders. But it may be running a version without ACME support, and would then never place
-/// them.
+/// How long the backup node leaves an urgent order to the home node before it places the order
+/// itself. This is a fallback for a home node that runs a version without ACME support, and so
+/// never places orders.
 const HOME_NODE_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// How long the cluster membership must be stable before a node orders certificates. The wait is
@@ -179,8 +179,8 @@ impl Acme {
     /// any. Normally, the new order must wait until [`OrderAttempt::retry_at`]. There is no wait in
     /// two cases:
     /// - The names or the configured authority have changed since the previous attempt.
-    /// - The previous attempt was interrupted by a crash of its node. This counts only if no other
-    ///   attempt has failed since the last success.
+    /// - The previous attempt was the first since the last success, and a crash of its node
+    ///   interrupted it.
     ///
     /// `is_alive` returns whether a node is still in the cluster.
     fn may_order(
@@ -417,15 +417,16 @@ fn reason(
     }
 }
 
-/// Whether an order is urgent. An order is urgent in three cases:
+/// Whether an order is urgent enough for the backup node to place it. An order is urgent in three
+/// cases:
 /// - There is no certificate.
-/// - The certificate expires soon.
+/// - The certificate has at most a sixth of its lifetime left.
 /// - An operator has requested a new certificate.
 ///
 /// No order is urgent during the pause that follows a failed attempt.
 ///
-/// The backup node places only urgent orders. Its settings may differ from the home node's, so the
-/// two nodes could otherwise keep replacing each other's certificates.
+/// The backup node places no other orders, because its settings may differ from the home node's.
+/// The two nodes could otherwise keep replacing each other's certificates.
 ///
 /// `leaf` is the current certificate, whichever authority issued it. `attempt` is the last attempt
 /// to order a certificate.
@@ -450,13 +451,12 @@ impl LeafCertificate {
         self.not_after.saturating_sub(self.lifetime() / 6)
     }
 
-    /// Whether to keep this certificate after the authority has refused some of the wanted `names`.
-    /// The alternative is a partial certificate, which covers only the remaining names, `rest`.
+    /// Whether to keep this certificate rather than order a partial one. `names` are the wanted
+    /// names. A partial certificate covers only `rest`, those that the authority has not refused.
     ///
     /// This certificate is kept in two cases:
-    /// - The partial certificate would lose a name that this one covers. The authority may accept
-    ///   that name again later, so it is worth waiting. The wait ends at [`Self::latest_renewal`].
-    ///   There is no wait if this certificate is revoked.
+    /// - It covers a refused name, is not revoked, and has not reached [`Self::latest_renewal`].
+    ///   Waiting is worthwhile, because the authority may accept that name again later.
     /// - The order was placed only to add missing names, and the partial certificate would add none
     ///   of them.
     fn is_better_than_partial(
@@ -491,11 +491,11 @@ impl LeafCertificate {
     }
 }
 
-/// Returns how long to wait after `failures` failed orders. The pause is `first` after the first
-/// failure, and doubles with each further failure, up to `PAUSE_MAX`.
+/// Returns how long to wait after `failures` failed orders. `first` is the pause after one failure.
+/// The pause doubles with each further failure, up to `PAUSE_MAX`.
 ///
-/// `random` is a number from 0 to 1 that adds up to 50 % of jitter, so that clusters whose orders
-/// failed at the same time do not retry at the same time.
+/// `random`, a number from 0 to 1, then lengthens the pause by at most 50 %. This jitter keeps
+/// clusters whose orders failed at the same time from retrying at the same time.
 fn pause(first: Duration, failures: u32, random: f64) -> Duration {
     let doubled = first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)));
     doubled.min(PAUSE_MAX.max(first)).mul_f64(1.0 + random / 2.0)

@@ -337,10 +337,10 @@ fn created_at(
 
 /// Creates an account or changes its password. `operation` contains the password.
 ///
-/// If an external service manages the account, `operation` is forwarded to that service.
+/// Normally, this node hashes the password and sends the hashes to the account's home node.
+/// `command` builds the `AccountCommand` that carries them.
 ///
-/// Otherwise, this node hashes the password and sends the hashes to the account's home node. The
-/// function `command` wraps the hashes in the `AccountCommand` to send.
+/// If an external service manages the account, `operation` is forwarded to that service instead.
 async fn store_password(
     modules: &Modules,
     account: &str,
@@ -359,8 +359,7 @@ async fn store_password(
 
 /// Converts an external authentication service's answer to the result of an account action.
 ///
-/// That result includes how many nodes have confirmed the change. All nodes use the same service,
-/// so a successful change counts as confirmed by all of them.
+/// A success is reported as confirmed by all nodes, because they all use the same service.
 fn forwarded_result(
     modules: &Modules,
     account: BareJid,

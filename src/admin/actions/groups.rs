@@ -279,11 +279,11 @@ fn shared_groups(modules: &Modules) -> &SharedGroups {
     modules.contacts.groups()
 }
 
-/// Applies `change` to the group definitions that were made by operators' commands, and stores the
+/// Applies `change` to the group definitions that come from operators' commands, and stores the
 /// result.
 ///
-/// These definitions also hold the members that a command has added to a group from the
-/// configuration or from LDAP.
+/// A group from the configuration or from LDAP can have such a definition too. It holds what
+/// commands have added to the group, such as members.
 async fn change_commanded(
     modules: &Modules,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,

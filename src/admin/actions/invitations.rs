@@ -13,8 +13,8 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// account.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperatorInvitation {
-    /// The domain of the new account. If it is `None`, it defaults to the domain of `contact`, or
-    /// else to the server's only domain.
+    /// The domain of the new account. The default is the domain in `account`, or else the domain of
+    /// `contact`, or else the server's only domain.
     pub domain: Option<String>,
     /// The username of the new account, with or without the domain. If it is `None`, the invited
     /// person chooses the username.

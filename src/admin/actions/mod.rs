@@ -24,8 +24,7 @@ pub enum ActionError {
         /// What is wrong with the argument.
         message: String,
     },
-    /// The account's home node refused the action or did not answer. The home node is the node that
-    /// makes all changes to the account.
+    /// The account does not exist, or its home node refused the action or did not answer.
     #[error("{account}: {reason}")]
     Account {
         /// The account on which the action failed.

@@ -35,13 +35,13 @@ const BATCH_MAX: usize = 100;
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// Prefix for positions in the second phase of an archive purge.
+/// Marks a position in [`PurgeResult::next`] as belonging to the second phase of an archive purge.
 ///
-/// [`purge_messages`] purges archives in two phases. First it searches the replicated archive
-/// table. Then it searches the archived messages that are stored outside that table. The prefix in
-/// [`PurgeResult::next`] tells the next call to continue in the second phase.
+/// [`purge_messages`] first searches the durable table `Table::Archive`. In the second phase it
+/// searches the messages that are stored elsewhere, in the archive log.
 ///
-/// The prefix is unambiguous, because no address of an account or room begins with this character.
+/// The mark is a prefix of the position. No address of an account or room begins with this
+/// character.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.
@@ -88,8 +88,9 @@ pub struct PurgeResult {
     pub next: Option<String>,
 }
 
-/// Deletes the accounts that have no session and whose last session ended before `options.before`,
-/// except for those in `spared`.
+/// Deletes the accounts that have been offline since before the cutoff time, `options.before`. An
+/// account that never had a session counts as offline since its creation. The accounts in `spared`
+/// are kept.
 ///
 /// # Errors
 ///

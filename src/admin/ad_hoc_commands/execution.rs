@@ -39,8 +39,8 @@ const LISTED_MAX: usize = 1_000;
 /// Name of the form value that holds the position at which the next call of a purge command
 /// continues (`PurgeOptions::from`). [`purge_outcome`] sets this value.
 const NEXT_FROM: &str = "next-from";
-/// Name of the form value that says with which part `purge-messages` continues. A part is one kind
-/// of message in one domain. The value is an index into the list from [`purge_parts`].
+/// Name of the form value that holds the part at which the next call of `purge-messages` continues,
+/// as an index into the list from [`purge_parts`].
 const NEXT_PART: &str = "next-part";
 /// Name of the form value that counts the accounts or messages that a command has deleted so far,
 /// in all its calls.
@@ -51,8 +51,8 @@ const PURGED_OWNERS: &str = "purged-owners";
 
 impl AdHocCommand {
     /// Runs the command for the local domain `domain`, with the `values` of the submitted form.
-    /// `admins` are the accounts of all administrators, which are exempt when inactive accounts are
-    /// deleted.
+    /// `admins` are the accounts of all administrators; the command `purge-users` never deletes
+    /// them.
     ///
     /// # Errors
     ///
@@ -214,12 +214,12 @@ fn number_of(values: &FormValues, var: &str) -> usize {
     value_of(values, var).parse().unwrap_or(0)
 }
 
-/// Returns the chat room domains that a command for the account domain `domain` also covers.
-/// `served` holds all account domains, and `muc_domains` holds all room domains.
+/// Returns the chat room domains that belong to the account domain `domain`. A command sent to
+/// `domain` covers them too. `served` holds all account domains, and `muc_domains` holds all room
+/// domains.
 ///
-/// A room domain is covered by its closest parent among the account domains. For example, a command
-/// for `example.org` covers `rooms.example.org`. A room domain without such a parent is covered by
-/// the commands for every account domain.
+/// A room domain belongs to its closest parent among the account domains: `rooms.example.org`
+/// belongs to `example.org`. A room domain without such a parent belongs to every account domain.
 fn room_domains<'a>(
     domain: &str,
     served: &BTreeSet<Box<str>>,
@@ -387,8 +387,8 @@ async fn add_or_set_password(
 }
 
 /// Applies `task` to each account listed in the form. Returns a note for the user, such as "3 users
-/// deleted", followed by the error of each failure. `outcome` is the verb in that note, here
-/// `deleted`.
+/// deleted", followed by the error of each failure. `outcome` is the verb for that note: `deleted`
+/// in this example.
 async fn for_each(
     modules: &Modules,
     values: &FormValues,

@@ -13,8 +13,9 @@ pub struct AdHocOutcome {
     pub note: String,
     /// Whether the command succeeded.
     pub note_type: NoteType,
-    /// The form values for the command's next run, if it has done only part of its work. The next
-    /// run happens only if the user chooses to continue. `None` if the command has finished.
+    /// The progress of a command that has done only part of its work, as form values. If the user
+    /// chooses to continue, the command runs again with these values. `None` if the command has
+    /// finished.
     pub next_values: Option<FormValues>,
 }
 
