@@ -191,16 +191,16 @@ pub enum ControlRequest {
     },
     /// Back up all persistent data (the durable rows) to a file.
     ///
-    /// Normally, `jabiru backup` passes an open file descriptor with this request. Older versions
-    /// of that command do not, so the node then opens `file` itself.
+    /// `jabiru backup` opens the file and passes its descriptor with this request. If there is no
+    /// descriptor, as with older versions of that command, the node opens `file` itself.
     Backup {
         /// Absolute path of the backup to write.
         file: PathBuf,
     },
     /// Restore the rows of a backup.
     ///
-    /// Normally, `jabiru restore` passes an open file descriptor with this request. Older versions
-    /// of that command do not, so the node then opens `file` itself.
+    /// `jabiru restore` opens the file and passes its descriptor with this request. If there is no
+    /// descriptor, as with older versions of that command, the node opens `file` itself.
     Restore {
         /// Absolute path of the backup.
         file: PathBuf,
@@ -221,7 +221,7 @@ pub enum ControlRequest {
         /// Address of a node of the other cluster, such as `name:4369`.
         seed: String,
     },
-    /// Make this new node the first of a cluster.
+    /// Start a new cluster, with this node as its first member.
     Bootstrap,
     /// Remove a node from the cluster. The node can only rejoin through the `Join` command.
     Leave {
@@ -335,8 +335,8 @@ pub enum ControlResponse {
     },
     /// The command has not finished yet: send the same request again to get the result.
     ///
-    /// Only `Join` gets this response, when it brings back a node that was removed from the
-    /// cluster. The node has been admitted again at this point, but still has to start.
+    /// Only a node that was removed from the cluster gives this response, and only to `Join`. It
+    /// means that the cluster has admitted the node again, but the node has not started yet.
     Again {
         /// Description of the progress.
         message: String,
@@ -594,12 +594,11 @@ pub enum GroupRequest {
     Add {
         /// The name of the group.
         group: String,
-        /// The settings of the group: the name that rosters show for it, and which groups its
-        /// members see in their rosters. By default, rosters show the group's own name, and the
-        /// members see only each other.
+        /// The settings of the group. By default, rosters show the group under the name `group`,
+        /// and its members see only each other.
         rules: GroupSettings,
-        /// The first members: accounts (`user@domain` or `Name <user@domain>`), and domains with
-        /// all their accounts.
+        /// The initial members. Each is an account (`user@domain` or `Name <user@domain>`), or a
+        /// domain, which stands for all its accounts.
         members: Vec<String>,
     },
     /// Change the name that rosters show for a group, or whom its members see in their rosters.
@@ -618,7 +617,8 @@ pub enum GroupRequest {
     Join {
         /// The name of the group.
         group: String,
-        /// Accounts (`user@domain` or `Name <user@domain>`), and domains with all their accounts.
+        /// The members to add or rename. Each is an account
+        /// (`user@domain` or `Name <user@domain>`), or a domain, which stands for all its accounts.
         members: Vec<String>,
     },
     /// Remove members from a group.
@@ -803,9 +803,9 @@ pub struct S2sStreamInfo {
     pub state: String,
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
-    /// Whether the other server's certificate was verified as valid for the remote domain. `None`
-    /// if the stream only carries incoming stanzas. For such a stream, the field `proof` says how
-    /// the other server was authenticated.
+    /// Whether the other server's certificate is valid for the remote domain. `None` if the stream
+    /// is not open, or if its `direction` is `from`. In the second case, `proof` says how the other
+    /// server authenticated.
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -861,7 +861,7 @@ pub enum AbuseRequest {
     },
     /// List all blocks.
     Blocks,
-    /// List a page of the reports of users.
+    /// List a page of the abuse reports that users have made.
     Reports {
         /// The id of the first report on the page; empty for the first page.
         from: String,
@@ -927,18 +927,17 @@ pub struct ComponentInstanceInfo {
     pub node: String,
     /// Title of the instance in service discovery; may be empty.
     pub title: String,
-    /// The state of the instance: `serving`, `draining` or `standing by`. `standing by` occurs only
-    /// if the domain's traffic is divided into a fixed number of shares ("buckets"). It means that
-    /// the instance has no bucket, because other instances hold all of them.
+    /// The state of the instance: `serving`, `draining` or `standing by`. An instance stands by if
+    /// its domain uses buckets (see `buckets`), and other instances own all of them.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,
     /// How much of the domain's traffic the instance gets, relative to the weights of the other
     /// instances.
     pub weight: u8,
-    /// Number of buckets that are assigned to the instance. A domain can divide its senders or
-    /// recipients into groups, called buckets. All stanzas of one bucket go to the same instance.
-    /// `None` if the domain does not use buckets.
+    /// Number of buckets that the instance owns. A bucket is a group of senders or recipients whose
+    /// stanzas all go to the same instance. `None` if the domain uses no buckets, or if each node
+    /// prefers its own instances, so that buckets have no fixed owner.
     pub buckets: Option<usize>,
     /// Details from the instance's node; `None` if that node did not answer.
     pub busy: Option<ComponentInstanceDetails>,
@@ -996,12 +995,11 @@ pub enum ExportCursor {
     /// The page begins at the offline message with this key. If the key is empty, the page begins
     /// at the first offline message.
     Offline(Vec<u8>),
-    /// The page continues with the published items (PEP). The string names the last PEP node that
-    /// was exported, and the page begins at the next one. It is empty if no PEP node has been
-    /// exported yet.
+    /// The page holds the published items of the next PEP node. The string is the name of the PEP
+    /// node that was exported last, or empty if none has been exported yet.
     Published(String),
-    /// The page begins at the archived message with this key, or at the next message if that one
-    /// was deleted. If the key is empty, the page begins at the first archived message.
+    /// The page holds the next archived messages. The bytes are the key of the message that was
+    /// exported last, followed by a zero byte. They are empty if none has been exported yet.
     Archive(Vec<u8>),
 }
 

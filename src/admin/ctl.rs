@@ -27,12 +27,12 @@ use crate::xmpp::date::{utc, utc_millis};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::VCARD;
 
-/// Maximum number of accounts that are read at a time. The same limit applies to the sessions that
-/// are listed for one account.
+/// Page size for reading the list of accounts. Also the maximum number of sessions that are listed
+/// for one account.
 const PAGE_ACCOUNTS_MAX: usize = 1_000;
 
-/// Width at which Erlang breaks a printed list into several lines. `jabiru ctl` does the same, so
-/// that its output equals that of `ejabberdctl`.
+/// Maximum width of a list that is printed on one line. A wider list gets one line per item, as in
+/// the output of `ejabberdctl`.
 const LIST_COLUMNS: usize = 60;
 
 /// Name of a command, the names of its arguments separated by spaces, and its description.
@@ -534,8 +534,8 @@ async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> Ct
     without_output(stored)
 }
 
-/// Converts the command arguments `user` and `host` to a member of a shared group. The member is
-/// normally the address `user@host`. If `user` is `@all@`, it is the whole domain `host`.
+/// Returns the member of a shared group that the arguments `user` and `host` name: the account
+/// `user@host`, or the whole domain `host` if `user` is `@all@`.
 fn group_member(user: &str, host: &str) -> String {
     if user == "@all@" { host.to_owned() } else { account_address(user, host) }
 }
@@ -622,8 +622,8 @@ fn without_output<T>(outcome: Result<T, ActionError>) -> CtlResult {
     outcome.map(|_| String::new()).map_err(error_text)
 }
 
-/// Converts the result of an action into the output of a command that prints nothing on success. If
-/// the account, contact, group or member does not exist, this also counts as success.
+/// Like `without_output`, but also succeeds if the action failed because the account, contact,
+/// group or member does not exist.
 fn ignore_missing<T>(outcome: Result<T, ActionError>) -> CtlResult {
     match outcome {
         Err(error) if !is_missing(&error) => Err(error_text(error)),

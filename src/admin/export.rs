@@ -22,8 +22,8 @@ use crate::xml::element::Element;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::{BLOCKING, CLIENT, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER};
 
-/// Maximum number of entries on one page. It applies to the offline messages in an export, and to
-/// the list of chat rooms.
+/// Maximum number of offline messages on one page of an export. Also the page size of the list of
+/// chat rooms.
 const PAGE_MESSAGES_MAX: usize = 256;
 
 /// Returns one page of the exported data of an account or chat room. `from` is the position at

@@ -37,10 +37,11 @@ use crate::cluster::node::NodeState;
 use crate::util::metrics;
 use crate::util::supervision::spawn;
 
-/// Maximum number of open connections per listener. At the limit, the oldest idle connection is
-/// closed to make room for a new one, so idle connections never block a health check. If no
-/// connection is idle, the new one is closed instead. This is an unmeasured default, chosen to
-/// allow several monitoring systems a few connections each.
+/// Maximum number of open connections per listener. This is an unmeasured default, chosen to allow
+/// several monitoring systems a few connections each.
+///
+/// At the limit, a new connection replaces the oldest idle one, so idle connections never block a
+/// health check. If no connection is idle, the new one is closed.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Time limit for receiving the headers of a request, counted from the start of the connection or
@@ -83,9 +84,8 @@ pub struct ProcessHealth {
 }
 
 impl ProcessHealth {
-    /// Creates the health state of a process whose node has not started yet. `machine` measures
-    /// this machine's resources whenever the metrics are read. `page` says who may use the status
-    /// page.
+    /// Creates the health state of a process whose node has not started yet. `page` says who may
+    /// use the status page. Each request for the metrics makes `machine` take a new measurement.
     pub fn new(machine: Arc<MachineMonitor>, page: PageAccess) -> Self {
         Self { machine, page: StatusPage::new(page), ..Self::default() }
     }
@@ -103,7 +103,8 @@ impl ProcessHealth {
         let _ = self.admin.set(admin);
     }
 
-    /// Returns the modules of this node. The error says why the node has not started.
+    /// Returns the node's `Admin` once the node has started. Until then, the error says why there
+    /// is none: `starting` or `removed`.
     fn admin(&self) -> Result<&Arc<Admin>, String> {
         let is_removed = self.is_removed.load(Ordering::Relaxed);
         let why = if is_removed { "removed" } else { "starting" };
@@ -198,9 +199,8 @@ struct ResponseTracker<T> {
 }
 
 impl<T> ResponseTracker<T> {
-    /// Fails a write that has been blocked for [`WRITE_TIME_MAX`]. `result` is what polling the
-    /// write returned. It is passed on unchanged, unless the time is up and a timeout error
-    /// replaces it.
+    /// Applies the write timeout to `result`, the result of polling a write or a flush. Returns a
+    /// timeout error if the stream has been blocked for [`WRITE_TIME_MAX`], and `result` otherwise.
     fn limit_time<R>(
         &mut self,
         cx: &mut Context<'_>,
