@@ -2,10 +2,10 @@
 //! sends their content to the node in the format of XEP-0227. The data of one account or room is
 //! sent in one or more pieces, called parts.
 //!
-//! The data is stored as rows of the replicated tables, and each write of a batch of rows is called
-//! a change. The import never overwrites an existing row, and never restores a removed one. An
-//! interrupted import can therefore be repeated without undoing what users have done in the
-//! meantime. The row of the account itself is written first, because the other rows refer to it.
+//! The data is stored as rows of the durable tables. The import never overwrites an existing row,
+//! and never restores a removed one. An interrupted import can therefore be repeated without
+//! undoing what users have done in the meantime. The row of the account itself is written first,
+//! because the other rows refer to it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -43,10 +43,10 @@ pub const PIE_SCRAM: &str = "urn:xmpp:pie:0#scram";
 /// Namespace of the message archives in XEP-0227.
 pub const PIE_MAM: &str = "urn:xmpp:pie:0#mam";
 
-/// Maximum number of rows that are written in one change.
+/// Maximum number of rows that are written in one batch.
 const BATCH_ROWS_MAX: usize = 256;
 
-/// Maximum total size of the rows that are written in one change, in bytes. A row that exceeds this
+/// Maximum total size of the rows that are written in one batch, in bytes. A row that exceeds this
 /// size is written alone.
 const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
@@ -61,9 +61,9 @@ static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node that still runs the first release of Jabiru, if the cluster has one. In that case,
-    /// accounts that have only SCRAM-SHA-1 keys are not imported, because most logins at such a
-    /// node need SCRAM-SHA-256 keys.
+    /// A node of the cluster that still runs the first release of Jabiru, if there is one. Most
+    /// logins at that node need SCRAM-SHA-256 keys. While it is in the cluster, the import
+    /// therefore refuses accounts that have only SCRAM-SHA-1 keys.
     older_node: Option<ClusterNode>,
 }
 
@@ -72,9 +72,9 @@ struct ImportSettings {
 /// is hashed, which would cost every node a separate commit per account.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Keeps the barrier closed until this account is ready to be written, or is refused. Each
-    /// account of the request holds one receiver of the channel `accounts`, and drops it at that
-    /// point. The barrier opens when no receiver is left.
+    /// Keeps the barrier closed while one account is not ready. Each account of the request has its
+    /// own `WriteBarrier`, and drops this receiver when it is ready to be written or is refused.
+    /// The barrier opens when the shared channel `accounts` has no receiver left.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -100,9 +100,9 @@ pub struct ImportPart {
     /// another person's account that happens to have the same name.
     #[serde(default)]
     pub ticket: Option<String>,
-    /// Timestamps of the last messages that were already imported for this account. They keep
-    /// messages in order if they have the same timestamp but are in different parts. Copy the value
-    /// from the result of the previous part. In the first part, use the default value.
+    /// Keeps the account's messages in order across parts, even if their timestamps are equal. It
+    /// holds the times of the last messages imported so far. Copy it from the result of the
+    /// previous part. In the first part, use the default value.
     #[serde(default)]
     pub last_times: LastTimes,
 }
@@ -137,9 +137,9 @@ pub struct ImportResult {
 pub enum ImportOutcome {
     /// The account or chat room was created.
     Made,
-    /// The account or chat room already existed, and any missing data was added. An account counts
-    /// as the same if its password matches the imported one. A room counts as the same if it shares
-    /// an owner with the imported room.
+    /// The account or chat room already existed, and any missing data was added. An existing
+    /// account must have the imported password, unless an external service checks its passwords. An
+    /// existing room must share an owner with the imported one. Otherwise the outcome is `Refused`.
     ///
     /// A room that was closed on this server also gets this outcome, but it stays closed.
     Known,

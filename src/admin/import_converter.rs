@@ -34,10 +34,11 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
-/// Largest step back in time, in microseconds, at which imported archive messages still keep the
-/// order of the file. A message that is older than its predecessor by at most this much is stored
-/// after the predecessor. This tolerance is needed because other servers export timestamps in whole
-/// seconds.
+/// Tolerance for archived messages whose timestamps are out of order, in microseconds. It is needed
+/// because other servers export timestamps in whole seconds.
+///
+/// If a message is older than the previous one in the file by at most this much, it is still stored
+/// after that message. If it is older by more, it is stored at its own time.
 const SAME_TIME_MICROS: u64 = 1_000_000;
 
 /// Timestamps of the last imported messages of an account, in microseconds since 1970. A field is 0
@@ -55,9 +56,9 @@ pub struct LastTimes {
 pub(super) struct ImportConverter<'a> {
     admin: &'a Admin,
     account: &'a BareJid,
-    /// The account's contacts. They are converted to rows only after all elements have been read,
-    /// because a contact's roster item and subscription request come in separate elements but are
-    /// stored together.
+    /// The account's contacts, collected until all elements have been read. They cannot be
+    /// converted to rows earlier: a contact's roster item and subscription request are stored
+    /// together, but come in separate elements.
     contacts: BTreeMap<BareJid, Contact>,
     /// The account's PEP nodes.
     pep_nodes: BTreeMap<String, PepNodeOptions>,

@@ -94,7 +94,7 @@ pub fn list(admin: &Admin) -> Result<Vec<InvitationInfo>, StoreError> {
     Ok(Invites::of(&admin.modules).list()?.into_iter().map(InvitationInfo::from).collect())
 }
 
-/// The registrations that wait for an administrator, ordered by address.
+/// The registrations that wait for an administrator, ordered by account.
 ///
 /// # Errors
 ///

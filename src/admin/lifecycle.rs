@@ -32,8 +32,9 @@ const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long another node may take to answer a request to start or end its drain.
 const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long to wait for an early error before reporting that a drain has begun. This applies only
-/// to a drain with a deadline. Such a drain continues in the background after the report.
+/// How long `answer_drain_request` waits for a drain with a deadline, in case the drain fails at
+/// once. After this time it answers that the drain has begun, and the drain continues in the
+/// background.
 const DRAIN_BEGUN_AFTER: Duration = Duration::from_millis(100);
 
 /// Longest allowed deadline of a drain, in seconds: one week.

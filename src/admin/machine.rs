@@ -114,10 +114,10 @@ impl MachineMonitor {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = now;
     }
 
-    /// Counts the open file descriptors. Returns `None` if the count cannot be read, or is skipped.
+    /// Counts the open file descriptors. Returns `None` if they cannot be counted.
     ///
-    /// On older kernels, counting requires a slow listing. The count is skipped there if the last
-    /// listing was less than `DESCRIPTOR_LIST_INTERVAL` ago.
+    /// On older kernels, counting requires a slow listing. There the function also returns `None`
+    /// if the last listing was less than `DESCRIPTOR_LIST_INTERVAL` ago.
     fn descriptors(&self) -> Option<u64> {
         const OPEN: &str = "/proc/self/fd";
         // Linux 6.2 and later report the number of descriptors as the size of this directory,

@@ -354,16 +354,16 @@ pub struct MergedEvent {
     pub is_loss: bool,
 }
 
-/// Length of a node's start-up period, in milliseconds. A starting node records every other node as
-/// "joined", even one that has long been running. These events are misleading, so [`merge_events`]
-/// ignores the "joined" events of this period. This is an unmeasured default.
+/// How long after a node's start [`merge_events`] ignores the "joined" events that the node
+/// records, in milliseconds. These events are misleading: a starting node records every other node
+/// as "joined", even one that has long been running. This is an unmeasured default.
 const START_MILLIS_MAX: u64 = 10_000;
 
 /// Merges the records that several nodes have made of the same event. Short stalls (periods in
 /// which a node's process did not run) are left out. `events` must be sorted, the oldest first.
 pub fn merge_events(events: Vec<NodeEvent>) -> Vec<MergedEvent> {
     /// Returns the key for recognising records of the same event: the kind of event, and the name
-    /// of the node that it is about. Returns `None` if the event is not about another node.
+    /// of the node that it is about. Returns `None` for the kinds of events that are never merged.
     fn key(what: &ClusterHistoryEvent) -> Option<(&'static str, &str)> {
         match what {
             ClusterHistoryEvent::Joined { node, .. } => Some(("joined", node)),
@@ -450,9 +450,9 @@ impl Admin {
         });
     }
 
-    /// Copies the data of a node that is leaving the cluster, so that none is lost. The leaving
-    /// node sends `request`. It gets the answer as soon as this node has all its durable rows and
-    /// archived messages.
+    /// Handles the request of a leaving node to copy its data, so that none is lost. Answers as
+    /// soon as this node has all durable rows and archived messages of the leaving node. Gives no
+    /// answer if that takes longer than `ROWS_TIME_MAX`.
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {

@@ -45,9 +45,8 @@ pub struct NodeReport {
     /// Number of external component instances connected to this node. An instance that serves
     /// several domains is counted once per domain.
     pub routes: u64,
-    /// Version of this node's own ephemeral rows: the number of changes that it has made to them.
-    /// The other nodes report in `replicas` which version they have received. A lower number there
-    /// means that they are behind.
+    /// Number of changes that this node has made to its own ephemeral rows. It shows replication
+    /// lag: another node is behind if its `replicas` has a lower number for this node.
     pub rows_version: u64,
     /// How current this node's copies of the other nodes' ephemeral rows are. Each entry is a
     /// node's id, and the latest `rows_version` received from it.
@@ -58,8 +57,8 @@ pub struct NodeReport {
     pub durable_rows: u64,
     /// Digest of all durable rows; equal on nodes with the same data.
     pub durable_digest: u64,
-    /// How often the other nodes have acknowledged a write of durable rows late or not at all. Each
-    /// entry is a node's id and its count. Counting begins when the reporting node starts.
+    /// For each other node, the number of this node's writes of durable rows that it acknowledged
+    /// late or never. Counting begins when this node starts.
     pub durable_late: Vec<(NodeId, u64)>,
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::request_origin::IsLocalClient;
 
-/// Header that marks a request as coming from the status page. API requests without a token must
-/// have it. This protects against forged requests: browsers do not let other web sites add the
-/// header. A service that is tricked into fetching a URL cannot add it either.
+/// Header that marks a request as coming from the status page. An API request that has no token
+/// must have this header, as a protection against forged requests. Browsers do not let other web
+/// sites add it, and a service that is tricked into fetching a URL cannot add it either.
 const PAGE_HEADER: HeaderName = HeaderName::from_static("x-jabiru-page");
 
 /// Headers that proxies add. A request that has one of them needs a token.
@@ -67,9 +67,12 @@ pub(super) fn check_local(access: PageAccess, request: &Request) -> Result<(), &
     }
 }
 
-/// Checks whether an API request from the status page may be answered without a token. Besides
-/// passing `check_local`, the request must have the page's header, and must not have been triggered
-/// by another web site in the user's browser.
+/// Checks that a request for the page's data may be answered without a token. All of these must
+/// hold:
+///
+/// - The request passes `check_local`.
+/// - It has the header `PAGE_HEADER`.
+/// - It was not triggered by another web site in the user's browser.
 ///
 /// # Errors
 ///

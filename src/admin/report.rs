@@ -23,19 +23,19 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// Delay before the status lists a node as unreachable.
+/// How long the status leaves out a node that has become unreachable, before it lists the node as
+/// `silent`.
 ///
-/// A node that cannot be reached may simply have died, and the status leaves dead nodes out. The
-/// delay gives the gossip protocol time to detect a death, which takes at most 0.75 s. During the
-/// delay, the node is left out too.
+/// The node may simply have died, and dead nodes are not listed. The delay gives gossip time to
+/// detect a death, which takes at most 0.75 s.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of nodes up to which clocks are compared once per [`CLOCK_CHECK_INTERVAL`]. With up to
-/// twice as many nodes, the interval doubles, and so on. Larger clusters compare less often because
-/// each node has to ask all others. This is an unmeasured default.
+/// Makes larger clusters compare their clocks less often, because each node has to ask all others.
+/// The number of nodes is divided by this value and rounded up, and [`CLOCK_CHECK_INTERVAL`] is
+/// multiplied by the result. This is an unmeasured default.
 const CLOCK_CHECK_NODES: usize = 8;
 
 /// Maximum number of faulty links that a status lists. The limit keeps the status small when the

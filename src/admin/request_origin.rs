@@ -12,8 +12,8 @@ pub(super) struct IsLocalClient(pub(super) bool);
 
 impl IsLocalClient {
     /// Determines whether the client is on this machine. That is the case if `client` is
-    /// `127.0.0.1`, `::1` or `own_address`, the server's address on this connection. The rest of
-    /// `127.0.0.0/8` gets no special treatment.
+    /// `127.0.0.1` or `::1`, or equals `own_address`, the server's address on this connection.
+    /// Being in `127.0.0.0/8` is not enough.
     pub(super) fn new(client: IpAddr, own_address: Option<IpAddr>) -> Self {
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         Self(loopback.contains(&client) || own_address == Some(client))

@@ -53,10 +53,9 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
     }
 }
 
-/// Warns the operator that older nodes will ignore a change. Nodes that run the first release of
-/// Jabiru store some changes, such as blocks and shared groups, but do not apply them. Call this
-/// function after such a change. If the cluster has such nodes and `response` is a success, their
-/// names are appended to it.
+/// Appends to a successful `response` the names of the nodes that run the first release of Jabiru,
+/// if there are any. Call it after a change that these nodes store but do not apply, such as a
+/// block or a shared group.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();
     match response {

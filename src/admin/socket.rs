@@ -126,9 +126,9 @@ pub async fn receive(stream: UnixStream) -> io::Result<ReceivedCommand> {
     Ok((request, file, writing))
 }
 
-/// Reads the first bytes of a command, and the open file that may come with them. For a command
-/// that needs a file, the client opens the file and sends its descriptor over the socket. The
-/// reason is that this process may lack the permission to open the file.
+/// Reads the first bytes of a command, and the open file that may come with them. This process may
+/// lack the permission to open a file that a command needs. The client therefore opens the file,
+/// and sends its descriptor over the socket.
 async fn receive_first_bytes(stream: &UnixStream) -> io::Result<(Vec<u8>, Option<File>)> {
     let mut bytes = vec![0; FIRST_BYTES];
     loop {

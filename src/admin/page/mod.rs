@@ -46,7 +46,8 @@ const HEADERS: [(HeaderName, HeaderValue); 5] = [
 #[derive(Debug)]
 pub(super) struct StatusPage {
     access: PageAccess,
-    /// Routes of the HTTP API, from which the page gets its data. Set when the node has started.
+    /// Routes of the HTTP API, from which the page gets its data. They are built at the first
+    /// request for data after the node has started.
     api: OnceLock<Router>,
 }
 
