@@ -127,9 +127,9 @@ fn resource_alarms(node: &str, machine: &MachineResources) -> Vec<Alarm> {
 /// Logs each alarm of this machine once, when it begins.
 #[derive(Debug, Default)]
 pub(super) struct MachineAlarmLog {
-    /// The advice texts ([`Alarm::cure`]) of the active alarms that have already been logged. They
-    /// keep an alarm from being logged twice. The description ([`Alarm::words`]) cannot identify an
-    /// alarm, because it contains numbers that change.
+    /// The active alarms that have already been logged, so that none is logged twice. Each is
+    /// identified by its advice ([`Alarm::cure`]), because its description ([`Alarm::words`])
+    /// contains numbers that change.
     cures: BTreeSet<String>,
 }
 

@@ -27,7 +27,7 @@ use crate::xmpp::date::utc;
 /// First part of the key of a token's row; the id of the token follows.
 const SETTING_NAME: &str = "API tokens";
 
-/// Prefix of every token, by which secret scanners recognise one.
+/// Prefix of every token. It lets secret scanners recognise a leaked token.
 const PREFIX: &str = "jabiru_";
 
 /// Number of random bytes in a token's id, which is written as hex.

@@ -22,7 +22,8 @@ use crate::xmpp::date::utc;
 use crate::xmpp::jid::Domain;
 
 /// A certificate that expires within this time is reported as a fault. Automatic renewal normally
-/// happens a month before expiry, so it must have failed if so little time is left.
+/// happens a month before expiry, so by then it has failed. For a certificate from ACME, the time
+/// is at most a quarter of the certificate's lifetime.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// Interval at which a node checks its certificates.
@@ -55,10 +56,8 @@ pub struct CertificateWatch {
     domains: Vec<Domain>,
     /// Trusted certificate authorities of this system; read at the first use.
     roots: OnceLock<Roots>,
-    /// The certificate files that were in use at the last update of the metrics.
-    ///
-    /// Each file has a metric for the time until its certificate expires. The next update uses this
-    /// set to find files that are no longer in use. It sets their metrics to NaN, so that a stale
+    /// The certificate files that got an expiry metric at the last call of `update_metrics`. If one
+    /// of them is no longer in use at the next call, its metric is set to NaN, so that a stale
     /// value does not trigger an alert.
     files_in_metric: Mutex<BTreeSet<String>>,
 }
@@ -147,11 +146,12 @@ impl CertificateWatch {
         faults
     }
 
-    /// Whether `chain` lacks an intermediate certificate.
+    /// Whether `chain` leads to no root that this system trusts. The usual cause is a missing
+    /// intermediate certificate.
     ///
-    /// The check works only if the last certificate in the chain has a URL for downloading its
-    /// issuer's certificate. Certificates from public authorities usually have one. Without such a
-    /// URL, the result is `false`.
+    /// A chain is checked only if its last certificate has a URL for downloading its issuer's
+    /// certificate, as those from public authorities usually do. For other chains the result is
+    /// `false`.
     ///
     /// `at` is the time for which the chain is verified. Pass a time within the certificate's
     /// validity period, rather than the current time. Otherwise, an expired certificate would fail

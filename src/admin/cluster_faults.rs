@@ -19,9 +19,9 @@ pub(super) const CLOCK_OFF_MAX: Duration = Duration::from_secs(5);
 /// settings that differ.
 /// - `own` is the report of this node.
 /// - `received` are the reports of the other nodes.
-/// - `silent` are the nodes that sent no report, as pairs of a name and a time. The time says when
-///   data last arrived from that node, in milliseconds since 1970. It is `None` if there is no
-///   direct connection to that node.
+/// - `silent` are the nodes that sent no report. Each has its name, and the time when data last
+///   arrived from it, in milliseconds since 1970. The time is `None` if there is no direct
+///   connection to the node.
 pub(super) fn faults(
     own: &NodeReport,
     received: &[ReceivedReport],
@@ -80,9 +80,9 @@ pub(super) fn faults(
     faults
 }
 
-/// Returns alarms for nodes that have stopped acknowledging what other nodes send them, which
-/// leaves stanzas waiting in queues. The reports identify these nodes only by id, so their names
-/// are looked up in `members`.
+/// Returns an alarm for each stuck delivery: a node has stopped acknowledging what another node
+/// sends it, so stanzas wait in the sender's queue. The reports have only the id of the receiver;
+/// `members` supplies its name.
 pub(super) fn stuck_delivery_alarms(
     own: &NodeReport,
     received: &[ReceivedReport],
@@ -104,8 +104,9 @@ pub(super) fn stuck_delivery_alarms(
     queues.map(alarm).collect()
 }
 
-/// Returns notes for operators about conditions that are not faults of the cluster as a whole. An
-/// example is that the cluster's shared secret (the cookie) is being changed.
+/// Returns notes for operators about conditions that do not count as faults of the cluster.
+/// Examples are a change of the cookie that is in progress, and problems of a single node, such as
+/// a nearly full disk.
 pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String> {
     let reports = || received.iter().map(|received| &received.report).chain([own]);
     let current_cookie = |report: &NodeReport| report.cookies.first().cloned().unwrap_or_default();

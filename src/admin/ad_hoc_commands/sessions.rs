@@ -24,8 +24,9 @@ const PER_ACCOUNT_MAX: usize = 10;
 /// Time limit for filling in a form. This is an unmeasured default.
 const FILL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// How long a waiting command is remembered, counted from its start. This is longer than
-/// [`FILL_TIME_MAX`], so that a form that is submitted too late gets the error `session-expired`.
+/// Age at which a waiting command is forgotten. The command is kept beyond [`FILL_TIME_MAX`], so
+/// that a form that is submitted too late gets the error `session-expired` rather than
+/// `bad-sessionid`.
 const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The commands on this node that wait for their forms.
@@ -39,8 +40,8 @@ struct AdHocSession {
     user: Jid,
     node: &'static str,
     started: Instant,
-    /// The form values for the next run of a partly finished command. That run happens when the
-    /// user chooses to continue. `None` if the command has not run yet.
+    /// The progress of a partly finished command, as form values. If the user chooses to continue,
+    /// the command runs again with these values. `None` if the command has not run yet.
     next_values: Option<FormValues>,
 }
 

@@ -45,23 +45,22 @@ use crate::net::network;
 /// URL path of the API description; needs no token.
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";
 
-/// Placeholder token id for requests that come from this machine without a token. The log shows it
-/// in place of a real id.
+/// Stands in for the token id when a user on this machine uses the status page without a token. All
+/// such requests share one rate limit under this id.
 const LOCAL_TOKEN_ID: &str = "none, from this machine";
 
-/// Default number of entries on a page.
+/// Number of entries in a list response if the request has no `limit`.
 const LIST_LIMIT_DEFAULT: usize = 100;
 
-/// Maximum number of entries on a page.
+/// Largest `limit` that a request for a list may have.
 const LIST_LIMIT_MAX: usize = 1_000;
 
 /// Maximum value of parameters that are a number of days: a hundred years.
 const DAYS_MAX: u32 = 36_500;
 
-/// The scopes of a local user of the status page who has no token. "Local" means that the request
-/// comes from this machine.
+/// The scopes of a user on this machine who uses the status page without a token.
 ///
-/// The scopes are minimal, because any program on this machine can send such a request. So can a
+/// The scopes are minimal, because any program on this machine can send the same requests. So can a
 /// remote host, if it connects through a local proxy or port forwarder.
 const LOCAL_SCOPES: [Scope; 1] = [Scope::ClusterRead];
 
@@ -84,8 +83,8 @@ struct ApiMiddlewareState {
     admin: Arc<Admin>,
     scopes: RequiredScopes,
     rate_limiter: ApiRateLimiter,
-    /// The access rule of the status page. `None` if this middleware checks requests from
-    /// applications rather than from the status page. Applications always need a token.
+    /// Says who needs a token, if this middleware serves the status page. `None` if it serves
+    /// applications, which always need a token.
     page_access: Option<PageAccess>,
 }
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use crate::units::Span;
 
-/// How far a client may exceed its rate limit in a burst. It may send at once as many requests as
-/// the limit allows in this time.
+/// Size of a burst, as a time: a client may send at once all the requests that its rate limit
+/// allows in this time.
 const BURST: Span = Span::seconds(2);
 
 /// Maximum number of clients that the rate limiter tracks. At this limit, idle clients are removed
