@@ -29,8 +29,7 @@ const ANSWER_CHANNEL: u8 = 1;
 const TOO_LONG_CHANNEL: u8 = 2;
 
 /// Request number reserved for notices, which are requests that expect no answer
-/// ([`Cluster::notify`]). If a node answers a notice anyway, no waiting request has this number, so
-/// the answer is dropped.
+/// ([`Cluster::notify`]). No waiting request has this number, so an answer to a notice is dropped.
 const NOTICE_NUMBER: u64 = 0;
 
 /// Maximum size of a request or an answer in bytes, less than the maximum size of a frame.
@@ -50,12 +49,13 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// size takes 34 seconds at 250 kbit/s.
 const LONG_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Interval between checks whether a long answer is still arriving. A [`RequestKind::LongAnswer`]
-/// request may outlast the caller's time limit, but only as long as these checks succeed.
+/// Interval between checks whether a long answer is still arriving. The checks begin when a
+/// [`RequestKind::LongAnswer`] request reaches the caller's time limit. The request times out at
+/// the first check that finds no data arriving.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of answers that wait for a path. At this limit, a new answer is dropped, and the
-/// request times out at the asking node.
+/// Maximum number of answers that are kept because there is no path to their asking nodes. At this
+/// limit, a new answer is dropped, and its request times out at the asking node.
 const ANSWERS_MAX: usize = 4_096;
 
 /// Why a request has no answer.
@@ -139,8 +139,9 @@ struct PendingRequest {
     /// The topic and the body, kept so that the request can be sent again if it may have been lost.
     /// `None` if the request must not be sent twice.
     repeatable: Option<(u8, Bytes)>,
-    /// Whether the path to the other node has changed since the request was sent, so that the
-    /// request or its answer may be lost. The request is sent again as soon as there is a path.
+    /// Whether the request must be sent again as soon as there is a path. This is set for a
+    /// repeatable request when the path to the other node changes, because the request or its
+    /// answer may have been lost on the old path.
     is_doubtful: bool,
 }
 

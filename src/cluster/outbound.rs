@@ -34,22 +34,25 @@ pub(super) struct OutboundEnvelopes {
     bytes: usize,
     /// The peer is known to have received all envelopes up to this number.
     received: u64,
-    /// Number of the last envelope that need not be sent on the current path. All envelopes up to
-    /// it were either sent on this path or confirmed as received. Never less than `received`.
+    /// Position up to which the queue has been sent: writing continues with the next number. All
+    /// envelopes up to this number were sent on the current path, or confirmed as received. Never
+    /// less than `received`.
     written: u64,
-    /// All envelopes up to this number were written at least once, on any path.
+    /// The highest envelope number that was ever written, on any path. Later envelopes cannot have
+    /// reached the peer.
     ever_written: u64,
     /// Time at which the latest probe was sent, or `None` if no probe is awaiting an answer. While
     /// a probe is unanswered, this node does not know what the peer has received, and writes no
     /// other envelopes.
     probed_at: Option<Moment>,
-    /// When an envelope was last written, or the peer last confirmed that it has received further
-    /// envelopes.
+    /// Start of the wait for the next probe. It is reset when this node writes an envelope, and
+    /// when the peer confirms receipt of further envelopes.
     progress_at: Moment,
-    /// How long envelopes have been waiting without the peer confirming receipt of any of them.
+    /// How long the queue has made no progress: envelopes are waiting, and the peer has confirmed
+    /// receipt of none of them.
     ///
-    /// The time is added up in limited steps, one for each periodic check. A stall of this process
-    /// therefore hardly counts.
+    /// Each periodic check adds the time since the previous check, but only up to a limit. A stall
+    /// of this process therefore adds little.
     head_age: Duration,
     /// Whether the queue was blocked at the last periodic check. A queue is blocked if it has made
     /// no progress for the time `CoreSettings::blocked_after`.
@@ -202,8 +205,8 @@ impl OutboundEnvelopes {
 
     /// Returns an envelope to send as a probe, if one is needed. Call this method regularly.
     ///
-    /// A probe is needed when the queue has made no progress for `probe_after`, and one of these
-    /// holds:
+    /// A probe is needed if no envelope was written or confirmed as received for `probe_after`, and
+    /// one of these holds:
     ///
     /// - An earlier probe is still unanswered.
     /// - The path can lose envelopes (`lossy`), and some written envelopes are unconfirmed.
@@ -245,9 +248,9 @@ impl OutboundEnvelopes {
         if must_probe { self.probe(now) } else { None }
     }
 
-    /// Removes and returns all envelopes in order. The flag is `true` for an envelope that was sent
-    /// at least once, which means that the peer may have processed it. The numbers of these
-    /// envelopes are not used again.
+    /// Removes and returns all envelopes in order, each with a flag. The flag is `true` if the
+    /// envelope was sent at least once, so that the peer may have processed it. The numbers of the
+    /// removed envelopes are not used again.
     pub(super) fn take_back(&mut self) -> Vec<(QueuedEnvelope, bool)> {
         let (last, sent) = (self.next.saturating_sub(1), self.ever_written);
         self.received = last;

@@ -37,8 +37,8 @@ pub(super) struct OwnRows {
 }
 
 impl OwnRows {
-    /// Registers this node in `tables` as an owner that has no rows yet. The tables must be newly
-    /// created, which guarantees that they have room for an owner.
+    /// Registers this node in `tables` as an owner that has no rows yet. The caller must pass newly
+    /// created tables, because tables in use may have no free slot for another owner.
     pub(super) fn new(
         me: NodeId,
         tables: Arc<EphemeralTables>,

@@ -31,7 +31,8 @@ pub(super) struct PeerNode {
     /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
     /// heartbeat has arrived.
     pub(super) announced_version: Option<u64>,
-    /// The node refuses envelopes that are older than this.
+    /// Maximum age at which the peer may still accept an envelope, according to the limits that it
+    /// has announced.
     pub(super) age_limit: PeerAgeLimit,
     pub(super) visibility: PeerVisibility,
     /// A number that changes whenever the peer joins or becomes reachable again
@@ -41,8 +42,8 @@ pub(super) struct PeerNode {
     pub(super) gossip_heartbeat: Option<GossipHeartbeat>,
     /// The link in use between this node and the peer; `None`: they have no link.
     pub(super) link: Option<LinkId>,
-    /// The highest number of any link with the peer so far. Links between two nodes are numbered,
-    /// and each new link gets a higher number.
+    /// The highest `Hello::order` of any link with the peer so far. When this node opens a link, it
+    /// proposes the next number. Of two simultaneous links, the one with the higher number is kept.
     pub(super) order_max: u64,
     /// When and how the last link with the peer ended. `None` if no link has ended yet, or if a new
     /// link has been established since.
@@ -57,15 +58,15 @@ pub(super) struct PeerNode {
     /// `None` while there is such a link.
     pub(super) unlinked_since: Option<Moment>,
     /// Why the peer has left the cluster for good, or `None` if it has not. Once this is set,
-    /// evidence that the peer is alive is ignored. A restarted node has a new id, and so counts as
-    /// a different peer.
+    /// evidence that the peer is alive is ignored. This applies to one incarnation only: a
+    /// restarted node has a new id, and so counts as a different peer.
     pub(super) departure: Option<DepartureCause>,
 }
 
 /// Whether a node is a member of the cluster. Only the ephemeral rows of members are visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerVisibility {
-    /// The node has not been a member yet.
+    /// The node has never been a member.
     New,
     /// The node is a member.
     Visible,
@@ -74,7 +75,7 @@ pub(super) enum PeerVisibility {
         /// When the node ceased to be a member.
         since: Moment,
     },
-    /// The node has not been a member for the time `purge_after`, and its rows have been deleted.
+    /// The node ceased to be a member at least `purge_after` ago, and its rows have been deleted.
     Forgotten,
 }
 
@@ -207,8 +208,9 @@ impl PeerNode {
     /// Decides from all evidence whether this peer is a member of the cluster.
     ///
     /// `direct` says whether this node has a fresh link with the peer. `may_declare_dead` is false
-    /// shortly after a stall of this process. `envelope_age_max` is the greatest envelope age that
-    /// any node accepts. The peer is judged as follows:
+    /// shortly after a stall of this process, because the stall makes live peers look silent.
+    /// `envelope_age_max` is the greatest envelope age that any node accepts. The peer is judged as
+    /// follows:
     ///
     /// - Alive: this node or a neighbour has a fresh link with the peer. If only a neighbour has
     ///   one, gossip must also report the peer alive before the peer becomes a member.

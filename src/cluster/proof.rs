@@ -48,8 +48,8 @@ pub(super) enum HandshakeError {
     InquiryOnly,
 }
 
-/// Which side of the connection sends a proof. The HMAC covers the role. Otherwise an attacker
-/// could pass the handshake by sending a node's own proof back to it.
+/// Which side of the connection sends a proof. The role is part of the HMAC's input, so that an
+/// attacker cannot pass the handshake by sending a node's own proof back to it.
 #[derive(Clone, Copy)]
 pub(super) enum HandshakeRole {
     Dialer = 1,
@@ -63,8 +63,8 @@ pub(super) enum HandshakeRequest {
     Link,
     /// Only ask whether the dialing node would be admitted.
     Inquire,
-    /// Ask to rejoin the cluster after being removed from it. The listening node revokes the
-    /// removal, if there is one. Otherwise this works like [`Self::Inquire`].
+    /// Ask to rejoin the cluster after a removal. The listening node revokes the removal of the
+    /// dialing node, if there is one. In all other respects this is like [`Self::Inquire`].
     Return,
 }
 
@@ -88,7 +88,7 @@ pub enum AdmissionVerdict {
     #[error("the address is this node's own")]
     SameNode,
     /// The dialing node asked to rejoin after its removal from the cluster, but the listening node
-    /// could not store that change.
+    /// could not store that the removal is revoked.
     #[error("the return of the node could not be stored; try again")]
     ReturnNotStored,
 }

@@ -46,10 +46,10 @@ use super::moment::Moment;
 use super::node::NodeId;
 use super::outbound::{EnvelopeQueueLimits, OutboundEnvelopes, QueuedEnvelope};
 
-/// Maximum number of forgotten peers for which this node remembers the number of the last received
-/// envelope. That number lets this node refuse duplicates if the peer returns. At the limit, the
-/// oldest entry is dropped. This is safe, because old envelopes are also refused for their age
-/// (rule 3).
+/// Maximum number of entries in `forgotten_peers`. An entry holds the number of the last envelope
+/// received from a forgotten peer, so that this node can refuse duplicates if the peer returns. At
+/// the limit, the oldest entry is dropped. This is safe, because old envelopes are also refused for
+/// their age (rule 3).
 const FORGOTTEN_PEERS_MAX: usize = 4_096;
 
 /// Envelopes to and from all peers.
@@ -106,9 +106,9 @@ impl ReliableDelivery {
     /// Removes the envelope with this number from the queue to `to`, because it is too large for a
     /// frame. Returns `None` if the envelope is no longer in the queue.
     ///
-    /// The peer has refused all later envelopes, because this number was missing. Sending must
-    /// therefore restart with a probe. The result contains the removed envelope, and then the probe
-    /// that the caller must send, if any.
+    /// The removed envelope was never written, so the peer has seen a gap in the numbers and has
+    /// refused all later envelopes. Sending must therefore restart with a probe. The result
+    /// contains the removed envelope, and then the probe that the caller must send, if any.
     pub(super) fn take_oversized(
         &mut self,
         now: Moment,
@@ -144,8 +144,8 @@ impl ReliableDelivery {
         changed
     }
 
-    /// Whether all envelopes have been received by their receivers, so that [`Self::tick`] and
-    /// [`Self::update_blocked_queues`] have nothing to do.
+    /// Whether [`Self::tick`] and [`Self::update_blocked_queues`] have nothing to do: the peers
+    /// have received all envelopes, and no queue is marked as blocked.
     pub(super) fn is_settled(&self) -> bool {
         self.outbound.values().all(OutboundEnvelopes::is_settled)
     }

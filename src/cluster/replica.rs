@@ -44,8 +44,9 @@ pub(super) struct Replica {
     /// Version of the owner's rows up to which all changes have been applied.
     pub(super) version: u64,
     pub(super) sum: EphemeralChecksum,
-    /// Number of the latest snapshot, stored with each row to tell current rows from obsolete ones.
-    /// When a snapshot is complete, the owner's rows that carry any other number are removed.
+    /// Mark that tells current rows from obsolete ones. It changes when a snapshot begins to
+    /// arrive, and is stored with each row that is written. When the snapshot is complete, the
+    /// owner's rows with any other mark are removed.
     snapshot_mark: u8,
     /// Whether the replica's checksum differs from the owner's although both have the same version.
     /// Only a snapshot can repair such a replica.
@@ -133,8 +134,8 @@ impl Replica {
     }
 
     /// Applies one part of a snapshot, and returns what to request from the owner next. After the
-    /// last part, the replica has the version of the snapshot, and `is_diverged` is set if their
-    /// checksums differ.
+    /// last part, the replica has the version of the snapshot. If its checksum then differs from
+    /// the owner's, `is_diverged` is set.
     ///
     /// If the owner's rows are visible, the resulting changes are appended to `rows`, so that the
     /// caller can report them to other modules.

@@ -125,9 +125,9 @@ impl Replicator {
         behind.then(|| begin_pull(replica, now, &mut self.epoch))
     }
 
-    /// Compares a digest (row versions and a checksum) from the node `from` with this node's
-    /// replicas. Returns requests for the rows that are missing or differ, each with the node to
-    /// send it to.
+    /// Compares a digest (row versions and a checksum), sent by the node `from`, with this node's
+    /// replicas. Returns a request for each replica that is behind or has the wrong checksum. Each
+    /// request comes with its receiver, the owner of the rows.
     pub(super) fn on_digest(
         &mut self,
         now: Moment,

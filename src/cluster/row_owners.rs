@@ -12,9 +12,9 @@ use super::node::NodeId;
 /// hidden. The rows of further nodes are not replicated, and `CoreCounts::nodes_refused` is
 /// incremented.
 ///
-/// Each restart of a node takes another slot, because the rows from before the restart are kept for
-/// some time. The value is four times the default maximum cluster size (`nodes_max`, 256). So every
-/// node can restart three times before any old rows are deleted.
+/// A restarted node takes a new slot, while its old rows keep their slot until they are deleted.
+/// The value is four times the default maximum cluster size (`nodes_max`, 256). So the slots
+/// suffice even if every node restarts three times while its oldest rows are still kept.
 pub const OWNERS_MAX: usize = 1_024;
 
 /// Index of a node in [`RowOwners`]; each ephemeral row stores it instead of its owner's
@@ -24,9 +24,9 @@ pub struct OwnerSlot(pub(super) u16);
 
 /// The nodes that own ephemeral rows, indexed by slot.
 ///
-/// Looking up the owner of a row needs no further lock. The reader already holds the lock of the
-/// row's shard, so the row cannot be removed. And as long as a row refers to a slot, that slot is
-/// not given to another node.
+/// A reader can look up the owner of a row without locking this registry. The reader holds the lock
+/// of the row's shard, so the row cannot be removed. And as long as a row refers to a slot, that
+/// slot is not given to another node.
 #[derive(Debug)]
 pub struct RowOwners {
     slots: Box<[Owner]>,

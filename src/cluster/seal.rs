@@ -67,7 +67,7 @@ pub struct DatagramOpener {
 struct ReplayWindow {
     highest: u64,
     window: [u64; WINDOW_WORDS],
-    /// Value of `DatagramOpener::opened` when the latest datagram of this sender arrived.
+    /// When this sender's latest datagram arrived, on the logical clock `DatagramOpener::opened`.
     last: u64,
 }
 

@@ -31,12 +31,12 @@ const ALONE_PAUSE: Duration = Duration::from_millis(300);
 /// the seeds, and those known nodes that are not members. This is an unmeasured default.
 const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 
-/// If no other node has answered after this many attempts, this node diagnoses the cause and logs
-/// it.
+/// Number of rounds of contact attempts after which a node that is still the only member looks for
+/// the cause and logs it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// How long a seed is left unchecked after an unknown process has accepted a connection there. This
-/// is an unmeasured default.
+/// Pause before a configured seed is checked again, if the last check could connect to it but its
+/// address is not that of a known node. This is an unmeasured default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
@@ -188,9 +188,9 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
 /// `absent` contains the addresses of known nodes that are not members. A seed with such an address
 /// is not recorded, because these nodes are reported elsewhere.
 ///
-/// If an unknown process accepts the connection at a seed, that seed is not checked again for
-/// [`OPEN_SEED_PAUSE`]. `open` remembers these seeds between calls, each with the time of its
-/// check.
+/// A seed is called open if it accepts a connection, but its address is not that of a known node.
+/// An open seed is not checked again for [`OPEN_SEED_PAUSE`]. `open` remembers these seeds between
+/// calls, each with the time of its check.
 async fn check_configured(
     cluster: &Cluster,
     absent: &[SocketAddr],
@@ -274,8 +274,9 @@ pub(super) async fn resolve_seed(seed: String) -> std::io::Result<Vec<SocketAddr
     found.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())).map(Iterator::collect)
 }
 
-/// Tries to connect to the nodes at `addresses`. Returns `None` if at least one attempt succeeds.
-/// Otherwise returns the reasons for the failures.
+/// Finds out why no other node answers, by trying to open a link to each of `addresses`. Returns
+/// the reasons for the failures, or `None` if an attempt succeeds. A link that is opened stays in
+/// use.
 async fn diagnose(
     driver: &Arc<Driver>,
     seeds: &[String],

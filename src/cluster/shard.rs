@@ -77,7 +77,7 @@ impl RemovedShardRow {
 
 /// One of the parts into which a table's rows are divided.
 ///
-/// The table does the hashing, and passes it to the methods in two arguments:
+/// The shard does not compute hashes itself. Its methods get them from the table, in two arguments:
 ///
 /// - `hash` is the hash of the key of the row in question.
 /// - `rehash` computes that hash for any stored row.

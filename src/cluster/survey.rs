@@ -85,8 +85,8 @@ impl Survey {
 }
 
 impl Surveyor {
-    /// Connects to all addresses of all seeds, except `own`, the address of this node, and returns
-    /// what was found.
+    /// Connects to all addresses of all seeds, and returns what was found. This node's address,
+    /// `own`, is skipped.
     ///
     /// # Errors
     /// If no certificate can be generated.
@@ -187,8 +187,8 @@ async fn probe_address(handshaker: &Handshaker, address: SocketAddr) -> Finding 
     }
 }
 
-/// Whether the system reports that the name does not exist. False if no name server could be
-/// reached, because the name may exist then.
+/// Whether a failed lookup proves that the host name does not exist. An error such as an
+/// unreachable name server does not prove that.
 fn is_no_such_name(error: &io::Error) -> bool {
     let text = error.to_string();
     NO_SUCH_NAME.iter().any(|message| text.contains(message))

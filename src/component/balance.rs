@@ -38,8 +38,8 @@ pub struct BalancePolicy {
     /// Number of buckets into which the keys are grouped, from 2 to 1000. If it is `None`, there
     /// are no buckets, and an instance is chosen for each key separately.
     pub component_number: Option<u16>,
-    /// Whether a node that routes a stanza prefers the instances that are connected to itself. The
-    /// default is `true` without `component_number`, and `false` with it.
+    /// Whether each node prefers its own instances, those connected to it, for the stanzas that it
+    /// routes. The default is `true` without `component_number`, and `false` with it.
     pub prefer_local: Option<bool>,
     /// How long a stanza waits for an instance to connect if the domain has none. With 0, the
     /// stanza is returned to its sender at once.
@@ -106,8 +106,8 @@ pub struct Balance {
 struct InstanceHashes {
     /// A hash of the instance's name for each unit of its weight.
     name_hashes: Vec<u64>,
-    /// The rank of each bucket, computed from `name_hashes`. A bucket goes to the instance that
-    /// gives it the highest rank.
+    /// The rank that this instance gives to each bucket, computed from `name_hashes`. A bucket goes
+    /// to the instance that gives it the highest rank.
     bucket_ranks: Vec<u64>,
 }
 
@@ -207,8 +207,8 @@ impl Balance {
             .and_then(|index| self.candidates.get(index))
     }
 
-    /// Whether `self` and `former` choose different instances for the same stanza. `former` is the
-    /// state before the set of instances changed.
+    /// Whether a change of the instances moves a stanza to another instance. `former` is the
+    /// `Balance` from before the change, and `self` is the current one.
     ///
     /// `addresses` are the stanza's `from` and `to`, and `me` is this node. `random` is used only
     /// if the policy chooses at random.
