@@ -15,9 +15,9 @@ use crate::cli::control_socket::{
 use crate::config::Config;
 use crate::units::Span;
 
-/// How long `jabiru stop` and `jabiru leave` wait until the process of the stopped node has ended.
-/// The limit is longer than `THREADS_TIME_MAX`, which is how long that process waits for its own
-/// threads.
+/// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.
+/// Before it ends, that process waits up to `THREADS_TIME_MAX` for its own threads, so this limit
+/// is longer.
 const END_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time limit for the node's answer to a readiness check. This is an unmeasured default.
@@ -129,10 +129,11 @@ fn has_ended(stat: Option<&str>, threads: usize) -> bool {
     state.is_none_or(|state| state.starts_with(['Z', 'X']) && threads <= 1)
 }
 
-/// Prints the response to `stop` or `leave` after the node's process has ended.
+/// Waits until the node's process has ended, and then prints the response to `stop` or `leave`. The
+/// wait is needed because the node cannot be started again while its old process exists.
 ///
-/// Waiting is necessary because the node cannot be started again while its old process exists. The
-/// response is printed at once if `process` is `None`, or if the response is not `Done`.
+/// Does not wait if `process` is `None`, or if the response is not `Done`. Prints an error instead
+/// of the response if the process still runs after `END_TIME_MAX`.
 pub(super) fn print_response_at_end(
     response: ControlResponse,
     process: Option<NodeProcess>,

@@ -20,12 +20,12 @@ use crate::config::Config;
 use crate::store::backup;
 use crate::units::Span;
 
-/// Deliberately invalid path that `jabiru backup` sends to the node when the backup goes to
-/// standard output.
+/// The path that `jabiru backup` sends to the node when the backup goes to standard output. The
+/// path is deliberately invalid.
 ///
-/// The request also passes a file descriptor. A current node writes to that descriptor and ignores
-/// the path. A node of an older version opens the path instead. Because the path is invalid, that
-/// node reports an error and does not write the backup to the wrong place.
+/// A current node ignores the path, and writes to the file descriptor that comes with the request.
+/// A node of an older version opens the path instead. The invalid path makes that node report an
+/// error, rather than write the backup to the wrong place.
 const STANDARD_OUTPUT: &str = "/dev/stdout/-";
 
 /// How many sessions `jabiru sessions` shows without `--limit`.

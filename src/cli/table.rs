@@ -72,8 +72,8 @@ fn certificate_fault(fault: &ClusterCertificateFault) -> String {
     format!("{}: the certificate {}", fault.nodes.join(", "), fault.fault.words)
 }
 
-/// Describes the certificates that the cluster obtains by ACME, one per line. The certificates that
-/// have no fault are summarized in a single line.
+/// Describes the certificates that the cluster obtains by ACME. Each certificate with a fault gets
+/// its own line. All others are summarized in one line.
 fn acme_certificates(certificates: &[AcmeCertificateInfo]) -> Vec<String> {
     let (fine, others): (Vec<_>, Vec<_>) =
         certificates.iter().partition(|certificate| certificate.is_fine());

@@ -32,11 +32,11 @@ pub struct AckDuty {
     number: u64,
     body: Bytes,
     tries: u8,
-    /// Number of the event that passed this delivery to upper modules, or 0 while the delivery is
-    /// still queued. [`ClusterEvents`] numbers its events from 1.
+    /// Tells `acknowledge` whether upper modules are still handling the event that brought this
+    /// delivery. If they are, the acknowledgement is sent at once.
     ///
-    /// `acknowledge` compares this number with that of the current event. If they are equal, upper
-    /// modules are still handling the event, and the acknowledgement is sent at once.
+    /// Holds the sequence number of that event, or 0 while the event is still queued.
+    /// [`ClusterEvents`] numbers its events from 1.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,
@@ -74,10 +74,11 @@ impl AckDuty {
         self.queue_ack(self.event == self.cluster.events.current());
     }
 
-    /// Tells the sending node to forget the delivery before this node has processed it. The sender
-    /// then does not have to keep its copy while a slow client holds up processing. Use this only
-    /// for messages whose loss is acceptable if this node fails. If processing fails later, the
-    /// delivery is not repeated.
+    /// Acknowledges the delivery early, before this node has processed it. The sending node then
+    /// need not keep its copy while a slow client holds up processing.
+    ///
+    /// The message is lost if this node fails. It is also not passed to upper modules again if
+    /// processing fails. So use this only for messages whose loss is acceptable.
     pub fn release(&self) {
         if !self.is_released.swap(true, Ordering::Relaxed) {
             self.cluster.unacknowledged.fetch_sub(1, Ordering::Relaxed);

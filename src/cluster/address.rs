@@ -19,19 +19,21 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::seeds;
 
-/// Minimum time between two checks that this host still has the announced address. The checks run
-/// at this rate while another node is silent or lost. This is an unmeasured default, chosen to be
-/// about the time that other nodes need to notice a lost connection.
+/// Interval between two checks that this host still has the announced address, while another node
+/// is silent or lost. At other times, `REST_INTERVAL` is added. This is an unmeasured default,
+/// chosen to be about the time that other nodes need to notice a lost connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Longest extra pause, on top of `CHECK_INTERVAL`, between two checks of the announced address.
-/// The full pause applies while all other nodes are responding. This is an unmeasured default,
-/// chosen to be long because each check costs several system calls.
+/// Extra pause between two checks of the announced address, while all other nodes are responding.
+/// The pause ends early if a node falls silent. This is an unmeasured default, chosen to be long
+/// because each check costs several system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Dummy destination, used to ask the kernel for the local address of the default route. That local
-/// address is announced if this node knows no other node. The destination is reserved for
-/// documentation (RFC 5737), so only the default route matches it. No packet is sent there.
+/// Dummy destination, used to ask the kernel for the local address of the default route. This node
+/// announces that local address if it finds no other one towards its seeds or other nodes.
+///
+/// The destination is reserved for documentation (RFC 5737), so only the default route matches it.
+/// No packet is sent there.
 const ANYWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// Returns the address to announce to other nodes if none is configured. `bound` is the address of
@@ -78,8 +80,8 @@ pub(super) async fn follow_changes(cluster: &Arc<Cluster>, gossip: &Gossip, conf
     }
 }
 
-/// Whether this host has the address. Always false for a loopback address, which other hosts cannot
-/// reach.
+/// Whether this node can keep announcing `ip`: the host still has that address, and it is not a
+/// loopback address, which other hosts cannot reach.
 fn is_host_address(ip: IpAddr) -> bool {
     !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok()
 }

@@ -107,12 +107,12 @@ async fn ask_seeds(
     admission
 }
 
-/// Combines the answers of several seeds. `current` is the result so far, and `verdict` is a new
-/// answer from the seed at the address `by`. Returns the one that takes precedence.
+/// Merges one seed's answer into `current`, the result so far, and returns whichever takes
+/// precedence. `verdict` is the answer, and `by` is the address of the seed.
 ///
-/// `NameTaken` (another node has this node's name) has the highest precedence, because the node
-/// that uses the name may be connected to only one of the seeds. `Admitted` takes precedence over
-/// `Removed`, because a seed may not know yet that the removal was revoked.
+/// `NameTaken` (another node has this node's name) has the highest precedence, because the other
+/// node may be connected to only one of the seeds. `Admitted` takes precedence over `Removed`,
+/// because a seed may not know yet that the removal was revoked.
 fn stronger_answer(
     current: Admission,
     by: SocketAddr,

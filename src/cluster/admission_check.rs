@@ -14,9 +14,9 @@ use crate::cluster::proof::{AdmissionVerdict, HandshakeRequest};
 ///
 /// If another running node has the same name, the result depends on `request`:
 ///
-/// - A request that only asks for admission is refused.
-/// - A request for a lasting connection ([`HandshakeRequest::Link`]) is not refused for that
-///   reason. The cluster's state machine then keeps whichever of the two nodes started later.
+/// - If `node` only asks for admission, it is refused.
+/// - If `node` asks for a lasting connection ([`HandshakeRequest::Link`]), the conflict is ignored
+///   here. The cluster's state machine then keeps whichever of the two nodes started later.
 pub(super) async fn decide_admission(
     cluster: &Arc<Cluster>,
     node: &ClusterNode,

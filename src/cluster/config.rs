@@ -42,12 +42,12 @@ pub struct Config {
     /// negotiates the newest version that both speak. Lower this only as a temporary measure, if
     /// nodes that have not been upgraded yet cause errors.
     pub protocol_max: u8,
-    /// Interval at which this node sends gossip while it suspects that another node has failed or
-    /// is joining. At other times the interval is one second. Suitable values are 100 ms for 20
-    /// nodes, 200 ms for 100 nodes, and 500 ms for more nodes.
+    /// Interval at which this node sends gossip while another node may have failed or may be new.
+    /// At other times the interval is one second. Suitable values are 100 ms for up to 20 nodes,
+    /// 200 ms for up to 100 nodes, and 500 ms for more.
     pub gossip_interval: Span,
-    /// How long a node may leave gossip unanswered before it counts as silent, in halves of
-    /// `gossip_interval`. With the defaults, this is 400 ms.
+    /// Sets how long a node may leave gossip unanswered before it counts as silent. That time is
+    /// `phi * gossip_interval / 2`, which is 400 ms with the defaults.
     pub phi: u8,
     /// How long gossip keeps the state that a dead node had announced. If the node returns within
     /// this time, only changes to that state are transferred. The limit does not apply to the
@@ -60,16 +60,16 @@ pub struct Config {
     /// connected to that node). If the lost node returns within this time, only the changes to its
     /// rows are transferred.
     pub purge_after: Span,
-    /// How long the replicated database remembers that a row was deleted. Such a record is called a
-    /// tombstone. A node that was away for longer may have missed deletions. When it returns, it
-    /// therefore discards all rows that the other nodes no longer have.
+    /// How long the durable tables keep a tombstone, the record that a row was deleted. A node that
+    /// was away for longer may have missed deletions. When such a node returns, it therefore
+    /// discards all rows that the other nodes no longer have.
     pub tombstones_kept: Span,
 }
 
 /// Parses the setting `listen` of `[cluster]`.
 ///
-/// If the IP address is left out (`*:4369`, `:4369` or `4369`), it is `0.0.0.0` (all IPv4
-/// addresses), as in the setting's default. The server's other listeners use `[::]` in that case.
+/// A missing IP address (`*:4369`, `:4369` or `4369`) means `0.0.0.0`, all IPv4 addresses, as in
+/// the setting's default. This differs from the server's other listeners, where it means `[::]`.
 fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
     let address = listen_address::parse(&text).map_err(de::Error::custom)?;

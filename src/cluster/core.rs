@@ -46,8 +46,9 @@ pub struct ClusterCore {
     heartbeat_last: Moment,
     heartbeat_next: Moment,
     digest_next: Moment,
-    /// The node that was sent the latest [`FramePayload::Digest`] (a summary of this node's
-    /// ephemeral rows). Digests go to the other nodes in turn, in the order of their ids.
+    /// Determines which node gets the next [`FramePayload::Digest`], a summary of this node's copy
+    /// of the ephemeral rows. Digests go to the other nodes in turn, in the order of their ids, and
+    /// this is the node that got the latest one.
     digest_sent_to: NodeId,
     /// Whether this node has left the cluster, and has told the other nodes so. The core then
     /// ignores all events.
@@ -176,7 +177,7 @@ impl ClusterCore {
         &self.counts
     }
 
-    /// Number of envelopes from this node that have not reached their destination nodes yet.
+    /// Number of envelopes from this node whose destination nodes have not yet confirmed receipt.
     pub fn undelivered(&self) -> usize {
         self.reliable_delivery.undelivered()
     }
@@ -203,9 +204,10 @@ impl ClusterCore {
         self.reliable_delivery.next_ack().map_or(self.tick_next, |ack| ack.min(self.tick_next))
     }
 
-    /// Whether new acknowledgements can wait for the next wake-up ([`Self::next_wakeup`]) instead
-    /// of causing a flush now. They can wait if this node has just sent an acknowledgement and the
-    /// wake-up is at most [`ACK_INTERVAL`] away.
+    /// Whether the next wake-up ([`Self::next_wakeup`]) will soon send acknowledgements anyway, so
+    /// that a new one need not cause a flush. That is the case if this node has sent an
+    /// acknowledgement within the last [`ACK_INTERVAL`], and the wake-up is at most that interval
+    /// away.
     pub(super) fn is_ack_planned(&self, now: Moment) -> bool {
         self.next_wakeup() <= now.after(ACK_INTERVAL) && self.reliable_delivery.was_just_acked(now)
     }
@@ -251,12 +253,11 @@ impl ClusterCore {
         self.membership.has_pending_members()
     }
 
-    /// Tells whether gossip must probe other nodes, and which ones.
+    /// Returns the nodes that gossip must probe, because they may have failed or may be new.
+    /// Returns `None` if no probing is needed.
     ///
-    /// - `None`: no probing is needed.
-    /// - A set of nodes: gossip must probe these, because they may have failed or may be new.
-    /// - An empty set: gossip must probe some nodes of its own choice. This happens when some
-    ///   members have no link with each other.
+    /// An empty set means that gossip must probe some nodes of its own choice. This happens when no
+    /// particular node is in doubt, but some members have no link with each other.
     pub fn needs_gossip(&self, now: Moment) -> Option<BTreeSet<NodeId>> {
         self.membership.needs_gossip(now).then(|| self.membership.doubtful(now))
     }
@@ -515,12 +516,13 @@ impl ClusterCore {
         }
     }
 
-    /// Aligns this node's heartbeats with those of the member with the lowest id. All nodes do
-    /// this, so their heartbeats arrive at about the same time, and an idle node wakes only once
-    /// for several of them.
+    /// Handles the arrival of a heartbeat, by aligning this node's heartbeats with those of the
+    /// member with the lowest id. All nodes do this, so their heartbeats arrive at about the same
+    /// time, and an idle node wakes only once for several of them.
     ///
-    /// Call this when a heartbeat from the node `from` arrives. If `from` is that member, this node
-    /// sends its own heartbeats now, unless it sent them less than half a heartbeat interval ago.
+    /// Does nothing unless the sender, `from`, is the member with the lowest id. If it is, this
+    /// node sends its own heartbeats now, unless it sent them less than half a heartbeat interval
+    /// ago.
     pub(super) fn follow_heartbeat(
         &mut self,
         now: Moment,
@@ -602,8 +604,8 @@ impl ClusterCore {
     /// Handles an outgoing frame that exceeds the size limit.
     ///
     /// If the frame contains an envelope that this node created, the envelope is returned to the
-    /// module that sent it. Any other payload is dropped. Dropped ephemeral rows are requested
-    /// again by the node that was to receive them.
+    /// module that sent it. Any other payload is dropped. If that payload had ephemeral rows, the
+    /// node that was to receive them requests them again.
     pub(super) fn handle_oversized_frame(
         &mut self,
         now: Moment,

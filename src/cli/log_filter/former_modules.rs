@@ -1,11 +1,12 @@
 //! Names that modules had in the released version (commit 4ab93df), for log filters that were
 //! written for that version.
 
-/// Pairs of a former module name and a present log target that emits that module's messages. A
+/// Pairs of a former module name and the present log target that emits that module's messages. A
 /// module that was split has several pairs.
 ///
 /// A module needs no entry if its present name begins with its former name, because filters match
-/// targets by prefix. The same rule applies to the modules inside [`MOVED_FOLDERS`].
+/// targets by prefix. For a module in one of the [`MOVED_FOLDERS`], only the part of the name after
+/// the folder is compared.
 pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::archive", "jabiru::features::archive::store"),
     ("jabiru::archive::aging", "jabiru::features::archive::store::retention"),
@@ -106,13 +107,14 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Log targets that took over only the debug messages of a former module. Their other messages,
-/// such as warnings, have a different origin.
+/// Log targets to which a directive with a former module name applies only if the directive enables
+/// debug messages.
 ///
-/// A directive that names the former module applies to these targets only if it enables debug
-/// messages. Otherwise, `FORMER=error` would hide those unrelated warnings.
+/// These targets emit the debug messages of a former module, but also warnings and other messages
+/// that were never in that module. Without this exception, `FORMER=error` would hide those
+/// warnings.
 ///
-/// `jabiru::component` and `jabiru::s2s` are listed because a directive for a module also applies
-/// to its submodules.
+/// For `jabiru::component` and `jabiru::s2s`, the other messages come from submodules, to which a
+/// directive also applies.
 pub(super) const MIXED_TARGETS: [&str; 4] =
     ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];

@@ -22,8 +22,8 @@ use crate::cli::top::screen::{KeyAction, Screen, TopSnapshot};
 /// updated at this interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long `jabiru top` waits for the node's answer. Before it answers, the node waits for answers
-/// from the other nodes, so this limit is longer than that wait can be.
+/// How long `jabiru top` waits for the node's answer. The node first collects answers from the
+/// other nodes, so this limit is longer than the node's own time limit for them.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of history events to request from each node. This is more than fit on a screen.

@@ -72,12 +72,12 @@ pub(super) enum KeyAction {
 /// State of the screen: the last answer of the node, and what the user has chosen.
 pub(super) struct Screen {
     snapshot: TopSnapshot,
-    /// The failure to get an answer from the polled node, or `None` if the node answers. Holds the
-    /// time of the first failed request, in milliseconds since 1970, and the reason why the latest
-    /// request failed.
+    /// Set while the polled node does not answer. Holds the time of the first failed request, in
+    /// milliseconds since 1970, and the reason why the latest request failed.
     node_failure: Option<(u64, String)>,
-    /// Maps the text of each alarm that may be transient to the time when the alarm was first seen,
-    /// in milliseconds since 1970.
+    /// When each alarm that may be transient was first seen, in milliseconds since 1970, by the
+    /// alarm's text. Used to hide such an alarm until it has lasted for
+    /// `TRANSIENT_ALARM_MILLIS_MIN`.
     transient_alarms: BTreeMap<String, u64>,
     sort_column: TopColumn,
     is_reversed: bool,
@@ -202,9 +202,9 @@ impl Screen {
         format!(" q quit   up/down choose a node   s sort ({order})   r reverse   p pause")
     }
 
-    /// Returns the lines that describe all problems, followed by informational notes. The first
-    /// problem is always shown in full, even if it exceeds `lines_max`. Further entries are shown
-    /// only as far as they fit.
+    /// Returns the lines that describe the problems, followed by informational notes. Shows as many
+    /// of them as fit in `lines_max` lines, and then the number of those left out. The first
+    /// problem is always shown in full, even if it needs more lines.
     fn problem_lines(&self, now: u64, width: usize, lines_max: usize) -> Vec<Line<'static>> {
         let (bad, warning) = (style(Color::Red), style(Color::Yellow));
         let mut blocks = Vec::new();
@@ -489,9 +489,8 @@ fn time_of_day(at: u64) -> String {
     date_and_time(at).1
 }
 
-/// Formats the time `at` in 11 characters. If `at` is on the same day as `now`, the result is the
-/// time of day. Otherwise it is the date and the time without seconds. `at` and `now` are in
-/// milliseconds since 1970.
+/// Formats a time in 11 characters: as the time of day if it is today, and otherwise as month, day
+/// and time without seconds. Both parameters are in milliseconds since 1970.
 fn short_time(at: u64, now: u64) -> String {
     let ((date, time), (today, _)) = (date_and_time(at), date_and_time(now));
     match date == today {
