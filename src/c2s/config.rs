@@ -35,9 +35,9 @@ pub struct Config {
     /// Maximum number of client connections on this node. Further connections wait in the kernel's
     /// accept queue.
     pub connections_max: usize,
-    /// Address at which clients can reach this node directly, bypassing any load balancer. When
-    /// another node shuts down, it redirects its clients to this address (RFC 6120 §4.9.3.19). If
-    /// no address is set, no clients are redirected to this node.
+    /// Address at which clients can reach this node directly, bypassing any load balancer. Other
+    /// nodes redirect clients to this address while they drain or are slow to join the cluster
+    /// (RFC 6120 §4.9.3.19). If no address is set, no clients are redirected to this node.
     pub public_address: Option<PublicAddress>,
     /// Maximum size of a stanza from an authenticated client (RFC 6120 §13.12: at least 10,000
     /// bytes).

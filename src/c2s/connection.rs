@@ -56,11 +56,10 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
 }
 
 impl C2sListener {
-    /// Refuses a connection because of the limits for its IP address.
+    /// Refuses a connection because of the limits for its IP address, and closes it.
     ///
-    /// The client gets a stream error with the reason only if the listener uses STARTTLS, and fewer
-    /// than `REFUSALS_MAX` other clients are being sent such an error. Otherwise the connection is
-    /// simply closed.
+    /// On a STARTTLS listener, the client first gets a stream error with the reason. The error is
+    /// left out if `REFUSALS_MAX` other refused clients are already being sent one.
     async fn refuse_connection(
         &self,
         tcp: TcpStream,

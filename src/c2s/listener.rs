@@ -54,9 +54,8 @@ pub struct C2sListener {
     /// Settings for negotiating new streams. They are refreshed whenever a client connects, because
     /// three of them can change at run time:
     ///
-    /// - the secret for the fake credentials of nonexistent accounts
-    ///   ([`C2sModules::cluster_secret`]);
-    /// - the domains that are limited to SCRAM-SHA-1;
+    /// - the secret for decoy accounts ([`C2sModules::cluster_secret`]);
+    /// - the domains in which some accounts have keys for SCRAM-SHA-1 only;
     /// - the registration mode.
     negotiation_settings: Mutex<Arc<ClientStreamSettings>>,
     sha1_accounts: Arc<Sha1Accounts>,
@@ -104,7 +103,7 @@ pub struct C2sModules {
     /// derives fake credentials for it from this secret. A login attempt then gets the same answers
     /// as for a real account.
     pub cluster_secret: Arc<ClusterSecret>,
-    /// Domains with accounts that can log in with SCRAM-SHA-1 only.
+    /// Knows the domains in which some accounts have keys for SCRAM-SHA-1 only.
     pub sha1_accounts: Arc<Sha1Accounts>,
     /// Sessions of this node.
     pub sessions: Arc<SessionRegistry>,

@@ -29,9 +29,9 @@ const ACCOUNT_CHARACTERS_MAX: usize = 256;
 /// Counts the logins of all clients of this node, and logs the failed ones.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// Limits the log lines about password guesses: wrong passwords and unknown accounts. All other
-    /// failed logins go through `others`. They are cheap to cause, so with a single limiter an
-    /// attacker could flood it and keep the guesses out of the log.
+    /// Limits the log lines about password guesses: wrong passwords and unknown accounts. Failures
+    /// of other kinds have their own limiter, `others`, because they are cheap to cause. With a
+    /// shared limiter, an attacker could use them to keep the guesses out of the log.
     guesses: Mutex<LogLineLimiter>,
     others: Mutex<LogLineLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not
@@ -50,8 +50,8 @@ struct LogLineLimiter {
 impl LogLineLimiter {
     /// Decides whether another line may be logged now. Lines are counted in windows of one second.
     ///
-    /// The second result is a number of suppressed lines for the caller to report. The first call
-    /// of a new window returns the number for the previous window. All other calls return 0.
+    /// Also returns the number of lines that were left out in the previous window, for the caller
+    /// to report. Only the first call in a window returns that number; the others return 0.
     fn allow_line(&mut self, now: Instant) -> (bool, u64) {
         let is_over = |begin| now.saturating_duration_since(begin) >= Duration::from_secs(1);
         let mut left_out = 0;

@@ -25,7 +25,8 @@ pub(super) enum AckProxy {
     Requested,
     /// This module acknowledges the stanzas for the client.
     Active {
-        /// Number of stanzas that the stream had sent before stream management was enabled.
+        /// Number of stanzas that the stream had sent before stream management was enabled. The `h`
+        /// of an acknowledgement does not include them.
         stanzas_before: u64,
         /// Number of stanzas acknowledged so far, counted from the start of the stream. The first
         /// `stanzas_before` stanzas count as acknowledged from the beginning.
@@ -79,10 +80,11 @@ impl AckProxy {
         AckProxyAction::Forward
     }
 
-    /// Decides what to do with an element that the stream sends to the client. If this module has
-    /// sent `<enable/>`, stream management elements are meant for this module, and are not
-    /// forwarded. `stanzas_before` is the number of stanzas that the stream sent before this
-    /// element.
+    /// Decides what to do with an element that the stream sends to the client. `stanzas_before` is
+    /// the number of stanzas that the stream sent before this element.
+    ///
+    /// If this module has enabled stream management on the client's behalf, it consumes the stream
+    /// management elements instead of forwarding them.
     pub(super) fn handle_stream_element(
         &mut self,
         element: &Bytes,

@@ -26,8 +26,8 @@ pub(in crate::c2s) struct BoshBody {
     pub(in crate::c2s) rid: u64,
     /// Session id. `None` if the request starts a new session.
     pub(in crate::c2s) sid: Option<String>,
-    /// The `ack` attribute, if present (XEP-0124 §9). It is a request id: the client has received
-    /// the responses to all requests up to and including that one.
+    /// The client has received the responses to all requests up to and including the one with this
+    /// id (attribute `ack`, XEP-0124 §9). `None` if the attribute is missing.
     pub(in crate::c2s) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
     pub(in crate::c2s) purpose: BoshPurpose,
@@ -106,8 +106,9 @@ impl BoshBody {
         Ok(Self { rid, sid, ack: number(&body, "ack")?, purpose, payload })
     }
 
-    /// Returns the size of the payload in bytes. If the request restarts the stream, the new stream
-    /// header is counted too. The session limits this size until the client has authenticated.
+    /// Returns the number of bytes that this request adds to the XMPP stream: the payload, and the
+    /// new stream header of a restart. The session limits this size until the client has
+    /// authenticated.
     pub(super) fn bytes(&self) -> usize {
         let header =
             if let BoshPurpose::Restart(header) = &self.purpose { header.len() } else { 0 };

@@ -18,9 +18,9 @@ use crate::c2s::bosh::body::{
 };
 use crate::xmpp::stanza::is_stanza;
 
-/// Maximum number of requests that the server holds, that is, leaves unanswered until it has data.
-/// This caps the client's `hold` value, and is an unmeasured default. One held request is enough,
-/// because the client can send its own data in a second request.
+/// Upper limit for the client's `hold` value, the number of requests that the server leaves
+/// unanswered until it has data. This is an unmeasured default. One held request is enough, because
+/// the client can send its own data in a second request.
 const HOLD_MAX: usize = 1;
 /// Upper limit for the client's `wait` value, the time for which the server holds a request. This
 /// is an unmeasured default, chosen because many proxies abort an unanswered request after little
@@ -40,9 +40,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum total size of the elements in one answer. A larger element is sent alone.
 ///
-/// A request may reach the session through another node of the cluster. The answer then goes back
-/// the same way. This size lets it fit into a single response between nodes
-/// (`cluster::node_request`).
+/// If another node has forwarded the client's request, the answer goes back through that node. An
+/// answer of this size fits into a single response between nodes (`cluster::node_request`).
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// Size limit for the queue of elements that wait for the next answer. When the queue reaches it,
@@ -83,9 +82,9 @@ pub(in crate::c2s) struct BoshExchange {
     /// Total number of stanzas that were queued for the client.
     stanzas: u64,
     confirmations: AnswerConfirmations,
-    /// Whether the XMPP stream waits for the client to acknowledge stanzas. A BOSH client confirms
-    /// answers only by sending its next request. To prompt that request, the pending one is
-    /// answered early.
+    /// Whether to answer the pending request early, because the XMPP stream waits for an
+    /// acknowledgement. The early answer makes the client send its next request, which is its only
+    /// way to confirm earlier answers.
     is_ack_requested: bool,
     /// Start of the inactivity timeout: the last time that a request was answered or lost its HTTP
     /// connection. If no new request arrives within `idle_max` of this time, the session ends.
@@ -276,8 +275,8 @@ impl BoshExchange {
         self.queued.push_back(element);
     }
 
-    /// Adds attributes to the first answer of the session: `id` is the id of the XMPP stream, and
-    /// `from` is the server's domain, if known.
+    /// Records the id of the XMPP stream and the server's domain (`from`), to be sent as attributes
+    /// of the session's first answer. Does nothing if that answer has been sent.
     pub(super) fn set_stream_origin(&mut self, id: String, from: Option<String>) {
         if !self.session_attributes.is_empty() {
             self.session_attributes.push(("authid", id));
@@ -416,7 +415,8 @@ impl BoshExchange {
         }
     }
 
-    /// When [`Self::answer_due_requests`] must be called next if nothing else happens.
+    /// The time at which the next timeout expires: the wait time of the oldest pending request, or
+    /// else the inactivity timeout. The caller must then call [`Self::answer_due_requests`].
     pub(super) fn deadline(&self) -> Instant {
         match self.pending.front() {
             Some(first) if !first.is_lost => first.since + self.wait_time_max(),

@@ -23,9 +23,9 @@ use crate::xmpp::namespaces::FRAMING;
 /// an unmeasured default.
 const STREAM_END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long the task waits for the XMPP stream to close if the stream still has data from the
-/// client to read. The wait begins when the BOSH session ends. The stream may read slowly, for
-/// example because the account exceeds its rate limit. This is an unmeasured default.
+/// How long the task waits for the XMPP stream to close if the BOSH session ends with unread data
+/// from the client. It is longer than `STREAM_END_TIME_MAX` because the stream may read slowly, for
+/// example if the account exceeds its rate limit. This is an unmeasured default.
 const STREAM_DRAIN_TIME_MAX: Duration = Duration::from_secs(75);
 
 /// Limit for the client's data that waits to be written to the stream, in bytes. At the limit, the

@@ -277,8 +277,11 @@ impl ExpectAuth {
     }
 
     /// Returns the channel bindings that were offered to the client. The result is empty if no
-    /// offered mechanism uses channel binding. Only then may a SCRAM client send the flag `y`,
-    /// which means "I support channel binding, but the server does not seem to" (RFC 5802 §6).
+    /// offered mechanism uses channel binding.
+    ///
+    /// SCRAM needs them to detect a downgrade. A client's flag `y` means "I support channel
+    /// binding, but the server does not seem to", so it is valid only if none were offered
+    /// (RFC 5802 §6).
     fn bindings(&self, cx: &ClientStreamContext<'_>) -> ChannelBindings {
         messages::offered_bindings(&self.channel, &self.domain, cx.settings)
             .cloned()

@@ -68,8 +68,8 @@ pub fn check(
     Ok(ClientHeader { domain: domain.clone(), from, lang })
 }
 
-/// Whether the version is `1.0` or later. The major and the minor version are numbers, not
-/// decimals: `1.10` is later than `1.9` (RFC 6120 §4.7.5).
+/// Whether the version is `1.0` or later. The major and the minor version are separate integers:
+/// `1.10` is later than `1.9` (RFC 6120 §4.7.5).
 fn is_version_1(text: &str) -> bool {
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

@@ -81,8 +81,8 @@ pub fn features_after_sasl2(others: &str, has_acks: bool) -> Bytes {
 }
 
 /// The stream features for registration (XEP-0077 §8), and for registration with an invitation
-/// (XEP-0445 §3). Empty if registration is not allowed. The feature for invitations is left out if
-/// another service manages the accounts of the domain.
+/// (XEP-0445 §3). Empty if registration is not allowed. Invitations are not offered for a domain
+/// whose accounts are managed by an external service.
 fn registration_features(domain: &Domain, settings: &ClientStreamSettings) -> String {
     let external_domain = settings.external_domain(domain);
     let needs_invitation = settings.invitations == InvitationRequirement::Required;

@@ -35,18 +35,18 @@ use crate::xmpp::jid::{BareJid, Domain, FullJid};
 /// Settings for the negotiation of clients' streams, the same for all clients.
 #[derive(Clone)]
 pub struct ClientStreamSettings {
-    /// The domains that this server serves. The first one is also the fallback that `error_sender`
-    /// returns.
+    /// The domains that this server serves. Stream errors are sent in the name of the first one
+    /// until the client's stream header is accepted.
     pub domains: Vec<Domain>,
     /// Whether TLS is required before authentication.
     pub require_tls: bool,
     /// The mechanisms that may be offered, in any order.
     pub mechanisms: Vec<Mechanism>,
-    /// Whether the server stores SCRAM-SHA-512 keys for accounts. It does if `mechanisms` contains
-    /// SCRAM-SHA-512. It also does if `prepare_scram_sha_512` is set in the configuration, so that
-    /// the mechanism can be offered later.
+    /// Whether the server stores SCRAM-SHA-512 keys for accounts. True if `mechanisms` contains
+    /// SCRAM-SHA-512, or if the operator has set `prepare_scram_sha_512` in order to offer that
+    /// mechanism later.
     pub has_sha512_keys: bool,
-    /// Domains that have accounts with keys for SCRAM-SHA-1 only.
+    /// Domains in which some accounts have keys for SCRAM-SHA-1 only.
     pub sha1_only_domains: Arc<[Domain]>,
     /// Domains whose accounts are managed by an external service.
     pub external_domains: Arc<[ExternalAccountDomain]>,
@@ -178,8 +178,8 @@ pub enum ClientStreamAction {
     /// Enable these features for the bound session, then pass in
     /// [`ClientStreamEvent::FeaturesEnabled`].
     EnableFeatures(InlineFeatures),
-    /// Write these elements to the client before any stanza of the session. Stanzas may already be
-    /// queued, because the session has been bound or resumed.
+    /// Write these elements ahead of everything in the outbox. The session is already bound or
+    /// resumed, so stanzas for it may be waiting there.
     SendFirst(Vec<Bytes>),
     /// The session is established; only stanzas follow.
     Established(EstablishedClientStream),
@@ -328,9 +328,8 @@ impl ClientStreamSettings {
         self.domains.iter().find(|domain| **domain == requested)
     }
 
-    /// Returns the domain in whose name the server sends an early stream error. An error is early
-    /// if the client's header, which names the domain that the client wants, has not been accepted
-    /// yet.
+    /// Returns the domain in whose name the server sends a stream error if it has not accepted the
+    /// client's stream header yet. Only that header says which domain the client wants.
     pub fn error_sender(&self) -> &str {
         self.domains.first().map_or("", Domain::as_str)
     }
@@ -348,8 +347,8 @@ impl ClientStreamSettings {
     /// Returns the mechanisms to offer to clients of `domain` on this channel, the best first.
     ///
     /// A client chooses its mechanism before the server knows the account, so the mechanism must
-    /// work for every account of the domain. If some accounts have only SCRAM-SHA-1 keys, the other
-    /// SCRAM variants are therefore left out. They stay if SCRAM-SHA-1 is disabled.
+    /// work for every account of the domain. If some accounts have only SCRAM-SHA-1 keys, SCRAM is
+    /// therefore offered with SHA-1 only, unless the configuration disables SCRAM-SHA-1.
     pub(super) fn offered_mechanisms(
         &self,
         channel: &ClientChannel,

@@ -19,7 +19,7 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, PREAUTH, REGISTER};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of requests on one stream that create an account or present an invitation. A
+/// Maximum number of requests to create an account or to present an invitation, per stream. A
 /// further request ends the stream. This is an unmeasured default, chosen so that a user can try
 /// several names to find a free one.
 const REGISTRATIONS_MAX: u32 = 10;

@@ -32,9 +32,9 @@ use crate::xmpp::namespaces::{
     BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
 };
 
-/// Length of the device id at the end of a resource that the server assigns, in bytes before hex
+/// Length of the part of a resource that the server generates (XEP-0386), in bytes before hex
 /// encoding. This is an unmeasured default, chosen so that two devices of an account never get the
-/// same id.
+/// same resource.
 const DEVICE_BYTES: usize = 9;
 
 /// The client's requests in `<authenticate/>`.
@@ -53,8 +53,9 @@ pub(super) struct Sasl2Request {
     /// Whether the client offers to carry out the upgrade task that adds keys for SCRAM-SHA-512 to
     /// the account (XEP-0480).
     pub(super) requests_upgrade: bool,
-    /// The `<token/>` element to send in `<success/>`. It is empty unless the client has logged in
-    /// with a token and gets a new one.
+    /// The `<token/>` element to send in `<success/>`, if the client has logged in with a token and
+    /// gets a new one. Otherwise empty. Unlike the other fields, the server sets it, after it has
+    /// verified the old token.
     pub(super) new_token: Bytes,
 }
 
@@ -92,8 +93,8 @@ pub struct Sasl2Completion {
     /// Elements to be sent in `<success/>`: the results of the requests that have been carried out.
     content: Vec<u8>,
     jid: Option<FullJid>,
-    /// Whether an attempt to bind has failed because another session uses the resource. The next
-    /// attempt then uses a random resource, not the fixed one that the device normally gets.
+    /// Whether to bind a random resource. A device normally gets the same resource at every login;
+    /// this flag is set if that resource was refused because another session uses it.
     has_conflict: bool,
 }
 
