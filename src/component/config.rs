@@ -35,7 +35,8 @@ pub struct Config {
     /// another instance or are returned to their senders.
     ///
     /// The server also keeps the requests that the component has not answered, so that it can send
-    /// them to another instance if the stream ends. These requests may take up to twice this size.
+    /// them to another instance if the stream ends. These requests have a separate size limit,
+    /// which is twice this value.
     pub outbox_bytes_max: Size,
     /// How long a write to a component may make no progress before the connection counts as lost.
     pub write_timeout: Span,
@@ -60,8 +61,9 @@ pub struct ComponentPerAddressLimits {
     /// Maximum number of connection attempts per second. Unused allowance is saved for up to ten
     /// seconds, which permits bursts. A wrong secret counts as ten attempts.
     pub attempts_max: u32,
-    /// Networks from which connections are not limited. Empty by default, because an attacker who
-    /// guesses secrets may be on the same machine or network as the components.
+    /// Networks to which these limits do not apply. By default not even local addresses are exempt,
+    /// because an attacker who guesses secrets may be on the same machine or network as the
+    /// components.
     pub exempt: Vec<Network>,
 }
 

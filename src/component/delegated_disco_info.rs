@@ -13,9 +13,9 @@ use crate::xmpp::stanza::Stanza;
 /// Name prefixes of the service discovery nodes at which a component lists its features. A prefix
 /// followed by a delegated namespace is the name of a discovery node.
 ///
-/// The first entry is for features of the server, and the second for features of accounts. Each
-/// entry also has a letter, `h` or `a`. It tells the two kinds of feature apart when they are
-/// stored in the cluster's table of components.
+/// The first entry is for features of the server's domain (`h`), and the second for features of
+/// accounts (`a`). Each feature is stored with the letter of its entry in the cluster's table of
+/// components, so that the two kinds can be told apart.
 const NODES: [(&str, char); 2] =
     [("urn:xmpp:delegation:2::", 'h'), ("urn:xmpp:delegation:2:bare:", 'a')];
 

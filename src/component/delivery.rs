@@ -38,9 +38,9 @@ use crate::xmpp::jid::{FullJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of times that a stanza is forwarded between nodes. A node forwards it again if
-/// the chosen instance has disconnected. At the limit, the stanza is returned to its sender. This
-/// is an unmeasured default.
+/// Maximum number of times that a stanza is forwarded between nodes. More than one hop is needed if
+/// the chosen instance has disconnected when the stanza reaches its node. At the limit, the stanza
+/// is returned to its sender. This is an unmeasured default.
 const HOPS_MAX: u8 = 8;
 
 /// Maximum number of stanzas per domain that can wait for an instance to connect. Further stanzas
@@ -50,16 +50,16 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// Number of outstanding acknowledgements to other nodes above which requests are acknowledged
-/// early.
+/// Limit on unacknowledged envelopes from other nodes, above which this node acknowledges requests
+/// to components early.
 ///
 /// Another node may forward a request to a component on this node. Normally this node acknowledges
 /// the request only after the component's answer has been delivered. Above the limit, it does so as
 /// soon as the component has answered.
 ///
-/// This prevents a deadlock. An acknowledgement lists the messages that are still being handled,
-/// and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose components
-/// answer each other's requests could wait for each other forever.
+/// This prevents a deadlock. An acknowledgement must list the envelopes that are still being
+/// handled, and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose
+/// components answer each other's requests could wait for each other forever.
 const PENDING_ACKS_MAX: usize = 512;
 
 /// Routes stanzas from and to the components of all nodes.
@@ -236,9 +236,9 @@ impl ComponentService {
 
     /// Writes a stanza to an instance on this node.
     ///
-    /// If the instance has disconnected, the stanza is routed to another instance. The disconnected
-    /// instance may have left earlier stanzas unhandled. Those are rerouted first, to keep the
-    /// order.
+    /// If the instance has disconnected, the stanza is routed to another instance. To keep the
+    /// order, the stanza is held back until the earlier stanzas that the disconnected instance left
+    /// unhandled have been rerouted.
     pub(super) fn write_to_instance(
         &self,
         instance_ref: SessionRef,
@@ -264,9 +264,9 @@ impl ComponentService {
         }
     }
 
-    /// Tells the instances on this node that the client sessions in `lost` are gone. If such a
-    /// session had sent directed presence to an instance, the instance receives unavailable
-    /// presence from it. A chat room service, for example, then removes the user from its rooms.
+    /// Tells the instances on this node that the client sessions in `lost` are gone. An instance
+    /// gets unavailable presence from each lost session that had sent it directed presence. A chat
+    /// room service, for example, then removes the user from its rooms.
     pub(super) fn tell_local_instances_of_loss(&self, lost: &[FullJid]) {
         for_each_caught(self.components.local_instances(), |instance| {
             for jid in lost {
@@ -416,8 +416,9 @@ impl ComponentService {
         domains.iter().for_each(|domain| self.flush_component_queue(domain));
     }
 
-    /// Queues a stanza until an instance of its domain connects. A disconnected instance may have
-    /// left earlier stanzas unhandled. If `keeps_order` is true, those are queued first.
+    /// Queues a stanza until an instance of its domain connects. If `keeps_order` is true, the
+    /// stanza first waits for earlier stanzas of its flow that a disconnected instance left
+    /// unhandled, so that it is queued behind them.
     ///
     /// The stanza is not queued, but returned to its sender, in these cases:
     ///

@@ -18,8 +18,9 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::stanza::Stanza;
 
 /// Maximum time that a stanza waits for the earlier stanzas of its flow. After that, it is sent to
-/// the new instance anyway, because a component can take a long time to answer a request. This is
-/// an unmeasured default, chosen to be far longer than it takes to resend the earlier stanzas.
+/// the new instance anyway. The limit is needed because an earlier request counts as unhandled
+/// until the component answers it, which can take long. This is an unmeasured default, chosen to be
+/// far longer than it takes to resend the earlier stanzas.
 pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Identifies a flow: the stanzas from one address to a component that must stay in order.
@@ -59,10 +60,10 @@ impl ComponentFlowId {
         Self(sip.finish())
     }
 
-    /// Returns the name of the router queue in which the stanzas of this flow wait.
+    /// Returns the name of the queue in which the stanzas of this flow wait.
     ///
-    /// A router queue runs its jobs one at a time. Most of these queues belong to an account, but
-    /// this one belongs to the flow.
+    /// The queue is one of the router's account queues, although it belongs to no account. It runs
+    /// its jobs one at a time, which keeps the waiting stanzas in order.
     pub(super) fn queue_name(self) -> String {
         format!("component {:x}", self.0)
     }

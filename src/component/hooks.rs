@@ -42,9 +42,9 @@ impl DomainService for ComponentService {
         self.write_to_instance(SessionRef { owner: self.router.me(), number }, content, context);
     }
 
-    /// Reroutes a stanza that this node could not pass to a component on another node. Either that
-    /// node refused the stanza, or it was lost before it acknowledged the stanza. If necessary, the
-    /// stanza now goes to another instance of the component.
+    /// Reroutes a stanza that this node had sent to an instance on another node. The other node has
+    /// refused the stanza, or was lost before acknowledging it. If necessary, the stanza goes to
+    /// another instance of the component.
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         self.router.reroute(returned.content, context);

@@ -64,8 +64,8 @@ pub struct InstanceToken {
 }
 
 impl InstanceToken {
-    /// Creates the token for a stanza that originates from this node itself. If the stanza gets
-    /// lost, it is not sent again.
+    /// Creates the token for data that the server itself writes to the component, such as a
+    /// discovery request. Such data is not rerouted if the instance disconnects.
     pub fn for_own_stanza() -> Self {
         Self {
             original: Bytes::new(),
@@ -155,8 +155,9 @@ impl LateComponentStanzas {
         self.0.entry(number).or_default();
     }
 
-    /// Holds back a stanza for an instance that has disconnected. If the instance has no entry here
-    /// or its entry is full, returns the stanza, which the caller must reroute immediately.
+    /// Holds back a stanza for an instance that has disconnected, and returns `None`. If the
+    /// instance has no entry here or its entry is full, returns the stanza, which the caller must
+    /// reroute immediately.
     pub(super) fn hold(
         &self,
         number: InstanceNumber,
@@ -347,10 +348,10 @@ impl ComponentInstance {
 
     /// Forgets unanswered requests that are too old.
     ///
-    /// Other nodes keep copies of the requests that they sent here. This method also lets them drop
-    /// the copies of requests that have waited for some time. A few requests are exempt: each
-    /// instance gets an equal share of `instance_requests::LONG_HELD_TOKENS_MAX`. `instances` is
-    /// the number of component instances on this node.
+    /// Also completes the delivery tokens of requests that have waited for some time, so that the
+    /// nodes that sent them can drop their copies. The oldest requests keep their tokens, up to
+    /// this instance's share of `instance_requests::LONG_HELD_TOKENS_MAX`. The share is that limit
+    /// divided by `instances`, the number of component instances on this node.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));
@@ -382,7 +383,7 @@ impl ComponentInstance {
     }
 
     /// Whether the stream was closed because the instance stopped reading and its outbox
-    /// overflowed. If so, the task that closed the stream also reroutes the instance's stanzas.
+    /// overflowed. If so, the task whose write caused the overflow reroutes the instance's stanzas.
     pub fn has_overflowed(&self) -> bool {
         self.has_overflowed.load(Ordering::Relaxed)
     }

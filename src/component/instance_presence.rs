@@ -13,8 +13,9 @@ use crate::xmpp::stanza::Stanza;
 
 /// Maximum number of (session, recipient address) pairs that are recorded for one instance.
 ///
-/// Further pairs are not recorded. If the node of such a session is lost, the component is not told
-/// that the session is gone. A chat service, for example, may then keep the user in a room.
+/// Further pairs are not recorded. If the node of an unrecorded session is lost, the component is
+/// not told that the session is gone. A chat service, for example, may then keep the user in a
+/// room.
 ///
 /// This is an unmeasured default, chosen to be enough for a large conference service.
 const ADDRESSES_MAX: usize = 100_000;

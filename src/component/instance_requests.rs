@@ -28,9 +28,9 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long this node holds the delivery token of an unanswered request. It then completes the
-/// token, so the node that sent the request drops its copy. Up to [`LONG_HELD_TOKENS_MAX`] of the
-/// oldest requests keep their tokens longer.
+/// How long this node holds the delivery token of an unanswered request. After this time, this node
+/// completes the token, so that the node that sent the request drops its copy. Up to
+/// [`LONG_HELD_TOKENS_MAX`] of the oldest requests keep their tokens longer.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
 /// make the acknowledgements between nodes larger, because they list every request whose copy must
@@ -40,9 +40,9 @@ const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of unanswered requests that keep their delivery tokens for longer than
 /// [`TOKEN_TIME_MAX`]. All components on this node share the limit.
 ///
-/// When this node acknowledges stanzas to another node, it lists the requests whose copies that
-/// node must still keep. The list has room for 1,024 entries (`cluster/inbound`). This limit is a
-/// quarter of that room.
+/// Each held token takes an entry in this node's acknowledgements, so that the node that sent the
+/// request keeps its copy. An acknowledgement has room for 1,024 entries (`cluster/inbound`). This
+/// limit is a quarter of that room.
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
@@ -197,7 +197,8 @@ impl ComponentRequests {
     }
 }
 
-/// The key of a serialised request; `None` if the stanza is not a request.
+/// Returns the key under which a serialised request is tracked until its answer arrives, or `None`
+/// if the stanza is not a request.
 pub(super) fn request_key(bytes: &Bytes) -> Option<u64> {
     if !bytes.starts_with(b"<iq") {
         return None;

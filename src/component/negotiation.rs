@@ -33,9 +33,8 @@ pub struct ComponentSecret(Zeroizing<String>);
 /// Settings for the negotiation of components' streams, the same for all components.
 #[derive(Debug)]
 pub struct ComponentStreamSettings {
-    /// The domains that this server serves itself. The first one is the fallback `from` of the
-    /// server's stream header. It is used if a stream fails before the component's header is
-    /// accepted.
+    /// The domains that this server serves itself. If a stream fails before the component's header
+    /// is accepted, the server's stream header has the first of these domains as its `from`.
     pub local_domains: Vec<Domain>,
     /// The secrets of each component domain. A component may use any secret of its domain.
     pub secrets: BTreeMap<Domain, Vec<ComponentSecret>>,

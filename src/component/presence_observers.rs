@@ -137,9 +137,9 @@ impl ComponentService {
         self.send_session_presence(domain, Box::new(has_moved));
     }
 
-    /// Sends the presence of every session on this node to all observers. Called after a node was
-    /// lost, because instances may have been lost with that node, and this node cannot tell which
-    /// sessions they were responsible for.
+    /// Sends the presence of every session on this node to all observers. Called after another node
+    /// was lost. The sessions for which that node's instances were responsible move to other
+    /// instances, and this node cannot tell which sessions these are.
     pub(super) fn send_all_presence_to_observers(&self) {
         for (domain, _) in self.components.presence_observers() {
             self.send_session_presence(domain, Box::new(|_| true));

@@ -19,7 +19,7 @@ use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Identifies the type of cluster request with which a node forwards a component's IQ to the
+/// Topic of the request between nodes (`NodeRequest::topic`) that forwards a component's IQ to the
 /// account's home node.
 pub(super) const TOPIC: u8 = 18;
 

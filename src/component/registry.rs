@@ -286,9 +286,9 @@ impl Components {
         found.next().map(|(_, policy)| policy.clone()).unwrap_or_default()
     }
 
-    /// Checks changed rows of the component table for name conflicts. If a newer instance on
-    /// another node has the same name as an instance on this node, closes the older one. Returns
-    /// the stanzas that the closed instances left unhandled.
+    /// Checks changed rows of the component table for name conflicts. Closes an instance on this
+    /// node if a newer instance on another node has the same name. Returns the stanzas that the
+    /// closed instances left unhandled.
     pub fn check_changes(&self, changes: &[RowChange]) -> Vec<UnhandledStanza> {
         let mut unhandled = Vec::new();
         for change in changes {

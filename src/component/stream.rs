@@ -36,7 +36,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// An authenticated component with its stream.
 pub(super) struct ComponentStream {
     pub(super) listener: Arc<ComponentListener>,
-    /// The entry for this stream in the routing table.
+    /// The instance that represents this stream in the registry (`Components`). Stanzas for the
+    /// component are routed to it.
     pub(super) instance: Arc<ComponentInstance>,
     pub(super) outbox: Arc<Outbox<InstanceToken>>,
     pub(super) framer: Framer,
@@ -51,7 +52,7 @@ pub(super) struct ComponentStream {
     pub(super) flow_control: DomainFlowControl,
 }
 
-/// Why the stream is no longer read.
+/// Why normal processing of the stream has ended.
 enum ComponentStreamEnd {
     /// The component closed its stream; the server's stream is closed as well.
     Closed,
@@ -59,14 +60,15 @@ enum ComponentStreamEnd {
     Failed(StreamError),
     /// The server has ended the stream. Its last bytes are written already, or in the outbox.
     Written,
-    /// This node is stopping. It still accepts stanzas until the component closes its stream.
+    /// This node is stopping. It closes its side of the stream, but still accepts the component's
+    /// stanzas until the component closes its side or `STREAM_CLOSE_TIME_MAX` has passed.
     NodeStopping,
     /// The connection failed.
     Lost(io::Error),
 }
 
-/// A guard that cleans up if the stream's task panics: it removes the instance from the routing
-/// table and reroutes the instance's undelivered stanzas.
+/// A guard that cleans up if the stream's task panics: it removes the instance from the registry
+/// and reroutes the instance's unhandled stanzas.
 struct ComponentStreamGuard(
     Arc<ComponentListener>,
     Arc<ComponentInstance>,

@@ -8,8 +8,8 @@ use crate::features::config::Setting as _;
 use crate::net::connections::config::STANZA_BYTES_MAX;
 use crate::units::Span;
 
-/// Returns warnings about values that are unsafe, and about values that are too high and that the
-/// server therefore caps.
+/// Returns warnings about unsafe values, and about values that the server caps because they are too
+/// high.
 pub(super) fn limit_warnings(config: &Config) -> Vec<String> {
     let mut warnings = config.api.notes();
     let stanza = config.s2s.stanza_bytes_max.bytes();

@@ -154,8 +154,8 @@ pub struct SaslSection {
     pub mechanisms: Vec<Mechanism>,
     /// How many times a new password is hashed (RFC 7677 §4: at least 4096).
     pub iterations: Iterations,
-    /// Whether to store SCRAM-SHA-512 keys for accounts before that mechanism is offered. An
-    /// operator can then add it to `mechanisms` later, once most accounts have the keys.
+    /// Whether to store SCRAM-SHA-512 keys for accounts even though that mechanism is not offered
+    /// yet. Once most accounts have the keys, an operator can add the mechanism to `mechanisms`.
     pub prepare_scram_sha_512: bool,
 }
 
@@ -253,8 +253,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns warnings about values that are unsafe, and about values that are too high and that
-    /// the server therefore caps. These warnings do not prevent the server from starting.
+    /// Returns warnings about unsafe values, and about values that the server caps because they are
+    /// too high. These warnings do not prevent the server from starting.
     pub fn warnings(&self) -> Vec<String> {
         bounds::limit_warnings(self)
     }

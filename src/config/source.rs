@@ -70,7 +70,8 @@ pub(super) fn read_file(file: &Path) -> Result<ConfigSourceText, ConfigError> {
     }
 }
 
-/// Parses a single source, so that an error can name the source and the line.
+/// Parses one source into a table, and checks its keys and the types of its values. Each source is
+/// checked before the sources are merged, so that an error can name the source and the line.
 pub(super) fn parse(source: &ConfigSourceText) -> Result<toml::Table, ConfigError> {
     let to_config_error = |error: toml::de::Error| {
         let offset = error.span().map(|span| span.start);

@@ -34,8 +34,8 @@ pub struct BlockRow {
     pub since: u64,
     /// When the block expires, in seconds since 1970, or `None` if it never does.
     ///
-    /// Serde skips this field, because older versions of the server do not know it. If the block
-    /// has an expiry time, it is appended to the encoding of the other fields.
+    /// This field is optional in the stored row, because older versions of the server do not know
+    /// it. Serde therefore skips it, and `encode` appends it to the other fields if it is set.
     #[serde(skip)]
     pub until: Option<u64>,
 }
@@ -134,8 +134,9 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node is the home node of this table, according to its own view of the cluster.
-    /// The home node removes expired blocks. Other nodes step in later if it has not done so.
+    /// Whether this node is the first to remove the expired blocks of this table. That is the task
+    /// of the table's home node, as this node computes it from the table's key prefix. Other nodes
+    /// remove a block only some time after its expiry.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()
