@@ -37,10 +37,10 @@ impl PendingClient<'_> {
         }
     }
 
-    /// Looks up an account that an administrator has not approved yet.
+    /// Looks for `account` among the registrations that wait for an administrator's approval.
     ///
-    /// Such an account is treated as disabled. Only a client with the right password is told so. A
-    /// wrong password gets the same answer as an unknown account.
+    /// Such an account is returned as disabled. Only a client with the right password learns of
+    /// that state: a wrong password gets the same answer as an unknown account.
     fn look_up_unapproved(&self, account: &BareJid) -> SaslAccountLookup {
         match self.listener.invites.pending_credentials(account) {
             Ok(Some(mut credentials)) => {
@@ -100,9 +100,10 @@ impl PendingClient<'_> {
 
     /// Creates a session and returns its full JID. If `resource` is `None`, the server chooses one.
     ///
-    /// Fails if the account was disabled during the login. This is checked only after the session
-    /// has been added to the session table, to avoid a race: either the check sees that the account
-    /// is disabled, or the code that disables it finds the session and closes it.
+    /// Fails if the account was disabled during the login. To avoid a race, the account is checked
+    /// after the session is in the session table. If the account is disabled before the check, the
+    /// check fails. If it is disabled later, the code that disables it finds and closes the
+    /// session.
     pub(super) fn bind(
         &mut self,
         account: &BareJid,

@@ -60,8 +60,8 @@ pub enum C2sTransport {
     Bosh,
 }
 
-/// A future that serves an HTTP connection until it ends. It is used if the first request was for a
-/// file transfer or for BOSH. The mutex is never locked: it only makes the type `Sync`.
+/// A future that serves an HTTP connection until it ends. Only connections for a file transfer or
+/// for BOSH have one. The mutex is never locked: it only makes the type `Sync`.
 pub(super) type Transfer<'a> = Mutex<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
 
 /// A connection during the negotiation.
@@ -79,8 +79,8 @@ pub struct PendingClient<'a> {
     /// The future that serves the connection, if the connection carries a file transfer or BOSH
     /// requests instead of an XMPP stream.
     pub(super) transfer: Option<Transfer<'a>>,
-    /// The state of stream management, if the client has enabled it. The number is the client's `h`
-    /// value, which counts the stanzas that it has received. It is 0 unless a session is resumed.
+    /// The state of stream management, if the client has enabled it. The number says how many
+    /// stanzas the client has received: the `h` of its `<resume/>`, or 0 for a new session.
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
@@ -266,13 +266,11 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// Returns the stream error that redirects the client to another node.
+    /// Returns the stream error that redirects the client to another node, or `None` if this node
+    /// accepts new clients.
     ///
-    /// Returns `None` in these cases:
-    ///
-    /// - This node accepts new clients.
-    /// - TLS is required, but `connection` is `None` or does not use TLS yet. Without TLS, the
-    ///   client could not tell a real redirect from a forged one (RFC 6120 §4.9.3.19).
+    /// If TLS is required, also returns `None` until `connection` uses TLS. Without TLS, the client
+    /// could not tell a real redirect from a forged one (RFC 6120 §4.9.3.19).
     fn redirect_error(
         &self,
         connection: Option<&StreamConnection<DeliveryToken>>,
@@ -519,10 +517,11 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Closes a connection whose negotiation did not lead to a session.
+    /// Closes a connection whose negotiation did not lead to a session. `connection` is `None` if
+    /// there is no stream left to close.
     ///
-    /// HTTP connections for a file transfer or for BOSH also arrive here, and are first served to
-    /// the end. `connection` is `None` for them. It is also `None` if the socket is already closed.
+    /// An HTTP connection for a file transfer or for BOSH never leads to a session either. This
+    /// function serves such a connection until it ends (see `transfer`).
     pub(super) async fn close(
         &mut self,
         connection: Option<StreamConnection<DeliveryToken>>,

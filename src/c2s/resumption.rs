@@ -41,11 +41,11 @@ mod topic {
     pub(super) const HAND_OVER: u8 = 33;
 }
 
-/// Time limit for the answer of another node, which may have to end the old connection first. This
-/// is an unmeasured default.
+/// Time limit for another node to answer a request about a stream. That node may first have to
+/// close the client's old connection. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// A client's request to resume a stream.
+/// A client's request to resume a stream, in the form that is sent to the node that has the stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct StreamClaim {
     account: BareJid,

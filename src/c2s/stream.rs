@@ -125,8 +125,11 @@ impl C2sStream<'_> {
 
     /// Suspends the stream so that the client can resume it, or else ends it.
     ///
-    /// The stream is suspended only if the client has enabled resumption, and the connection was
-    /// lost, was replaced by a new one, or had too much data queued.
+    /// Only a stream with resumption enabled is suspended, and only in these cases:
+    ///
+    /// - The connection was lost, or the client closed it without closing the stream.
+    /// - The client resumes the stream on another connection.
+    /// - Too much data is queued for the client.
     async fn suspend_or_end(
         mut guard: C2sStreamGuard<'_>,
         end: C2sStreamEnd,
@@ -376,9 +379,10 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Handles the two requests that are not passed to the router. A request to start a session
-    /// (RFC 3921 §3), which only old clients send, is confirmed. A request to bind a second
-    /// resource is refused. Returns whether `stanza` was one of these requests.
+    /// Answers `stanza` and returns `true` if it is one of the two requests that bypass the router:
+    ///
+    /// - A request to start a session (RFC 3921 §3), which only old clients send, is confirmed.
+    /// - A request to bind a second resource is refused.
     fn answer_session_request(&self, stanza: &Stanza) -> bool {
         match stanza.child.as_ref().map(|child| &*child.ns) {
             Some(SESSION) => {

@@ -19,15 +19,15 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::stanza::Stanza;
 
 /// How long a node remembers where a stream has moved. Until other nodes learn of the move, they
-/// may still ask the old node for the stream. This is an unmeasured default, chosen to be far
-/// longer than they need to learn of it.
+/// may still ask this node for the stream. This is an unmeasured default, chosen to be far longer
+/// than that delay.
 const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
-/// Number of entries that [`MovedStreams`] must reach before its expired entries are removed. This
+/// Minimum number of entries in [`MovedStreams`] for a sweep, which removes the expired ones. This
 /// is an unmeasured default.
 ///
-/// Such a sweep visits every entry. So the next sweep also waits until the table has doubled in
-/// size, which keeps the average cost of an insertion constant.
+/// A sweep visits every entry. To keep the average cost of an insertion constant, the table must
+/// also have doubled in size since the last sweep.
 const SWEEP_COUNT_MIN: usize = 1_024;
 
 /// Streams that were recently resumed at other nodes.

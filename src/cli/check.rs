@@ -322,7 +322,7 @@ fn print_certificates(trust: &Trust, secured: &PeerTlsInfo, theirs: &Domain) {
     println!("  by the trusted authorities: {verdict}");
 }
 
-/// Describes a certificate in one line: its subject, its issuer and its expiry date.
+/// Describes a certificate in one line: its subject, alternative names, issuer and expiry date.
 fn describe_certificate(certificate: &CertificateDer<'_>) -> String {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return "a certificate that cannot be read".to_owned();

@@ -157,8 +157,8 @@ pub(super) fn send_request_to_socket(
 
 /// Fetches all items of a paged list by calling `page` once for each page.
 ///
-/// `page` takes the key at which the page starts, which is empty for the first page. It returns the
-/// items and the key of the next page, or `None` instead of the key after the last page.
+/// `page` takes the key at which a page starts, which is empty for the first page. It returns the
+/// page's items and the key of the next page, which is `None` for the last page.
 ///
 /// # Errors
 /// The error of the first page that fails.

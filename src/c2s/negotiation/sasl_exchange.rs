@@ -25,12 +25,13 @@ pub struct Authenticating {
     pub(super) exchange: SaslExchange,
 }
 
-/// The protocol that carries the SASL exchange. SASL2 also carries other requests of the client.
+/// The protocol that carries the SASL exchange.
 #[derive(Debug)]
 pub(super) enum SaslProfile {
     /// RFC 6120 §6.
     Sasl1,
-    /// XEP-0388.
+    /// XEP-0388. The value holds the client's other requests in `<authenticate/>`, such as binding
+    /// a session.
     Sasl2(Box<Sasl2Request>),
 }
 
@@ -54,9 +55,9 @@ pub(super) enum SaslExchange {
     FindForCertificate(ClaimedIdentity),
     /// The server waits for the client to acknowledge that its OAUTHBEARER token was rejected.
     ///
-    /// The rejection was sent as a SASL challenge. The server may send `<failure/>` only after the
-    /// client's response (RFC 7628 §3.2.3). That response may never arrive, so the failed attempt
-    /// has already been counted.
+    /// The server sends the rejection as a SASL challenge, and may send `<failure/>` only after the
+    /// client's response (RFC 7628 §3.2.3). The failed attempt is counted before this state begins,
+    /// because the client may never respond.
     ExpectEnd(SaslFailure),
     /// A login token (XEP-0484) is being checked.
     VerifyFastToken(ClaimedIdentity),
@@ -69,8 +70,8 @@ pub(super) struct ClaimedIdentity {
     pub(super) account: Option<BareJid>,
     pub(super) name: String,
     pub(super) is_disabled: bool,
-    /// The credentials to which the client can add SCRAM-SHA-512 keys with an upgrade task
-    /// (XEP-0480). `None` if the account already has these keys, or if they are not enabled.
+    /// The account's credentials, kept for the upgrade task that adds SCRAM-SHA-512 keys to them
+    /// (XEP-0480). `None` if the account already has such keys, or if the server stores none.
     ///
     /// Only SCRAM logins use this field. With PLAIN, the server gets the password and can derive
     /// the keys itself.
@@ -82,10 +83,10 @@ impl ClaimedIdentity {
         Self { account, name: name.to_owned(), is_disabled: false, upgradable: None }
     }
 
-    /// Returns the account name in a form that is the same for all its spellings.
+    /// Returns the name from which [`Credentials::decoy`] derives the keys of a decoy account.
     ///
-    /// If the account does not exist, [`Credentials::decoy`] derives fake keys from this name. The
-    /// login then fails in the same way as with a wrong password.
+    /// A valid name is normalised, so that all its spellings get the same keys, as they would for a
+    /// real account. An invalid name is returned as the client sent it.
     fn decoy_name(&self) -> &str {
         self.account.as_ref().map_or(self.name.as_str(), BareJid::as_str)
     }

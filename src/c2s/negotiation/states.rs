@@ -126,8 +126,8 @@ impl ClientStreamContext<'_> {
     }
 }
 
-/// Creates the value that ends the stream with `error`. The server must have sent its stream header
-/// already.
+/// Returns the `Err` value with which a state transition ends the stream with `error`. Call this
+/// only after the server has sent its stream header.
 pub fn end_stream(error: impl Into<StreamError>) -> ClientStreamEnd {
     ClientStreamEnd { has_header: true, error: error.into() }
 }

@@ -49,8 +49,8 @@ impl C2sStream<'_> {
         self.flow_control.backpressure.count(bytes, &self.listener.cluster);
     }
 
-    /// Returns `None` if the server may read from the client now. Otherwise returns a timer: when
-    /// it fires, the caller has to ask again.
+    /// Returns a timer if the server must pause reading from the client, or `None` if it may read.
+    /// When the timer fires, the caller must call this function again.
     pub(in crate::c2s) fn read_pause(&self) -> ReadPause {
         let is_congested = || self.listener.sessions.congestion.must_wait(self.session.number);
         let must_pause = self.flow_control.backpressure.must_pause() || is_congested();

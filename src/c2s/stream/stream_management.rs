@@ -41,8 +41,8 @@ use crate::xmpp::stanza::is_stanza;
 /// ten seconds or more before they give up on a connection.
 const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Time limit for a BOSH client to acknowledge stanzas and to accept data. If a configured timeout
-/// is longer, that timeout applies instead.
+/// Time limit for a BOSH client to acknowledge stanzas and to accept data. It replaces the
+/// configured `acknowledgement_timeout` and `write_timeout` where those are shorter.
 ///
 /// A BOSH client may pause between two requests, so this limit exceeds the longest allowed pause
 /// (`PAUSE_MAX` in `bosh/exchange.rs`).
@@ -55,8 +55,8 @@ pub(in crate::c2s) struct StreamManagementState {
     /// The stream's entry in the table of resumable streams, if the client has requested
     /// resumption.
     pub(in crate::c2s) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
-    /// Deadline for answering the client's `<r/>`. `None` if no request is pending. A further
-    /// request does not postpone the deadline.
+    /// Deadline for a delayed answer to the client's `<r/>`. `None` if no answer is delayed. A
+    /// further `<r/>` does not postpone the deadline.
     ack_due: Option<Instant>,
     ack_timer: AnswerTimer,
 }
@@ -212,8 +212,8 @@ impl C2sListener {
         (StreamManagementState::new(client_tokens, entry), enabled)
     }
 
-    /// Describes the client of `session` for [`ClientTokens`], which tracks a client's stanzas
-    /// until the server acknowledges them. `lang` is the `xml:lang` of the client's stream.
+    /// Returns what [`ClientTokens`] needs to know about the client of `session` in order to track
+    /// its stanzas. `lang` is the `xml:lang` of the client's stream.
     pub(in crate::c2s) fn counted_client(
         &self,
         session: &BoundSession,

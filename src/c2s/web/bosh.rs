@@ -63,9 +63,9 @@ const REQUEST_BYTES_MAX: usize = STANZA_BYTES_MAX + (256 << 10);
 
 const _: () = assert!(REQUEST_BYTES_MAX < NODE_REQUEST_BYTES_MAX);
 
-/// If the answer to a forwarded request is too long for one response between nodes, it is split
-/// into parts of this size. This happens when the answer contains one large element, such as a
-/// roster.
+/// Size of the parts in which a long HTTP answer is sent to the node that forwarded the request. An
+/// answer is split only if it does not fit into one response between nodes. That happens when it
+/// contains one large element, such as a roster.
 const PART_BYTES: usize = NODE_REQUEST_BYTES_MAX / 2;
 
 /// Time limit for sending one part of a long answer to another node. This is an unmeasured default.
@@ -79,8 +79,8 @@ const READ_TIME_MAX: Duration = Duration::from_secs(30);
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(75);
 
 /// Time limit for another node to start a session on behalf of this node, and to send the first
-/// answer. Nodes of older versions do not support this request, so it always times out if it is
-/// sent to one of them.
+/// answer. Nodes of older versions do not support `topic::BEGIN`, so asking one of them always
+/// takes this long and fails.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time limit for informing another node that a client has disconnected.
@@ -99,8 +99,8 @@ const REQUESTS_MAX: usize = 8;
 enum BoshRequestSource {
     /// Directly from the client, whose address is given.
     Client(SocketAddr),
-    /// From another node, which asks this node to start a session. That node is draining: it
-    /// accepts no new clients itself. The address is the client's.
+    /// From a node that accepts no new clients, for example because it drains. That node asks this
+    /// one to start the session for the client with the given address.
     Draining(SocketAddr),
     /// From another node, for a session on this node.
     Node,
@@ -485,10 +485,9 @@ impl<'a> ForwardedBoshRequest<'a> {
         Self { listener, node, number, is_answered: false }
     }
 
-    /// Marks the request as finished, and returns the beginning of its answer.
-    ///
-    /// A long answer arrives in parts. The result is all parts but the last, concatenated. It is
-    /// empty if the answer was not split.
+    /// Marks the request as finished, and returns the parts of its answer that arrived separately
+    /// (`topic::PART`), concatenated. The caller must append the last part. The result is empty if
+    /// the answer was not split.
     fn end(&mut self) -> BytesMut {
         self.is_answered = true;
         let parts = self.listener.bosh.answer_parts.remove(&self.number);

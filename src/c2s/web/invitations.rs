@@ -109,10 +109,10 @@ fn show(
     }
 }
 
-/// Looks up an invitation. The returned flag is true if the invitation can still be used.
+/// Returns the invitation for `token`, and whether it can still be used. If the invitation is
+/// unknown, has expired or cannot be read, the error is the page to show.
 ///
-/// A used invitation is not an error, because a browser may submit the same form twice. An unknown,
-/// expired or unreadable invitation gives the error page to show.
+/// A used invitation is not an error, because a browser may submit the same form twice.
 fn find_invitation(
     listener: &C2sListener,
     token: Option<&InvitationToken>,

@@ -49,9 +49,9 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// What a connection is used for, according to its requests.
 #[derive(Default)]
 struct HttpConnectionUse {
-    /// The permit that counts this connection against the limit for the client's IP address, if the
-    /// client is behind a proxy. A direct connection needs no permit here, because it was counted
-    /// when it was accepted.
+    /// For a client behind a proxy, the permit that counts this connection against the limit of the
+    /// client's own IP address. `None` for a direct connection, which was counted when it was
+    /// accepted.
     address_permit: Mutex<Option<AddressPermit>>,
     /// The client's address, if a WebSocket was started.
     websocket_client: OnceLock<IpAddr>,
@@ -81,10 +81,10 @@ impl HttpConnectionUse {
         }
     }
 
-    /// Waits for the moment to close an idle BOSH connection: the shutdown of this node.
+    /// Waits until this node shuts down, so that the caller can close an idle BOSH connection.
     ///
-    /// Never returns if, at that moment, the connection is not used for BOSH or has an unanswered
-    /// request.
+    /// Never returns if the connection is not used for BOSH, or has an unanswered request, when the
+    /// shutdown begins.
     async fn stopped_while_idle(&self, bosh: &BoshSessions) {
         bosh.stopped().await;
         if !self.is_bosh.load(Ordering::Relaxed) || self.progress.waits_for_server() {
@@ -94,12 +94,12 @@ impl HttpConnectionUse {
 }
 
 impl PendingClient<'_> {
-    /// Answers the first HTTP request of a connection. The result depends on the request:
+    /// Answers the first HTTP request of a connection. Returns `Ok` only if the request starts a
+    /// WebSocket, on which the XMPP negotiation then goes on.
     ///
-    /// - A request that starts a WebSocket gives `Ok`, and the XMPP negotiation goes on.
-    /// - A request for a file transfer or for BOSH gives an error, which only ends the negotiation.
-    ///   [`PendingClient::close`] goes on serving the connection.
-    /// - Any other request gives an error, and the connection is closed.
+    /// Any other request gives `Err`, even if it succeeds, because no XMPP stream follows.
+    /// [`PendingClient::close`] then goes on serving a connection for a file transfer or for BOSH.
+    /// All other connections are closed.
     pub(super) async fn serve_http(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,

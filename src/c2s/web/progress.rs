@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// A connection must transfer at least [`MOVED_BYTES_MIN`] bytes in each interval of this length,
-/// which amounts to 1 KiB a second. Both values are unmeasured defaults: even the slowest phones
-/// reach that rate, and few lose their network for more than a minute.
+/// Interval at which the progress of a connection is checked. A connection must transfer at least
+/// [`MOVED_BYTES_MIN`] bytes in each interval, which amounts to 1 KiB a second. Both values are
+/// unmeasured defaults: even the slowest phones reach that rate, and few lose their network for
+/// more than a minute.
 const INTERVAL: Duration = Duration::from_secs(60);
 const MOVED_BYTES_MIN: u64 = 60 << 10;
 

@@ -59,8 +59,8 @@ pub(super) fn refuse(status: StatusCode, why: &str) -> Response<String> {
     answer
 }
 
-/// Whether web pages of the request's origin may connect. This check only protects browser users,
-/// because other clients can omit or forge the `Origin` header.
+/// Whether the `Origin` header of the request is missing, or is allowed by `origins`. This check
+/// restricts only web pages in browsers, because other clients can omit or forge the header.
 pub(super) fn is_allowed_origin<B>(request: &Request<B>, origins: &[String]) -> bool {
     let origin = request.headers().get(ORIGIN).map(HeaderValue::as_bytes);
     origin.is_none_or(|origin| {
