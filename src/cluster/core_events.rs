@@ -39,9 +39,9 @@ pub enum DialFailure {
 /// Event that the driver passes to the core.
 #[derive(Clone, Debug)]
 pub enum CoreEvent {
-    /// Time has passed. The driver must send this event when
-    /// [`next_tick`](super::core::ClusterCore::next_tick) has come. An earlier tick is allowed, and
-    /// does only what [`CoreEvent::Flush`] does.
+    /// Time has passed. The driver must send this event when the time
+    /// [`next_tick`](super::core::ClusterCore::next_tick) has come. It may also send it earlier: a
+    /// tick that is more than half a `tick_interval` early acts only as a [`CoreEvent::Flush`].
     Tick,
     /// The driver has no more events at the moment: the core sends the collected row changes and
     /// envelopes.
@@ -135,9 +135,9 @@ pub enum CoreEvent {
         /// Sequence number of the delivery's envelope, assigned by the sending node.
         number: u64,
     },
-    /// Send the acknowledgement to the node `by` at the next [`CoreEvent::Flush`], because that
-    /// node may be waiting for it. Without this event, the acknowledgement may be sent some
-    /// milliseconds later, together with others.
+    /// Another node may be waiting for an acknowledgement: send it at the next
+    /// [`CoreEvent::Flush`]. Without this event, the core may delay the acknowledgement by some
+    /// milliseconds, so that it covers several deliveries.
     AckAwaited {
         /// The node that may be waiting for an acknowledgement.
         by: NodeId,
@@ -251,8 +251,8 @@ pub enum CoreAction {
     },
     /// The set of cluster members, or the state of a member, has changed.
     ///
-    /// This also affects the ephemeral rows, because only the rows of members are visible. The core
-    /// emits no [`CoreAction::Rows`] for rows that appear or disappear in this way. Read the
+    /// Only the ephemeral rows of members are visible, so a node's rows appear when it joins and
+    /// disappear when it is lost. The core emits no [`CoreAction::Rows`] for that. Read the
     /// affected rows from [`EphemeralTables`](super::ephemeral_tables::EphemeralTables).
     Members(Arc<ClusterMembers>),
     /// A node has become a member.

@@ -42,18 +42,17 @@ pub struct CoreSettings {
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// How long this node waits before it declares a peer dead whose host refuses connections.
-    /// Gossip must have heard nothing from the peer for this long. The default is one and a half
-    /// gossip intervals (not measured).
+    /// How long gossip must have heard nothing from a peer before refused connections prove that
+    /// the peer is dead. The default is one and a half gossip intervals (not measured).
     ///
-    /// This node does not wait if it has other neighbours: if the peer were still alive, they would
-    /// report a link with it.
+    /// This wait applies only if this node has no neighbour besides the peer. Otherwise the
+    /// neighbours serve as confirmation: if the peer were alive, they would report a link with it.
     pub death_confirmation: Duration,
-    /// Shortest gap between two events that counts as a stall, meaning that this process did not
-    /// run for a while. Timer events count as events too.
+    /// Shortest gap between two events, including timer events, that counts as a stall: a time in
+    /// which this process did not run.
     ///
-    /// A shorter stall goes unnoticed, so it must not make a working link look silent. The longest
-    /// normal gap between two events is 1.25 heartbeat intervals. That gap plus `stall_min` must
+    /// A shorter stall goes unnoticed, so it must not make a working link look silent. A working
+    /// link is normally silent for up to 1.25 heartbeat intervals. That time plus `stall_min` must
     /// therefore be less than `fresh_max`.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
@@ -75,12 +74,12 @@ pub struct CoreSettings {
     /// Longest pause between two attempts to connect to another node. Until their connection is
     /// restored, the two nodes communicate through a third node. This is an unmeasured default.
     pub redial_max: Duration,
-    /// How long this node waits for an acknowledgement before it checks whether envelopes were
-    /// lost. This is an unmeasured default, chosen to be longer than a round trip on a fast link.
+    /// How long this node waits for an acknowledgement before it sends a probe: the first
+    /// unconfirmed envelope, sent again. The reply shows which envelopes have arrived. This is an
+    /// unmeasured default, chosen to be longer than a round trip on a fast link.
     ///
-    /// The check is made only if a loss is possible, for example after the route to the other node
-    /// has changed. This node then resends the first of the envelopes in question as a probe. The
-    /// reply shows which envelopes have arrived.
+    /// The time applies only if envelopes may have been lost: a third node relays them, or an
+    /// earlier probe (for example after a change of route) is unanswered.
     pub probe_after: Duration,
     /// Maximum number of other nodes; further ones are refused and counted in
     /// [`CoreCounts::nodes_refused`]. The gossip library has its own limit of about 1,180 nodes.
@@ -166,8 +165,8 @@ pub struct CoreCounts {
     /// How often this node began to receive a snapshot, which contains all ephemeral rows of
     /// another node.
     pub snapshots: u64,
-    /// How often this node's copy of another node's ephemeral rows had the same version as the
-    /// original, but another checksum. Any value but 0 is a bug.
+    /// How often this node's copy of another node's ephemeral rows differed from the original: the
+    /// versions were equal, but the checksums were not. Any value but 0 is a bug.
     pub mismatches: u64,
     /// Number of frames that a peer sent before its [`Hello`](super::frame::Hello), which must be
     /// the first frame. Each such frame caused the connection to be closed.

@@ -67,8 +67,10 @@ pub struct ClusterThread {
 }
 
 /// Starts the cluster on this node. Returns the handle through which upper modules use the cluster,
-/// the queue of events that they must handle, and the running cluster thread. Also spawns a task in
-/// the caller's runtime, which writes their outgoing messages to other nodes.
+/// the queue of events that they must handle, and the running cluster thread.
+///
+/// Also spawns a task in the caller's runtime. That task writes the messages of upper modules to
+/// the connections with other nodes.
 ///
 /// # Errors
 /// [`ClusterStartError`].
@@ -153,9 +155,9 @@ impl ClusterThread {
     /// Sends goodbye frames to tell the other nodes that this node is stopping. Waits at most two
     /// seconds for the frames to be written.
     ///
-    /// If `keeps_port` is true, the listening port stays open until the process ends. If it is
-    /// false, the port is closed now, so other nodes get "connection refused" and conclude that the
-    /// process has ended.
+    /// Other nodes take a closed port ("connection refused") as proof that this process has ended.
+    /// If `keeps_port` is true, the listening port stays open until the process has really ended.
+    /// Otherwise the port is closed now.
     pub async fn leave(mut self, keeps_port: bool) {
         match keeps_port {
             true => std::mem::forget(self.listener),

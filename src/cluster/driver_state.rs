@@ -25,8 +25,10 @@ use crate::util::metrics;
 const DIAL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of attempts to connect to a node if the connection breaks during the handshake.
-/// While a process is being killed, the kernel may still accept a connection for it and then reset
-/// the connection. The next attempt is refused, which shows that the process has ended.
+///
+/// A broken connection does not show whether the node is alive: while a process is being killed,
+/// the kernel may still accept a connection for it and then reset the connection. In that case the
+/// next attempt is refused, which shows that the process has ended.
 const DIAL_TRIES: usize = 4;
 /// Pause after an attempt whose connection broke during the handshake.
 const DIAL_PAUSE: Duration = Duration::from_millis(5);
@@ -121,8 +123,8 @@ impl Driver {
     ///
     /// - The verdict says that this node was removed from the cluster.
     /// - This node is not already leaving.
-    /// - This node sees no other live member. If it sees one, the removal may have been revoked
-    ///   without the refusing node knowing it yet.
+    /// - This node sees no other member. If it does see one, the verdict may be out of date: the
+    ///   removal may have been revoked, and the refusing node may not know that yet.
     pub(super) fn handle_refusal(&self, verdict: AdmissionVerdict) {
         let members = self.cluster.members();
         let is_leaving = members.get(members.me()).map(|me| me.state) == Some(NodeState::Leaving);

@@ -12,13 +12,15 @@ use std::time::Duration;
 use super::core_settings::CoreSettings;
 use super::moment::Moment;
 
-/// A link counts as fast if its round-trip time is at most this long. The time is measured with
-/// heartbeats, and the peer answers one only with its own next heartbeat. The value must therefore
-/// allow for one heartbeat interval in addition to the network delay.
+/// Longest round-trip time at which a link counts as fast.
+///
+/// Round trips are measured with heartbeats. The peer does not answer a heartbeat at once: the
+/// answer is its own next heartbeat. The value must therefore allow for one heartbeat interval in
+/// addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// Number of round trips that are added to the age limit of envelopes if any link is slow. The
-/// round-trip time of the slowest link is used.
+/// If any link is slow, the age limit of envelopes is raised by this many round-trip times of the
+/// slowest link.
 ///
 /// The extra time allows for the retransmission of lost packets. It also allows for envelopes
 /// relayed by a third node, which get only half of the limit for each of their two hops.
@@ -48,10 +50,11 @@ impl RoundTrip {
         self.quickest = Some(self.quickest.map_or(age, |quickest| quickest.min(age)));
     }
 
-    /// How long a link may be silent before it is closed. On a slow link, this time is long enough
-    /// for two retransmissions. While the round-trip time is unknown, the highest possible limit
-    /// applies, because the first heartbeat of the other node may arrive only after a whole round
-    /// trip.
+    /// How long the link may be silent before it is closed. A slow link gets enough time for two
+    /// retransmissions.
+    ///
+    /// Until a round trip has been measured, the highest possible limit applies: the link may be
+    /// slow, and the other node's first heartbeat may take a whole round trip to arrive.
     pub(super) fn silence_max(&self, settings: &CoreSettings) -> Duration {
         if self.window_start.is_none() {
             return settings.silence_max.max(settings.envelope_age_max);
@@ -78,7 +81,8 @@ pub(super) struct EnvelopeAgeLimit {
     /// The previous age limit in milliseconds. It still applies to envelopes that were sent before
     /// their sender learned of the current limit.
     announced_before: u64,
-    /// Stamp of the first heartbeat with the current limit.
+    /// Stamp of the first heartbeat that announced the current limit. An envelope with an older
+    /// `echo` is judged by the previous limit.
     since: u64,
 }
 
@@ -116,11 +120,11 @@ impl EnvelopeAgeLimit {
 
     /// Whether a received envelope is recent enough to be accepted.
     ///
-    /// `echo` came with the envelope. It is the stamp of this node's latest heartbeat that had
-    /// reached the other end of the link. The envelope's age is the time since that stamp.
+    /// `echo` comes from the envelope's frame. It is the stamp of the latest heartbeat that the
+    /// frame's sender had received from this node. The envelope's age is counted from that stamp.
     ///
-    /// `hops` is 1 if the envelope came directly from its sender, and 2 if a third node relayed it.
-    /// A relayed envelope is allowed half of the age limit on each hop.
+    /// `hops` is 1 if the envelope travels directly to its receiver, and 2 if a third node relays
+    /// it. A relayed envelope is allowed half of the age limit on each hop.
     pub(super) fn accepts(&self, now: Moment, echo: u64, hops: u32) -> bool {
         let limit = if echo >= self.since { self.announced } else { self.announced_before };
         now.millis().saturating_sub(echo) <= limit / u64::from(hops.max(1))

@@ -23,17 +23,16 @@ pub struct SessionRow {
     /// Bit flags for the properties of the session that other nodes need to know. The flags are
     /// defined in `session_manager`.
     pub flags: u8,
-    /// When the resource was bound: milliseconds since 1970 in the upper bits, a counter in the
-    /// lower ones.
+    /// Orders the sessions of an account by the time when their resources were bound. The upper
+    /// bits hold milliseconds since 1970, and the lower bits hold a counter.
     pub bound: u64,
 }
 
-/// Row that describes a component's stream. The component is connected to the node that owns the
-/// row.
+/// A component's stream. The component is connected to the node that owns the row.
 ///
-/// Nodes of old versions know only the fields `domain` and `instance`. On the wire and in the
-/// table, the other fields are therefore appended to the text of `instance`. An old node treats
-/// that whole text as the instance name.
+/// On the wire and in the table, the row has only two fields, because nodes of old versions know
+/// only `domain` and `instance`. The other fields are appended to the text of `instance`. An old
+/// node treats that whole text as the instance name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireComponentRow", into = "WireComponentRow")]
 pub struct ComponentRow {
@@ -141,7 +140,7 @@ pub struct PackedRow {
     /// The row's string fields, joined: first the key, then a `/`, then the rest. No key contains a
     /// `/`.
     pub text: Box<str>,
-    /// When a session was bound ([`SessionRow::bound`]); 0 in the other tables.
+    /// The row's 64-bit field: [`SessionRow::bound`] for a session, and 0 in the other tables.
     pub wide: u64,
     /// The row's single-byte fields. Their meaning depends on the table: see the `pack` function of
     /// each row type.

@@ -36,9 +36,9 @@ pub struct TableEntry<R> {
     pub row: R,
 }
 
-/// Sort key of a row, which gives the order of the rows in a snapshot. It is computed from the hash
-/// of the row's key (a bare JID or a domain). The same row has a different position in each
-/// process.
+/// Decides a row's shard, and the order of the rows in a snapshot. It is computed from the row's
+/// key (a bare JID or a domain) and a secret of this process. The same row therefore has a
+/// different position on each node.
 pub(super) type RowPosition = u64;
 
 /// A row that was removed or replaced. `hash` is what the row contributed to the checksum over all
@@ -200,11 +200,14 @@ impl<R: PackableRow> EphemeralTable<R> {
         self.note_change();
     }
 
-    /// Collects one part of a snapshot of the rows that belong to the owner `slot`. Appends about
-    /// `bytes_left` bytes of rows to `out`, each with its row number, in order of position and
-    /// starting at `from`. Rows with the same position are never split across parts.
+    /// Collects one part of a snapshot of the rows that belong to the owner `slot`. Appends the
+    /// rows to `out`, each with its row number, in order of position. The part begins at the
+    /// position `from`.
     ///
-    /// Returns the position at which the next part starts, or `None` if no rows are left.
+    /// Each row's size is subtracted from `bytes_left`, and the part ends when that reaches 0. The
+    /// part may be somewhat larger, because rows with the same position stay in one part.
+    ///
+    /// Returns the position at which the next part begins, or `None` if no rows are left.
     pub(super) fn snapshot_part(
         &self,
         slot: OwnerSlot,
@@ -292,8 +295,8 @@ fn shard_of(position: RowPosition) -> usize {
 
 /// Converts a position to the hash that is used inside a shard's hash table.
 ///
-/// All positions in one shard have the same highest bits, but the hash table needs those bits to
-/// vary. The bits are therefore rotated.
+/// The hash table needs hashes whose highest bits vary. The highest bits of a position select the
+/// shard, so they are equal within one shard. The rotation puts other bits in their place.
 fn shard_hash(position: RowPosition) -> u64 {
     position.rotate_left(32)
 }

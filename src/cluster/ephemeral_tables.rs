@@ -43,8 +43,8 @@ impl RowLocation {
     }
 }
 
-/// Position at which a part of a snapshot begins. The upper two bits are the index of a table in
-/// `KINDS`. The remaining bits are the upper 62 bits of a row's position in that table.
+/// Where a part of a snapshot begins: a table, and a position in that table. The upper two bits are
+/// the table's index in `KINDS`. The other 62 bits are a `RowPosition` without its two lowest bits.
 type SnapshotCursor = u64;
 
 const KINDS: [EphemeralTableKind; 3] =

@@ -95,8 +95,9 @@ pub struct ClusterEvents {
 struct EventBacklog {
     count: AtomicUsize,
     below_limit: Notify,
-    /// Sequence number of the event that upper modules are handling or waiting for. Each call to
-    /// [`ClusterEvents::next`] increments it.
+    /// Tells whether upper modules have moved on to a later event. It counts the calls of
+    /// [`ClusterEvents::next`], so it is the number of the event that they are handling or waiting
+    /// for.
     current: AtomicU64,
 }
 

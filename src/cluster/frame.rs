@@ -66,9 +66,9 @@ pub enum MeshFrame {
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
-        /// The [`Heartbeat::stamp`] of the last heartbeat that the sender got from the receiver of
-        /// this frame. The stamp is a time on the receiver's own clock, and this frame was sent
-        /// after that time. The receiver thus knows how old the frame is at most.
+        /// Lets the receiver compute how old this frame is at most. Holds the latest
+        /// [`Heartbeat::stamp`] that the sender has got from the receiver. That stamp is a time on
+        /// the receiver's own clock, and the frame cannot have been sent before it.
         echo: u64,
         /// The payload.
         payload: FramePayload,
@@ -113,8 +113,8 @@ pub struct Heartbeat {
     /// has received none yet.
     pub echo: u64,
     /// Maximum age in milliseconds at which the sender of this heartbeat accepts envelopes. The
-    /// limit applies to envelopes that the other node sends after it has received this heartbeat,
-    /// that is, to frames whose `echo` is at least this heartbeat's `stamp`.
+    /// limit takes effect once the other node has received this heartbeat: it applies to frames
+    /// whose `echo` is at least this heartbeat's `stamp`.
     pub age_millis_max: u64,
     /// Version of the sender's own ephemeral rows: the number of changes to them since it started.
     pub version: u64,
@@ -181,10 +181,10 @@ pub struct Envelope {
 /// processed, except those in `unprocessed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvelopeAck {
-    /// All envelopes up to this number have been received, except those that the sending node has
-    /// given up (see `Envelope::base`).
+    /// All envelopes up to this number have been received. Envelopes that their sender no longer
+    /// keeps (see `Envelope::base`) count as received, even if they never arrived.
     pub received: u64,
-    /// Highest envelope number that the list `unprocessed` covers. Later envelopes may be
+    /// The list `unprocessed` is complete up to this envelope number. Later envelopes may be
     /// unprocessed even though they are not listed.
     pub known_until: u64,
     /// Numbers of envelopes that were received and are not processed yet, ascending.
@@ -237,8 +237,9 @@ pub struct Pull {
 /// The changes or rows that a [`Pull`] requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PullRange {
-    /// All changes after this version of the rows. If the owner of the rows no longer keeps all
-    /// these changes, or a snapshot is smaller, it answers with the first part of a snapshot.
+    /// All changes after this version of the rows. The owner answers with the first part of a
+    /// snapshot instead if it no longer keeps all these changes, or if a snapshot is smaller than
+    /// they are.
     Since(u64),
     /// The part of a snapshot that begins at this cursor. The first part begins at 0.
     From(u64),
