@@ -37,7 +37,7 @@ const STANZA_FORWARDING: ExtensionInfo = ExtensionInfo {
 };
 
 /// External components, such as gateways to other networks. `component` handles their connections,
-/// `component/registry` chooses the instance that gets a stanza.
+/// `component/balance` chooses the instance that gets a stanza.
 const COMPONENTS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0114: Jabber Component Protocol", ..EMPTY };
 

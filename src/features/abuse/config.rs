@@ -87,17 +87,18 @@ impl Config {
             || !self.files
     }
 
-    /// Whether the server must record the addresses that each account writes to. These addresses
-    /// may write back, regardless of the limits for strangers and the lists of spammers. So the
-    /// record is needed if any such limit or list is configured.
+    /// Whether the server must record the addresses that each account writes to. This is so if any
+    /// limit for strangers or any list of spammers is configured. Neither applies when a recorded
+    /// address writes back to the account.
     pub fn needs_contacted_addresses(&self) -> bool {
         self.limits_strangers()
             || !self.spammers_file.as_os_str().is_empty()
             || !self.spammer_lists.is_empty()
     }
 
-    /// Returns the settings that must be the same on all nodes, so that nodes can compare them.
-    /// Only `spammers_file` is left out, because each node reads that file from its own disk.
+    /// Returns a copy with only the settings that must be the same on all nodes, so that nodes can
+    /// compare them. These are all settings except `spammers_file`, which each node reads from its
+    /// own disk.
     pub fn shared(&self) -> Self {
         Self { spammers_file: PathBuf::new(), ..self.clone() }
     }

@@ -25,9 +25,9 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// person talks to at a time.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
-/// The age (30 days) after which the timestamp of a stored address is due for renewal. It is
-/// renewed when the account next writes to the address. This keeps an address that is still in use
-/// from being evicted as one of the oldest.
+/// Minimum time between two updates of a stored address's timestamp: 30 days. The update keeps an
+/// address that is still in use from being evicted as one of the oldest. It happens when the
+/// account writes to the address, unless the pair is still in `ContactedAddresses::cache`.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Maximum number of entries in `ContactedAddresses::cache`. Each entry stands for an account and
@@ -63,8 +63,8 @@ impl ContactedAddresses {
     }
 
     /// Whether the cache shows that `account` has written to `other`. The cache is incomplete, so
-    /// `false` only means "unknown". For a definite answer, [`Self::has_contacted`] also reads the
-    /// store. That is too slow to do for every message.
+    /// `false` only means "unknown". [`Self::has_contacted`] gives a definite answer, but it reads
+    /// the store, which is too slow for every message.
     pub(super) fn is_cached(&self, account: &Jid, other: &Jid) -> bool {
         self.cache.contains(&self.cache_key(account, other))
     }

@@ -101,8 +101,9 @@ pub struct AbuseFilter {
     tables: AbuseTables,
 }
 
-/// The section `[abuse]`, with two sets of addresses that are computed from it. The rules do not
-/// apply to the addresses in `exempt`. No list of spammers can block those in `protected`.
+/// The section `[abuse]`, with two sets of addresses that are prepared for lookups:
+/// - `exempt`: neither the limits for strangers nor the lists of spammers apply to these.
+/// - `protected`: a list of spammers must not name these. Entries that do are ignored.
 #[derive(Debug)]
 struct AbuseRules {
     config: Config,
@@ -266,7 +267,7 @@ impl AbuseFilter {
         self.rules().config.spammer_lists.clone()
     }
 
-    /// Decides what happens to a stanza from another server.
+    /// Decides what happens to a stanza from another server or a component.
     pub fn check_incoming(&self, stanza: &Stanza) -> AbuseVerdict {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return AbuseVerdict::Pass };
         if self.blocks.has_account(from) {
@@ -393,11 +394,10 @@ impl AbuseFilter {
         self.has_contact(sender, remote, has_contact_agreed).unwrap_or_else(pass_unreadable)
     }
 
-    /// Whether `account` has `other` as a contact. Only a contact entry that satisfies
-    /// `is_accepted` counts.
+    /// Whether `account` has a contact entry for `other` that satisfies `is_accepted`.
     ///
-    /// The entry may also be for the domain of `other`. The reason is gateways to other networks:
-    /// their users often add only the gateway's domain to the roster, not each address behind it.
+    /// An entry for the domain of `other` counts too. Users of a gateway to another network often
+    /// add only the gateway's domain to the roster, not each address behind it.
     fn has_contact(
         &self,
         account: &Jid,
@@ -497,8 +497,9 @@ fn is_known_contact(contact: &Contact) -> bool {
     contact.item.is_some() || is_related || contact.subscription.is_approved
 }
 
-/// Whether the contact has shown consent, by requesting or approving a subscription. Actions of the
-/// roster's owner, such as adding the contact or requesting a subscription, do not count.
+/// Whether the contact has agreed to hear from the roster's owner, by requesting or approving a
+/// subscription. It is not enough that the owner has added the contact, or has requested a
+/// subscription.
 fn has_contact_agreed(contact: &Contact) -> bool {
     let state = contact.subscription.state;
     state.has_from() || state.has_to() || state.is_pending_in()

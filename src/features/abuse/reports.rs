@@ -39,12 +39,12 @@ const TEXT_BYTES_MAX: usize = 1_023;
 /// Maximum length of the reason in bytes; the rest is cut off.
 const REASON_BYTES_MAX: usize = 255;
 
-/// Maximum number of messages in a report; further ones are left out.
+/// Maximum number of offending messages that a report names; further ones are left out.
 const STANZAS_MAX: usize = 20;
 
-/// Maximum length in bytes of the `id`, and of the `by` address, in a stanza id (XEP-0359). A
-/// report names the offending messages by their stanza ids. A stanza id that exceeds the limit is
-/// left out of the report.
+/// Maximum length in bytes of each part of a stanza id (XEP-0359): its `id` and its `by` address. A
+/// report names the offending messages by their stanza ids. A stanza id with a longer part is left
+/// out.
 const ID_BYTES_MAX: usize = 255;
 
 /// Number of rows that [`AbuseReports::all`] reads from the store at a time.
@@ -238,7 +238,7 @@ impl AbuseReports {
         self.durable.change([DurableChange::remove(Table::Settings, key)]).await.map(drop)
     }
 
-    /// Removes the expired reports for which this node is the home node.
+    /// Removes expired reports. Each node removes only those for which it is the home node.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -44,11 +44,11 @@ const PAGE_ITEMS: usize = 500;
 /// Maximum number of pages of a list that are fetched. The items on further pages are ignored.
 const PAGES_MAX: usize = 200;
 
-/// Maximum number of times in a row that a whole list is fetched.
+/// Maximum number of times in a row that a whole list is fetched. This is an unmeasured default.
 ///
-/// A notification may remove an item while a fetch is running. The pages fetched so far may still
-/// contain that item. So the fetch is repeated if the stored list changed in the meantime. This is
-/// an unmeasured default.
+/// A fetch is repeated if a notification has changed the stored list while the fetch was running.
+/// Otherwise a page that was fetched earlier could bring back an item that the notification has
+/// removed. At the limit, the fetched items are stored even if the list has changed again.
 const FETCHES_MAX: usize = 5;
 
 /// The time of the next fetch of a list, and how long to wait before a retry if that fetch fails.

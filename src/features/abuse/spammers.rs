@@ -300,9 +300,9 @@ pub async fn change_items(
 
 /// Stores the result of fetching a whole list.
 ///
-/// `before` holds the items that were stored when the fetch began, and `current` the fetched items.
-/// Only the difference between them is written. So a change that a notification made during the
-/// fetch is not overwritten.
+/// The argument `before` holds the items that were stored when the fetch began, and `current` holds
+/// the fetched items. Only the difference between the two sets is written, so as not to overwrite
+/// what a notification has changed during the fetch.
 ///
 /// # Errors
 /// [`ChangeError`].
@@ -323,9 +323,8 @@ pub async fn replace_items(
 
 /// Removes all stored items of a list.
 ///
-/// Another cluster node may be fetching the list right now, and must then fetch it again. That node
-/// detects changes by counting writes to the table. So this function writes to the table even if no
-/// items are stored.
+/// Writes to the table even if no items are stored. Another node may be fetching the list at this
+/// moment, and the write tells that node that its result is outdated and it must fetch again.
 ///
 /// # Errors
 /// [`ChangeError`].

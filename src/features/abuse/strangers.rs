@@ -60,8 +60,8 @@ struct StrangerCounter {
     /// The end of the 24 hours in which the sender's messages to the account are counted.
     until: u64,
     messages: u32,
-    /// Caches the finding that the recipient knows the sender: it is valid until this time. The
-    /// time is 0 if the sender is a stranger.
+    /// Until this time, the recipient is assumed to know the sender, and the roster is not read
+    /// again. It is 0 if the sender is a stranger.
     known_until: u64,
 }
 
@@ -178,9 +178,9 @@ impl StrangerLimits {
         Ok(())
     }
 
-    /// Whether this node has recently allowed `from` to send `to` a text message or a subscription
-    /// request. "Recently" means that the node still has the `StrangerCounter` for these two
-    /// addresses.
+    /// Whether this node has recently let a text message or a subscription request pass whose
+    /// sender was `from` and whose recipient was `to`. "Recently" means that the node still has the
+    /// `StrangerCounter` for these two addresses.
     pub(super) fn has_written(&self, from: &Jid, to: &Jid) -> bool {
         self.pairs.contains_key(&self.key(from.bare_str(), to.bare_str()))
     }
@@ -246,8 +246,8 @@ fn may_have_text(stanza: &Stanza) -> bool {
             .any(|word| memchr::memmem::find(payload, word).is_some())
 }
 
-/// Whether a message counts as an answer to a stranger: it has content for its recipient, or
-/// accepts a call.
+/// Whether sending this message allows its recipient to write back without being a stranger. This
+/// is so if the message has content from the user, or accepts a call.
 pub(super) fn is_answer(stanza: &Stanza) -> bool {
     let accepts_call = |element: &Element| {
         element.ns == CALLS && (element.name == "proceed" || element.name == "accept")

@@ -28,7 +28,8 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
 /// An account's archive, locked for the delivery of one message. No other message can be appended
-/// in the meantime, because the end of the archive (its [`Tail`]) is held exclusively.
+/// in the meantime, because appending needs the archive's [`Tail`], which this struct borrows
+/// exclusively.
 struct LockedArchive<'a> {
     store: &'a ArchiveStore,
     account: &'a BareJid,

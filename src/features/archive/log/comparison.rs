@@ -25,11 +25,11 @@ const INTERVAL_MILLIS: u64 = 60_000;
 /// Pause before a failed comparison is repeated, in milliseconds.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// Length of the pause in a periodic comparison, in milliseconds.
+/// How long a periodic comparison waits for records in transit, in milliseconds.
 ///
-/// The other node first lists its changed archives. Some of their records may still be on the way
-/// to this node. The pause lets them arrive, so that they are not fetched needlessly. An urgent
-/// comparison, such as the first after a membership change, does not pause.
+/// The comparison pauses after the other node has listed its changed archives. Records that arrive
+/// during the pause need not be fetched. There is no pause if this node has not caught up with the
+/// other one, as after a membership change.
 const GRACE_MILLIS: u64 = 3_000;
 
 /// How long the cluster waits for a lost node to return, in milliseconds, before it copies that
@@ -40,8 +40,8 @@ const ABSENCE_MILLIS: u64 = 900_000;
 impl ReplicationCore {
     /// Schedules the comparisons that are needed after a change in the cluster membership.
     ///
-    /// Returns the nodes that have just joined or rejoined the cluster. They may lack records too,
-    /// so the caller asks each of them to compare its archives with this node's.
+    /// Returns the nodes that have just joined or rejoined the cluster. These nodes may have missed
+    /// records, so the caller asks each of them to start its own comparison with this node.
     pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
         let members = &self.members;
         let state = &mut self.comparison;

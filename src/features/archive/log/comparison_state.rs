@@ -19,12 +19,11 @@ use crate::features::archive::log::requests::{ListedOwner, decode};
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
-    /// The nodes across which archives are distributed, each with the time at which it was lost:
-    /// - Cluster members, except those that are leaving. Their time is `None`.
-    /// - Lost nodes that may still return.
+    /// The nodes across which archives are distributed:
+    /// - Cluster members, except those that are leaving. Their value is `None`.
+    /// - Lost nodes that may still return. Their value is the time at which they were lost.
     ///
-    /// After a restart, the map is filled with the nodes stored in `marks`. All times start as
-    /// `None`.
+    /// After a restart, the map begins with the nodes stored in `marks`, all with the value `None`.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
     /// A snapshot of the cluster members, used to detect the next membership change. For each
     /// member, it holds:
@@ -34,8 +33,9 @@ pub(super) struct ComparisonState {
     /// When the next comparison with each of the other members begins.
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// When the cluster membership last changed, or when this node last had reason to suspect that
-    /// it missed a change.
+    /// The last time at which this node may have become the home node of more archives. It is set
+    /// when the membership changes, and when this node may have missed such a change, for example
+    /// during a stall.
     pub(super) changed_at: u64,
     pub(super) running: Option<ArchiveComparison>,
 }
@@ -64,9 +64,8 @@ pub(super) struct ArchiveComparison {
     /// The paging cursor for the other node's list of archive owners: the next page begins after
     /// this owner. It is `None` before the first page and after the last.
     pub(super) next: Option<Box<str>>,
-    /// The current pause, which lets records in transit arrive, or `None` if the comparison is not
-    /// paused. Holds the time at which the pause ends, and the owners whose archives are compared
-    /// then.
+    /// `Some` while the comparison pauses to let records in transit arrive. Holds the time at which
+    /// the pause ends, and the owners whose archives are compared then.
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
     /// The comparison must be repeated, for example because the members have changed since it
     /// began.
@@ -92,9 +91,9 @@ impl ComparisonState {
     /// Returns the nodes across which archives are distributed, or an empty list if there are at
     /// most three.
     ///
-    /// In such a small cluster, every node stores all archives, so the names do not matter. The
-    /// empty list stays the same when nodes come and go. This keeps the results of earlier
-    /// comparisons valid.
+    /// With at most three nodes, every node stores all archives, so the names do not matter.
+    /// Leaving them out keeps the marks valid when nodes come and go, because marks are valid only
+    /// as long as this list stays the same.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

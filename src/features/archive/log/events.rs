@@ -105,8 +105,9 @@ pub enum ReplicationAction {
         write: u64,
         /// The records to store.
         records: Vec<OwnedRecord>,
-        /// Whether the records came from another node. Such records can arrive late, after clients
-        /// have already received newer messages. `store::late_messages` must check for that.
+        /// Whether the records came from another node. If so, clients may already have received
+        /// newer messages, and the driver must have `store::late_messages` check whether the
+        /// records are late.
         is_foreign: bool,
     },
     /// Read the log of this node.
@@ -121,8 +122,8 @@ pub enum ReplicationAction {
     FinishAppend {
         /// The `number` of the [`ReplicationEvent::Append`] that is answered.
         number: u64,
-        /// The number of disks that store each record. If it differs between the records, this is
-        /// the lowest number. The result is an error if some record is on no disk at all.
+        /// On how many disks the records are stored. The record with the fewest copies decides. If
+        /// a record is on no disk at all, the result is an error.
         result: Result<u32, StoreError>,
     },
     /// Tell the sender of [`ReplicationEvent::Complete`] whether the owner's missing records were

@@ -39,13 +39,14 @@ const FRAME_BYTES: usize = 256 << 10;
 /// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// Size of the largest batch after which new padding is added. A larger batch is usually followed
-/// by more large ones, which would use up the padding at once. This is an unmeasured default.
+/// Maximum size of a batch after which new padding is added, in bytes. After a larger batch,
+/// padding is not worth writing: more large batches usually follow, and would use it up at once.
+/// This is an unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// The buffer for reading a whole journal is sized in multiples of this many bytes. Full journals
-/// differ only slightly in size. Rounding up therefore lets the same buffer be reused for the next
-/// journal.
+/// The size of the buffer for reading a whole journal is rounded up to a multiple of this, in
+/// bytes. Full journals differ only slightly in size, so the next journal usually fits into the
+/// same buffer.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -59,8 +60,7 @@ pub(super) struct JournalFile {
     pub(super) path: PathBuf,
     salt: u32,
     file: File,
-    /// The number of bytes at the start of the file that contain readable records. Padding is not
-    /// counted.
+    /// The offset at which the last record ends, in bytes. Only padding or damaged data can follow.
     bytes: AtomicU64,
     index: RwLock<JournalIndex>,
     /// The most serious damage that was found when the file was read.
@@ -109,10 +109,9 @@ pub(super) struct JournalWriter {
     /// Whether a write or a sync has failed. If so, the next batch goes to a new journal, because a
     /// later sync of this file could report success even though data was lost.
     pub(super) has_failed: bool,
-    /// The time from which the journal's age is measured, in microseconds since 1970.
-    ///
-    /// It is `None` until the log's periodic maintenance sets it, in its first run for this
-    /// journal. When the journal is too old, the maintenance begins a new one.
+    /// When the log's periodic maintenance first saw this journal, in microseconds since 1970, or
+    /// `None` if it has not seen it yet. The maintenance measures the journal's age from this time,
+    /// and begins a new journal when this one is too old.
     pub(super) begun: Option<u64>,
     /// The size of the file, with the padding.
     file_bytes: u64,

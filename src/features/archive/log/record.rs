@@ -21,8 +21,9 @@ pub const VALUE_BYTES_MAX: usize = 512 << 10;
 /// Encoded in place of the value's size if the record is a removal, which has no value.
 pub(super) const REMOVED: u32 = u32::MAX;
 
-/// The bytes that a group with one record needs besides the owner's name and the value. They hold
-/// the length of the name, the number of records, the two halves of the id, and the value's size.
+/// Size of an encoded group with one record, in bytes, without the owner's name and the value. It
+/// covers the length of the name, the number of records, the two halves of the id, and the value's
+/// size.
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
 /// The id of a record. The upper half is the time of the record in microseconds since 1970, the
