@@ -31,9 +31,11 @@ const CLUSTER: &str = "jabiru";
 /// nodes. A node with a longer address is ignored.
 const VALUE_BYTES_MAX: usize = 1024;
 
-/// Interval of gossip while no node seems to be lost or new. At this interval, chitchat sends its
-/// messages, and this node reads what chitchat has learned. This node reads earlier if a link is
-/// lost, if an unknown node sends a message, or if its own state changes.
+/// Interval of gossip while no node seems to be lost or new. Once per interval, chitchat sends its
+/// messages, and this node reads the results from chitchat.
+///
+/// This node reads the results earlier if a link is lost, if an unknown node sends a message, or if
+/// this node's state changes.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
@@ -123,8 +125,8 @@ impl Gossip {
     /// Returns all other nodes that gossip reports alive.
     ///
     /// A node counts as dead if it stays silent for too long. Silence counts only while this node
-    /// is probing other nodes with `ask`. `asked_for` says how long it has been probing since the
-    /// previous call of `peers`.
+    /// is probing other nodes with `ask`, so the caller passes `asked_for`: the time spent probing
+    /// since the previous call of `peers`.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -201,9 +203,9 @@ impl Gossip {
 
     /// Announces a new address of this node in gossip.
     ///
-    /// chitchat keeps addressing this node at the address that it had when it started, because that
-    /// address is part of its id. On the other nodes, `gossip_transport` therefore sends those
-    /// datagrams to the new address.
+    /// A node's chitchat id contains the address that the node had at its start, and cannot change.
+    /// So chitchat on the other nodes keeps sending to the old address, and their
+    /// `gossip_transport` redirects those datagrams to the new one.
     pub(super) async fn publish_address(&self, address: SocketAddr) {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;

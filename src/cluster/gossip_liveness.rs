@@ -30,8 +30,8 @@ struct HeartbeatRecord {
 }
 
 impl GossipLiveness {
-    /// Creates a tracker that knows no nodes yet. A node will count as dead once this node has been
-    /// asking for `silence_max` without seeing the node's counter grow.
+    /// Creates a tracker that knows no nodes yet. `silence_max` is how long this node asks for
+    /// another node's counter, without seeing it grow, before that node counts as dead.
     pub fn new(silence_max: Duration) -> Self {
         Self { silence_max, nodes: BTreeMap::new() }
     }

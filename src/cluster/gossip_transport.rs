@@ -55,9 +55,11 @@ pub struct SealedTransport {
     addresses: Arc<GossipAddresses>,
 }
 
-/// Tracks which nodes are alive, and which of them have changed their address. chitchat identifies
-/// a node by a gossip id, which contains the address that the node had when it started. If the
-/// node's address changes, the transport redirects datagrams to the current address.
+/// What the transport needs to know of other nodes: which are alive, and which have changed their
+/// address.
+///
+/// chitchat always sends to the address that a node had when it started, because that address is
+/// part of the node's gossip id. The transport redirects such datagrams to the current address.
 #[derive(Debug, Default)]
 pub struct GossipAddresses {
     count: AtomicUsize,
@@ -128,9 +130,11 @@ struct SealedSocket {
     /// because on loopback the kernel delivers a datagram before the sending call returns.
     loopback: std::net::UdpSocket,
     loopback_address: SocketAddr,
-    /// Id and network address of the node that sent each message that the codec is still decoding,
-    /// oldest first. This is a field and not a local variable of `recv`, because `recv` may be
-    /// cancelled while it waits for the codec.
+    /// The senders of the messages that the codec is still decoding, oldest first, each with its
+    /// network address. The codec cannot report them, because it gets all messages from `loopback`.
+    ///
+    /// This is a field and not a local variable of `recv`, because `recv` may be cancelled while it
+    /// waits for the codec.
     pending_senders: VecDeque<(NodeId, SocketAddr)>,
     buffer: Box<[u8]>,
     refusals: LogRateLimiter,
@@ -250,9 +254,9 @@ impl Socket for SealedSocket {
 }
 
 impl SealedSocket {
-    /// Replaces the loopback socket after the codec has failed to return a message in time. If that
-    /// message turns up later, it belongs to the old socket, so it cannot be mistaken for the next
-    /// message.
+    /// Replaces the loopback socket after the codec has failed to return a message in time. The
+    /// message may still turn up later. It then has the old socket's address, so it cannot be
+    /// mistaken for the next message.
     ///
     /// If no new socket can be opened, the old one stays in use. No error is returned, because an
     /// error would end gossip and thereby this process.

@@ -52,9 +52,10 @@ use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::supervision::lock;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
-/// closed, and envelopes that did not arrive are sent again on the next connection. Envelopes fill
-/// at most half of the queue, because the core limits how many it sends before the other node
-/// confirms receipt.
+/// closed, and envelopes that did not arrive are sent again on the next connection.
+///
+/// This node's envelopes for one peer fill at most half of the queue, because the core limits how
+/// many it sends before that peer confirms receipt. Relayed envelopes come in addition.
 pub(super) const FRAMES_MAX: usize = 16_384;
 
 /// The cluster as seen from this node.
@@ -72,8 +73,8 @@ pub struct Cluster {
     pub(super) flush_due: Notify,
     /// Whether `flush_due` was notified, and the flush has not begun yet.
     is_flush_requested: AtomicBool,
-    /// Wakes the cluster thread early, when a frame must be sent before the thread's next scheduled
-    /// wake-up.
+    /// Wakes the cluster thread early, because the core has work that is due before the thread's
+    /// next scheduled wake-up.
     pub(super) plan_changed: Notify,
     /// Notified when gossip must ask other nodes whether they are alive.
     pub(super) gossip_due: Notify,
@@ -145,7 +146,8 @@ pub(super) struct State {
     pub(super) unwritten: BTreeSet<LinkId>,
     pub(super) addresses: HashMap<NodeId, SocketAddr>,
     next_link: u64,
-    /// Time of the cluster thread's next flush, unless the thread is woken earlier.
+    /// When the cluster thread is scheduled to wake next, to run the core and flush. If the core
+    /// has work that is due earlier, the thread is woken by `plan_changed`.
     next_flush: Moment,
     /// Rate limiter of the warning about oversized envelopes.
     pub(super) too_large_warning: LogRateLimiter,
@@ -246,8 +248,8 @@ impl Cluster {
         PeerView::all(&state.core, self.now(), address, protocol)
     }
 
-    /// Returns the members that run the first release of this program, or that speak only the
-    /// oldest protocol between nodes. These members do not support all administrative commands.
+    /// Returns the members that are too old for some administrative commands. Such a member runs
+    /// the first release of this program, or speaks only the oldest protocol between nodes.
     pub fn first_release_nodes(&self) -> Vec<ClusterNode> {
         let is_first = |peer: &PeerView| {
             peer.is_visible && (peer.is_of_first_release || peer.protocol == Some(Protocol::OLDEST))
@@ -340,7 +342,7 @@ impl Cluster {
     /// nodes.
     ///
     /// Each account or room has a home node, which makes all changes to it. While any store refuses
-    /// writes, this node is chosen as a home node only if there is no better candidate.
+    /// writes, this node is chosen as a home node only if no other node is eligible.
     pub fn set_store_writable(self: &Arc<Self>, store: &'static str, is_writable: bool) {
         {
             // locked until the core knows the state, so that an older one cannot come later
@@ -364,8 +366,8 @@ impl Cluster {
     /// Tells the other nodes that this node is leaving. Each connection is closed once its send
     /// queue has been written.
     ///
-    /// The other nodes then stop treating this node as a member. Envelopes that this node has not
-    /// acknowledged come back as undeliverable to the modules that sent them.
+    /// Each other node then stops treating this node as a member. If it has sent envelopes that
+    /// this node has not acknowledged, it returns them to its own upper modules as undeliverable.
     pub(super) fn say_goodbye(self: &Arc<Self>) {
         // first acknowledge what upper modules have just processed
         self.flush_now();
@@ -437,7 +439,8 @@ impl Cluster {
         }
     }
 
-    /// Makes the task that waits for `flush_due` call [`Self::flush_now`] soon.
+    /// Requests a flush: wakes the task that waits for `flush_due`, which then calls
+    /// [`Self::flush_now`].
     fn request_flush(&self) {
         if !self.is_flush_requested.swap(true, Ordering::Relaxed) {
             self.flush_due.notify_one();
@@ -454,7 +457,7 @@ impl Cluster {
     }
 
     /// Does the periodic work that is due, and sends what [`Self::flush_now`] would send. Returns
-    /// the latest time at which the cluster thread must call this function again.
+    /// the deadline for the cluster thread's next call of this function.
     pub(super) fn run_due_work(self: &Arc<Self>) -> Instant {
         let mut state = lock(&self.state);
         let now = self.now();
@@ -551,7 +554,8 @@ impl Cluster {
         registry.is_some_and(|registry| registry.is_removed(name))
     }
 
-    /// The other nodes in the durable table of nodes, with their last addresses.
+    /// Names and last addresses of the other nodes in the durable table of nodes, except removed
+    /// ones.
     pub(super) fn registered_addresses(&self) -> Vec<(NodeName, SocketAddr)> {
         let registry = self.registry.get().and_then(Weak::upgrade);
         registry.map(|registry| registry.addresses()).unwrap_or_default()

@@ -99,8 +99,8 @@ impl Handshaker {
     /// Performs the handshake on a connection that the peer has opened. `decide` returns whether to
     /// admit the peer.
     ///
-    /// A peer may only want to know whether it would be admitted, without asking for a link. If the
-    /// verdict is yes, this function tells the peer so and returns [`HandshakeError::InquiryOnly`].
+    /// Succeeds only if the peer is admitted and has requested a link. An admitted peer that has
+    /// not requested a link is told the verdict, and the result is [`HandshakeError::InquiryOnly`].
     pub(super) async fn accept(
         &self,
         tcp: TcpStream,

@@ -17,9 +17,9 @@ use crate::util::unix_time::now_millis;
 /// Maximum number of entries in the history. A further one replaces the oldest.
 pub const ENTRIES_MAX: usize = 1_000;
 
-/// If two nodes fall silent within this many milliseconds of each other, the history records one
-/// network split instead of two losses. This is an unmeasured default, chosen because gossip
-/// detects a silent node after 0.4 to 0.75 s.
+/// If two nodes are found silent within this many milliseconds of each other, the history records
+/// one network split instead of two losses. This is an unmeasured default. Nodes that are cut off
+/// together are not detected together: gossip takes 0.4 to 0.75 s to detect each.
 const SPLIT_MILLIS_MAX: u64 = 1_500;
 
 /// An event in the history of the cluster.
@@ -174,11 +174,11 @@ impl ClusterHistory {
     }
 }
 
-/// Checks whether a new loss of a node (`event`, at the time `at`) and the latest entry (`last`)
-/// belong to the same network split. If so, returns a `Split` event that replaces both.
+/// Merges a new `event` with the latest entry, `last`, if both belong to the same network split.
+/// Returns the `Split` event that replaces both, or `None`. `at` is the time of `event`.
 ///
-/// They belong together if all their nodes fell silent or became unreachable, and if they are at
-/// most [`SPLIT_MILLIS_MAX`] apart.
+/// The two belong to one split if both report the loss of silent or unreachable nodes, and if they
+/// are at most [`SPLIT_MILLIS_MAX`] apart.
 fn merge_split(
     last: &ClusterHistoryEntry,
     at: u64,

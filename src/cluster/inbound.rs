@@ -16,8 +16,8 @@ use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
 /// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, the
-/// acknowledgement does not say which of the later envelopes are processed. The peer then keeps all
-/// of those in its queue for now.
+/// acknowledgement reports no envelope after the last listed one as processed. The peer keeps those
+/// later envelopes in its queue until another acknowledgement covers them.
 ///
 /// This is an unmeasured default. Unprocessed envelopes can pile up: an envelope with a stanza for
 /// a client stays unprocessed until the client acknowledges the stanza (XEP-0198), and some clients
@@ -37,9 +37,9 @@ const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Maximum time between receiving an envelope and confirming its receipt to the peer.
 ///
-/// The confirmation is sent even if the envelope is still unprocessed, because one of the peer's
-/// clients may be waiting. The peer acknowledges a client's stanza only after this node has
-/// confirmed the envelope that carries it.
+/// Receipt is confirmed even if the envelope is still unprocessed, because a client may be waiting.
+/// If a client of the peer has sent the stanza in the envelope, the peer acknowledges that stanza
+/// (XEP-0198) only after this confirmation.
 ///
 /// The value was not measured. Most envelopes are processed within this time, and clients wait
 /// seconds for their acknowledgements. The value is longer than [`ACK_INTERVAL`], so that one
@@ -63,14 +63,15 @@ pub(super) struct InboundEnvelopes {
     ack_due: Option<Moment>,
     /// When the last acknowledgement was sent.
     acked_at: Moment,
-    /// Whether another acknowledgement will probably be needed after [`ACK_INTERVAL`]. This is
-    /// assumed if the last two were sent in quick succession.
+    /// Whether the last two acknowledgements were sent in quick succession. If so, another one will
+    /// probably be needed after [`ACK_INTERVAL`], and `next_ack` schedules it in advance.
     is_busy: bool,
 }
 
 impl InboundEnvelopes {
-    /// Creates the state for a peer whose envelopes up to the number `received` have already
-    /// arrived. This is needed when a peer returns after this node has discarded the peer's state.
+    /// Creates the state for a peer that returns after this node has discarded the peer's state.
+    /// `received` is the number of the last envelope that had arrived, so that duplicates are still
+    /// refused.
     pub(super) fn after(received: u64) -> InboundEnvelopes {
         InboundEnvelopes { received, ..InboundEnvelopes::default() }
     }

@@ -46,8 +46,8 @@ pub struct CookieKeys {
 pub struct OpenedSecret {
     /// The decrypted secret.
     pub secret: Zeroizing<Vec<u8>>,
-    /// Whether the caller should encrypt the secret again. This is the case if it was encrypted
-    /// with a valid cookie other than the first.
+    /// Whether the secret was encrypted with a cookie other than the first. If so, the caller
+    /// should encrypt it again, so that it stays readable when that cookie is removed.
     pub is_old: bool,
 }
 

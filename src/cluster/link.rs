@@ -21,8 +21,8 @@ pub(super) struct NodeLink {
     pub(super) last_received: Moment,
     /// Whether the beginning of a frame has arrived, but not its end.
     pub(super) is_mid_frame: bool,
-    /// Timestamp of the peer's latest heartbeat. This node echoes it in its own frames, so that the
-    /// peer can measure the round-trip time.
+    /// Timestamp of the peer's latest heartbeat or hello. This node echoes it in its own frames, so
+    /// that the peer can compute the round-trip time and the age of envelopes.
     pub(super) peer_stamp: u64,
     /// Measured round-trip time.
     pub(super) round_trip: RoundTrip,
@@ -30,8 +30,8 @@ pub(super) struct NodeLink {
 
 /// How far the setup of a connection has progressed.
 ///
-/// The connections between two nodes are numbered in increasing order. During setup, the two nodes
-/// exchange hello frames to agree on this connection's number, which is called `order`.
+/// During setup, the two nodes exchange hello frames to agree on the connection's `order`: a number
+/// that increases with each new connection between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeLinkStage {
     /// This node has opened the connection and sent its hello, and waits for the peer's answer.

@@ -12,9 +12,9 @@ pub struct ClusterMember {
     pub node: ClusterNode,
     /// The state that the node announces.
     pub state: NodeState,
-    /// A number that changes whenever the member joins or becomes reachable again. A changed number
-    /// tells the caller that updates from this member may have been missed, even if the caller
-    /// never saw the member disappear. The number only increases. It is 0 for the local node.
+    /// Detects that updates from this member may have been missed, even if the caller never saw the
+    /// member disappear. The number increases whenever the member joins or becomes reachable again.
+    /// It is 0 for this node.
     pub arrival: u64,
 }
 
@@ -29,9 +29,9 @@ pub struct ClusterMembers {
 
 /// Returns the state that a node announces to the other nodes. This is normally `state`.
 ///
-/// The exception is a serving or draining node that cannot write to its disk. It should stay a
-/// member, but should not be chosen as a home node. It therefore announces `Joining`, which has
-/// exactly this effect on nodes of all versions.
+/// The exception is a serving or draining node that cannot write to its disk: it announces
+/// `Joining`. Nodes of all versions keep a joining node as a member, but avoid choosing it as a
+/// home node.
 pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> NodeState {
     match state {
         NodeState::Serving | NodeState::Draining if !is_store_writable => NodeState::Joining,

@@ -37,7 +37,7 @@ pub(super) enum MembershipChange {
     /// the node is new, or if its rows were not kept.
     Show(NodeId, Option<Duration>),
     /// The node is no longer a member: hide its ephemeral rows, and return the envelopes that it
-    /// has not acknowledged to their senders.
+    /// has not acknowledged to the modules that sent them.
     Hide(NodeId, DepartureCause),
     /// The node ceased to be a member long ago (`CoreSettings::purge_after`), so its ephemeral rows
     /// must be deleted.
@@ -60,8 +60,8 @@ pub(super) struct Membership {
     pub(super) links: NodeLinks,
     /// Maximum age at which this node accepts envelopes.
     pub(super) age_limit: EnvelopeAgeLimit,
-    /// The nodes with which this node had a fresh link when it last reported its links to its
-    /// neighbours (see [`Self::fresh_neighbours`]).
+    /// This node's latest report to its neighbours: the nodes with which it had a fresh link (see
+    /// [`Self::fresh_neighbours`]). A new report is sent only when that set changes.
     reported_links: BTreeSet<NodeId>,
     /// Counts how often another node has joined or become reachable again since this process
     /// started. It supplies the values of [`ClusterMember::arrival`].
@@ -168,7 +168,8 @@ impl Membership {
         }
     }
 
-    /// Adds `node` to the known peers unless it is refused, and returns whether it is accepted.
+    /// Returns whether `node` is accepted as a peer, and adds it to the known peers if it is new.
+    /// This does not make it a member.
     ///
     /// A node gets a greater id at each start. So among nodes with the same name, only the one with
     /// the greatest id is accepted, and the others are marked as replaced.
@@ -306,7 +307,8 @@ impl Membership {
         changes
     }
 
-    /// Forgets the nodes of which there is no trace any more. A node is kept if any of these holds:
+    /// Removes from `peers` the nodes of which there is no trace any more. A node is kept if any of
+    /// these holds:
     ///
     /// - Gossip reports it.
     /// - It has a connection with this node.
@@ -367,9 +369,9 @@ impl Membership {
         self.peers.iter().filter(move |(_, peer)| is_doubtful(peer)).map(|(id, _)| *id)
     }
 
-    /// Returns the earliest time at which a link will have been silent for
-    /// `CoreSettings::doubt_after`, if no more data arrives. Gossip must then check whether the
-    /// node at the other end is alive. Returns `None` if there are no links.
+    /// Returns when gossip must next check whether a neighbour is alive, if no more data arrives.
+    /// That is the earliest time at which a link will have been silent for
+    /// `CoreSettings::doubt_after`. Returns `None` if there are no links.
     pub(super) fn next_doubt(&self) -> Option<Moment> {
         let peers = self.peers.values().filter(|peer| peer.departure.is_none());
         let links = peers.filter_map(|peer| self.links.get(peer.link?));

@@ -36,8 +36,9 @@ const BUFFER_BYTES_KEPT: usize = 256 << 10;
 /// Sending half of a connection to another node.
 ///
 /// Frames are normally written by the thread that queued them, because that is cheaper than waking
-/// another thread. Each connection also has a writing task. That task takes over when the socket
-/// was full, and it ends the connection.
+/// another thread. Each connection also has a writing task. If the socket was full, that task
+/// writes the rest when there is room again. The task also ends the connection if a write has
+/// failed or the queue is closed.
 struct LinkOutput {
     link: LinkId,
     protocol: Protocol,
@@ -198,7 +199,7 @@ impl LinkOutput {
     /// Writes the queued frames. Returns:
     ///
     /// - `Pending` if all frames were written and the connection stays open;
-    /// - `Pending` also if the socket is full, in which case it wakes the writing task later;
+    /// - `Pending` also if the socket is full: the writing task is woken when there is room again;
     /// - `Ready(Ok)` if the queue is closed and all its frames are written;
     /// - `Ready(Err)` if the connection has failed.
     fn poll_write(&mut self, cluster: &Arc<Cluster>) -> Poll<io::Result<()>> {
