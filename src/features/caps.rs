@@ -79,11 +79,12 @@ pub fn has_hash(text: &str, name: &str) -> bool {
     }
 }
 
-/// Returns the PEP nodes for which a client wants notifications.
+/// Returns the PEP nodes for which a client wants notifications. `text` is the client's disco#info
+/// answer, flattened by [`hash_input`].
 ///
-/// `text` is the client's disco#info answer, flattened by [`hash_input`]. Different answers can
-/// flatten to the same text, so an attacker could forge an answer that has the right hash but other
-/// features. The nodes are therefore read from the text, which the hash does protect.
+/// The nodes are read from the text, not from the answer's XML, because the hash protects only the
+/// text. Different answers can flatten to the same text, so an attacker could forge an answer that
+/// has the right hash but other features.
 pub fn notified_nodes(text: &str) -> BTreeSet<Box<str>> {
     let mut bytes_left = NOTIFIED_BYTES_MAX;
     let nodes = text.split('<').filter_map(|part| part.strip_suffix(NOTIFY));

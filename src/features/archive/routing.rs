@@ -35,7 +35,7 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of resent messages per account that wait for this node to check whether they are
+/// Maximum number of resent messages that wait per account, while this node checks whether they are
 /// already archived. Further messages are refused. This is an unmeasured default, chosen to exceed
 /// the number of messages in flight to one archive when a node is lost.
 const ARCHIVE_RETRIES_MAX: usize = 10_000;
@@ -66,11 +66,12 @@ impl ArchiveParty {
 #[derive(Debug)]
 pub(super) struct ArchiveRouter {
     this: Weak<Self>,
-    /// For each account, the home node to which its messages are in flight.
+    /// Keeps each account's messages in order when its home node changes. It records the node to
+    /// which the account's messages are in flight.
     ///
-    /// This keeps messages in order when the home node changes. New messages are held back until
-    /// those in flight have reached the former home node. If that node has died, the wait lasts
-    /// until they have been resent to the new home node.
+    /// After a change, new messages are held back until the earlier ones have reached the former
+    /// home node. If that node has died, they are held back until the earlier ones have been resent
+    /// to the new home node.
     transfers: Arc<FlowOrder<BareJid, NodeId>>,
     /// Messages that were sent to an archive again and may be in it already, by account.
     retries: DashMap<Box<str>, ArchiveRetries>,
@@ -315,8 +316,8 @@ impl ArchiveRouter {
     /// Archives and delivers an account's resent messages, without archiving any of them twice.
     ///
     /// A resent message may already be in the archive: this node or a former home node may have
-    /// added it without acknowledging it. To find out, this method waits for pending writes to this
-    /// node's disk, and then looks the messages up in the archive.
+    /// added it without acknowledging it. So each message is first looked up by its deduplication
+    /// id among the archive's recent messages, including those that are not on disk yet.
     fn process_archive_retries(&self, router: &Router, account: BareJid) {
         let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
         let name = account.clone();

@@ -54,7 +54,8 @@ pub(super) enum BlockListChange {
 
 impl AccountBlockList {
     /// Whether this list blocks `other` by its full JID, its bare JID or its domain (XEP-0191 §6).
-    /// `account` is the owner of the list. An account cannot block itself or its own server.
+    /// `account` is the owner of the list. The account itself and its server are never blocked,
+    /// even if the list names them.
     pub(super) fn covers(&self, account: &str, other: &Jid) -> bool {
         if self.0.is_empty() || is_self_or_server(account, other) {
             return false;

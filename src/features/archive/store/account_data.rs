@@ -51,9 +51,10 @@ impl ArchiveStore {
     /// stored, which the caller must write to the durable tables. Implements
     /// `MessageArchive::store_imported`.
     ///
-    /// Messages are also returned if an earlier deletion would hide them in the log:
-    /// - If a chat room of the same name was closed, the messages from before that are returned.
-    /// - If the account was removed and created again, all messages are returned.
+    /// All rows are returned if the log is not in use. A message is also returned if an earlier
+    /// deletion could hide it in the log. This affects:
+    /// - messages that are older than the closing of a former chat room of the same name;
+    /// - all messages of an account that was removed and created again.
     ///
     /// Repeating an import does not change the log, and does not restore messages that were deleted
     /// from it.
@@ -105,10 +106,11 @@ impl ArchiveStore {
         Ok(others)
     }
 
-    /// Converts an exported message to a row: see `MessageArchive::import_message`. `last` is the
-    /// position of the previously converted message, and is updated. If this message's time is not
-    /// after `last`, its position becomes one microsecond after `last`, so that messages keep their
-    /// order.
+    /// Converts an exported message to a row: see `MessageArchive::import_message`.
+    ///
+    /// `last` is the position of the previously converted message, and is updated. A message's
+    /// position is normally its time. If that time is not later than `last`, the message is placed
+    /// one microsecond after `last`, so that messages keep their order.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.

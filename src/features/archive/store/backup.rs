@@ -92,9 +92,10 @@ impl ArchiveStore {
         Ok(rows)
     }
 
-    /// Counts each owner's messages in the log that were archived before the time `before`, in
-    /// microseconds since 1970. Returns one page of counts, starting at the owner named `from`.
-    /// Implements `MessageArchive::old_messages`.
+    /// Counts each owner's old messages in the log. Implements `MessageArchive::old_messages`.
+    ///
+    /// A message is old if it was archived earlier than `before`, in microseconds since 1970. The
+    /// counts are returned in pages, and `from` is the name of the owner at which the page starts.
     ///
     /// # Errors
     /// [`StoreError`]: a node has not answered.

@@ -44,8 +44,10 @@ pub(super) struct DeletionMarks {
     durable: Arc<DurableTables>,
     /// How long messages are kept, in microseconds.
     kept: u64,
-    /// In-memory copy of the marks, by owner. It contains the marks found by the last scan of the
-    /// table, and those that this node has written since.
+    /// In-memory copy of the marks: the first id to keep, by owner. It has the marks found by the
+    /// last scan of the table, and those that this node has written since. The scan also adds
+    /// removed accounts whose messages were deleted from the log, each with the time of its removal
+    /// as the id.
     known: RwLock<HashMap<Box<str>, RecordId>>,
 }
 
@@ -58,10 +60,10 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// The value looks like a message with the sequence number 0. This protects the archive from older
-/// server versions, which know no marks. To trim an archive, they read the sequence number in its
-/// last row and remove the messages numbered far below it. They do not check the key, so that row
-/// may be a mark. No number is below 0, so they then remove only expired messages.
+/// The value looks like a message with the sequence number 0, so that older server versions do not
+/// remove too many messages. Those versions know no marks, and take the last row of an archive for
+/// its newest message even if that row is a mark. To trim the archive, they remove the messages
+/// numbered far below that row. No number is below 0, so they remove only expired messages.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
@@ -79,8 +81,8 @@ impl DeletionMarks {
     }
 
     /// Returns the smallest id that is kept in the log for this archive. Normally this is the id in
-    /// the archive's mark. For an account that is currently removed, it is the first id at the time
-    /// of the removal, if that is greater.
+    /// the archive's mark. If the account was removed and has not been created again, the result
+    /// also excludes all messages from before the removal.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -98,8 +100,9 @@ impl DeletionMarks {
         Ok(self.latest(owner)?.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// If the archive's mark was written because its chat room was closed, returns the id in the
-    /// mark. Otherwise returns [`RecordId::MIN`].
+    /// Returns the id before which messages were deleted because the chat room was closed. Returns
+    /// [`RecordId::MIN`] if the archive has no mark, or its latest mark was written for another
+    /// reason.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -59,9 +59,9 @@ const WAITING_MAX: usize = 2_000_000;
 /// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// The position after which this node can detect late messages in this archive. It is copied
-    /// from `Tail::followed_since` whenever an id is queued, and the smallest value is kept.
-    /// `ArchiveStore::is_ordering_node` uses it to decide which node moves the messages.
+    /// The position after which this node can detect late messages in this archive.
+    /// `ArchiveStore::is_ordering_node` uses it to decide whether this node moves the messages. It
+    /// is the smallest value that `Tail::followed_since` had when one of these ids was queued.
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
     /// Messages that are not late, but are duplicates of messages that this node has archived.
@@ -376,8 +376,8 @@ impl ArchiveStore {
     /// The account's home node is always responsible. But a newly started home node cannot tell
     /// which messages are late, so the previous home node is then responsible too.
     ///
-    /// The home node counts as newly started if it started after `followed_since`. That is the time
-    /// since which this node has been able to detect late messages in the archive.
+    /// `followed_since` is the time since which this node can detect late messages in the archive.
+    /// The home node counts as newly started if it started later than that.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

@@ -77,9 +77,10 @@ const RECENT_MICROS: u64 = 600_000_000;
 /// Maximum number of recently assigned ids that this node remembers per archive
 /// ([`Tail::own_ids`]).
 ///
-/// Until a message is on disk, its id can be found only in that list. The limit is thus chosen to
-/// exceed the usual number of unwritten messages of one archive. A full list may have dropped such
-/// an id, so [`ArchiveStore::recent_ids`] then waits for pending writes to finish.
+/// That list is the only place to find the id of a message that is not on disk yet. So the limit is
+/// chosen to exceed the usual number of unwritten messages of one archive. If the list is full, it
+/// may have dropped the id of an unwritten message, and [`ArchiveStore::recent_ids`] first waits
+/// for pending writes to finish.
 const OWN_IDS_MAX: usize = 1_024;
 
 /// Capacity of the cache of [`OwnerSettings`], enough for 50,000 accounts or rooms: the cache
@@ -150,9 +151,9 @@ struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// The latest position that clients may already have received. It was given to a new message by
-    /// this node or by another home node. A message that arrives with an earlier position can be
-    /// late (see `late_messages`).
+    /// Detects late messages: a message that arrives from another node can be late only if its
+    /// position is not after this one (see `late_messages`). It is the latest position that clients
+    /// may already have received, whether this node or another home node has assigned it.
     last_assigned: u64,
     /// The ids that this node has recently assigned in this archive. Another node may write one of
     /// these messages to disk on this node's behalf and then replicate it back. The list lets this
@@ -167,9 +168,9 @@ pub struct Tail {
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// The place of this archive's latest message in the write queue, or 0 if none was queued. The
-    /// queue is shared by all archives and counts every message that it accepts. Once it has
-    /// written this many messages, this archive has no unwritten ones.
+    /// Lets readers wait until this archive's queued messages are on disk. It is the number that
+    /// `ArchiveWriteQueue::enqueue` returned for the archive's latest message, or 0 if none was
+    /// queued.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
@@ -180,8 +181,8 @@ pub struct Tail {
     /// The position after which this node can detect late messages. A message is late if it arrives
     /// after newer messages that clients may already have received (see `late_messages`).
     ///
-    /// It is `None` until this node has fetched all messages from the other nodes. It is then set
-    /// to the position of the archive's last message.
+    /// It is `None` while this node is still catching up with the other nodes. Afterwards it is set
+    /// once, to the position that the archive's last message has at that time.
     followed_since: Option<u64>,
 }
 
@@ -191,9 +192,9 @@ pub struct Tail {
 struct TableStart {
     /// The archive has no message before this position in the durable table.
     position: u64,
-    /// The value of `DurableTables::write_count` just before `position` was determined. If the
-    /// count has changed, `position` may be out of date, because a write may have added older
-    /// messages, for example from a backup.
+    /// Detects that `position` may be out of date: any write to the table may add older messages,
+    /// for example from a backup. It holds the table's `DurableTables::write_count` from just
+    /// before `position` was determined.
     write_count: u64,
 }
 
@@ -393,9 +394,10 @@ impl ArchiveStore {
         self.write_queue.flush().await;
     }
 
-    /// Waits until this node can read the whole archive. The messages queued on this node must
-    /// reach the disk first, which is awaited for at most `STORED_TIME_MAX`. Then the messages that
-    /// only other nodes have are fetched.
+    /// Waits until this node can read the whole archive. The steps are:
+    /// - wait, with a time limit, for the durable rows of the other nodes;
+    /// - wait, for at most `STORED_TIME_MAX`, until the archive's queued messages are on disk;
+    /// - fetch the messages that only other nodes have in their logs.
     pub async fn wait_until_complete(&self, owner: &BareJid) {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner)).await.is_err() {
@@ -405,8 +407,8 @@ impl ArchiveStore {
         self.fetch_missing(owner).await;
     }
 
-    /// Waits until the archive's queued messages are on disk. Then fetches the messages that only
-    /// other nodes have in their logs.
+    /// Waits, without a time limit, until the archive's queued messages are on disk. Then fetches
+    /// the messages that only other nodes have in their logs.
     async fn complete(&self, owner: &BareJid) {
         self.wait_until_stored(owner).await;
         self.fetch_missing(owner).await;

@@ -64,7 +64,8 @@ struct LogReader<'a> {
 /// Some messages from the log or from the durable table, in the order of reading.
 struct EntryList {
     entries: Vec<ArchiveEntry>,
-    /// Where this list was cut off: the id of its last entry. `None` if no more messages follow.
+    /// The id of the last entry, if more messages may follow that were not read. `None` if the list
+    /// is complete.
     end: Option<ArchiveId>,
 }
 
@@ -208,8 +209,8 @@ impl ArchiveStore {
 
     /// Creates the [`Tail`] of an archive from its first and last message in the durable table.
     ///
-    /// A message may be waiting for this call before it is delivered, and reading the log would
-    /// take too long. [`Self::read_log_end`] therefore adds the log's part later.
+    /// The log is not read, because that would take too long: the delivery of a message may be
+    /// waiting for this call. [`Self::read_log_end`] later updates the tail from the log.
     pub(super) fn read_tail(&self, account: &BareJid) -> Result<Tail, StoreError> {
         let is_numbered = self.log.is_none();
         let Some((first, last)) = self.table_reader(account, 0).first_and_last()? else {

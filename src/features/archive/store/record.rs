@@ -71,9 +71,11 @@ pub fn archive_id(id: RecordId) -> ArchiveId {
     ArchiveId { micros: id.micros(), dedup_id: id.random() }
 }
 
-/// Encodes a message as the value of a record in the log. The value begins with `tag`, which
-/// identifies the account's incarnation (u32, little endian). The message follows, encoded like a
-/// row of the durable table.
+/// Encodes a message as the value of a record in the log. The value begins with `tag` as a
+/// little-endian `u32`. The message follows, encoded like a row of the durable table.
+///
+/// `tag` identifies the account's incarnation, and has the bit `IMPORTED` set for an imported
+/// message.
 pub fn encode_logged(tag: u32, record: &ArchiveRecord) -> Vec<u8> {
     let mut value = Vec::with_capacity(ENCODING_BYTES + record.with.len() + record.message.len());
     value.extend_from_slice(&tag.to_le_bytes());

@@ -50,8 +50,8 @@ const BATCH_MAX: usize = 256;
 /// Pause after each batch of removals. It limits the rate to about 2,500 messages per second.
 const BATCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// [`ArchiveStore::remove_before`] returns after it has removed this many messages, so that a call
-/// takes only seconds.
+/// [`ArchiveStore::remove_before`] returns after it has removed this many messages from the durable
+/// table, so that a call takes only seconds.
 const REMOVED_PER_CALL: usize = 4_096;
 
 /// Page size for listing removed accounts.
@@ -65,11 +65,11 @@ fn failed(error: JoinError) -> ChangeError {
 /// Finds where to cut an archive so that only its newest `messages_max` messages remain.
 ///
 /// Returns the time of the oldest message to keep, in microseconds since 1970. Returns `None` if
-/// counting shows that the archive has fewer messages.
+/// counting shows that the archive has fewer than `messages_max` messages.
 ///
-/// `number` is the sequence number that this message should have. A binary search looks for it
-/// between the ids `first` and `last`. If the sequence numbers turn out to be unreliable, the
-/// function counts the messages instead.
+/// `number` is the expected sequence number of the oldest message to keep. A binary search looks
+/// for that number between the ids `first` and `last`. If the sequence numbers turn out to be
+/// unreliable, the function counts the messages instead.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -241,12 +241,13 @@ impl ArchiveStore {
 
     /// Deletes a removed account's messages from the log: those with ids below `removed_at`.
     ///
-    /// At first, these messages are hidden by the account's tombstone, which records the removal.
-    /// But tombstones expire. Any messages left in the log would then reappear in backups. They
-    /// would also be visible to an externally managed account of the same name.
+    /// Returns `true` if nothing is left to do. Returns `false`, and deletes nothing, if this node
+    /// is not the account's home node. The caller must then try again later, because this node may
+    /// become the home node.
     ///
-    /// Only the account's home node deletes them. On other nodes, the function returns `false`. The
-    /// caller must then try again later, because this node may become the home node.
+    /// The account's tombstone hides these messages, but only until it expires. Messages left in
+    /// the log would then reappear in backups, and be visible to an externally managed account of
+    /// the same name.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,
@@ -365,8 +366,9 @@ impl ArchiveStore {
         Ok(position.map(|position| (RecordId::first_at(position), count)))
     }
 
-    /// Removes the account's messages that were archived before the time `before`, in microseconds
-    /// since 1970, and returns how many were removed. Implements `MessageArchive::remove_before`.
+    /// Removes the account's messages that were archived earlier than `before`, in microseconds
+    /// since 1970, and returns how many were removed. A call can stop early: see
+    /// `REMOVED_PER_CALL`. Implements `MessageArchive::remove_before`.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -196,11 +196,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Removes the archive of a closed room, together with the owner's choice to turn archiving on
-    /// or off.
+    /// Removes the archive of a closed room, and the room's setting that turns archiving on or off.
     ///
-    /// This also works while archiving is disabled on the server. Otherwise, once archiving is
-    /// enabled again, a new room of the same name would inherit the old messages.
+    /// The archive is removed even while archiving is disabled on the server. Otherwise, once
+    /// archiving is enabled again, a new room of the same name would inherit the old messages.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -123,8 +123,8 @@ impl ArchiveStore {
     /// Writes messages to the durable table. Different archives are written concurrently.
     ///
     /// Call this only after all earlier messages are on disk. Otherwise another node could receive
-    /// a later message first, and would then move the earlier message to the end of the archive
-    /// (see `late_messages`).
+    /// these messages before an earlier one. It would take the earlier message for late, and move
+    /// it to the end of the archive (see `late_messages`).
     async fn write_all_rows(&self, owners: Vec<Vec<ArchiveWrite>>) {
         let mut tasks = JoinSet::new();
         for writes in owners {
@@ -153,10 +153,11 @@ impl ArchiveStore {
         }
     }
 
-    /// Assigns sequence numbers to new messages of one archive. Returns whether it has done so.
+    /// Assigns sequence numbers to new messages of one archive, and notes whether the archive may
+    /// be too large. Returns `true` if the numbers were assigned.
     ///
-    /// The numbers continue from the archive's last message, which must first be read from the log.
-    /// Until then, the function does nothing. Set `is_forced` to assign numbers anyway.
+    /// The numbers continue from the archive's last message. If that message has not been read from
+    /// the log yet, the function does nothing and returns `false`, unless `is_forced` is set.
     fn assign_numbers(
         &self,
         owner: &BareJid,
