@@ -21,9 +21,10 @@ const IDS_MAX: usize = PAGE_MAX;
 /// Maximum total number of addresses in the `always` and `never` lists of an account's preferences.
 /// More are refused with `resource-constraint`.
 ///
-/// A client sends the complete lists with every change. This bounds the value from both sides:
-/// - It must be high enough for lists imported from another server. Those had to fit into one
-///   stanza there (256 KiB by default), so they are rarely longer than this.
+/// A client sends the complete lists with every change, so the limit has two constraints:
+/// - It must be high enough for lists imported from another server, or the client could not change
+///   them. They had to fit into one stanza there (256 KiB by default), so they are rarely longer
+///   than this.
 /// - It must be below the maximum number of elements in a stanza (`Limits::client`). The server
 ///   closes the stream if a stanza has more.
 const ADDRESSES_MAX: usize = 8_000;

@@ -125,8 +125,8 @@ impl Extension for MessageArchiveManagement {
     }
 }
 
-/// Answers a client's query for archived messages. Runs on the account's home node, the node that
-/// makes all changes to the account. That node answers the account's queries one at a time.
+/// Answers a client's query for archived messages. Runs on the account's home node, which answers
+/// the account's queries one at a time.
 async fn answer_query(
     (cx, store): (&IqContext<'_>, &Arc<ArchiveStore>),
     account: &BareJid,

@@ -79,20 +79,19 @@ const GARBAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// trusted.
 const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 
-/// How far in the future the newest record may be and still be trusted, in microseconds. This is
-/// checked when the log is opened.
+/// How far the newest record may be ahead of the clock when the log is opened, in microseconds.
 ///
-/// Within this limit, the clock is assumed to have been set back since the record was written. New
-/// messages then get positions after that record. Beyond the limit, the record's time is assumed to
-/// be wrong and is ignored.
+/// Up to this limit, the clock is assumed to have been set back since the record was written, and
+/// new messages get positions after that record. Beyond the limit, the record's time is assumed to
+/// be wrong, and does not affect new positions.
 const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
-/// How long the cluster waits for a lost node that ran an older version, without the log.
+/// How long new messages keep going to the durable table after the loss of a node whose version has
+/// no log.
 ///
-/// That node may return with the same version, and could then read only the durable table. New
-/// messages therefore keep going to that table during the wait. The wait ends at once if the node
-/// returns with a version that has the log. This is an unmeasured default, chosen to be longer than
-/// an upgrade takes, including a rollback.
+/// That node may return with the same version, and could then read only that table. The wait ends
+/// at once if the node returns with a version that has the log. This is an unmeasured default,
+/// chosen to be longer than an upgrade takes, including a rollback.
 const OLD_NODE_TIME: Duration = Duration::from_secs(3_600);
 
 /// How long before its expiry a record stops being compared with other nodes, in microseconds. A
@@ -149,9 +148,9 @@ pub trait RetentionPolicy: Send + Sync {
 
     /// Returns the smallest id of an owner's records that file maintenance must keep on the disk.
     ///
-    /// This is a cheaper variant of [`Self::first_kept`], because maintenance asks about many
-    /// owners. It reads from the disk only for an owner with deleted records. Its result may be
-    /// smaller than that of `first_kept`, and some deleted records then stay on the disk.
+    /// Maintenance asks about many owners, so this method reads from the disk only for an owner
+    /// with deleted records. It may return a smaller id than [`Self::first_kept`]. Some deleted
+    /// records then stay on the disk.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
@@ -205,8 +204,8 @@ struct ExpiryClock {
     time: u64,
     /// The time against which expiry is measured, in microseconds since 1970.
     ///
-    /// The system clock is read once an hour. A reading is trusted only an hour later, if the clock
-    /// has not jumped forward in between. Until the first reading is trusted, this is 0 and nothing
+    /// The system clock is read once an hour. Each reading is stored here an hour later, unless the
+    /// clock has jumped forward in that hour. Until a reading is stored, this is 0 and nothing
     /// expires.
     trusted_time: u64,
 }
@@ -390,17 +389,18 @@ impl ReplicatedLog {
         self.health.error()
     }
 
-    /// Stores records on several nodes, and returns the smallest number of disks that any of them
-    /// is on. Storing a record again has no effect. Must be called on the owners' home node. The
-    /// total size of the records must not exceed [`APPEND_BYTES_MAX`](requests::APPEND_BYTES_MAX),
-    /// unless there is only one record.
+    /// Stores records on several nodes, and returns on how many disks they are. The record with the
+    /// fewest copies decides. Storing a record again has no effect.
+    ///
+    /// Must be called on the owners' home node. The total size of the records must not exceed
+    /// [`APPEND_BYTES_MAX`](requests::APPEND_BYTES_MAX), unless there is only one record.
     ///
     /// The records are sent during the call, before the returned future is polled. Nodes therefore
     /// receive them in call order, even if the caller does not await one call before making the
     /// next.
     ///
     /// # Errors
-    /// [`StoreError`]: no node has stored all of the records.
+    /// [`StoreError`]: a record is on no disk or is too large, or this node is stopping.
     pub fn append(
         &self,
         records: Vec<OwnedRecord>,
@@ -417,10 +417,11 @@ impl ReplicatedLog {
         async move { finished.await.unwrap_or_else(|_| Err(append_error("this node is stopping"))) }
     }
 
-    /// Fetches the records that this node lacks in an owner's archive from the other nodes. Must be
-    /// called before this node reads the archive. Returns `true` if all other nodes have answered
-    /// and the records are on this node's disk. Returns `false` if that fails or takes longer than
-    /// `COMPLETION_TIME_MAX`.
+    /// Makes this node's copy of an owner's archive complete, by fetching missing records from the
+    /// other nodes. Must be called before this node reads the archive.
+    ///
+    /// Returns `true` if this node's disk has all records that the other members have. Returns
+    /// `false` if the fetch fails or takes longer than `COMPLETION_TIME_MAX`.
     pub async fn complete(&self, owner: &str) -> bool {
         let number = self.next_number();
         let is_complete = timeout(COMPLETION_TIME_MAX, self.fetch_missing(number, owner)).await;
@@ -542,8 +543,9 @@ impl ReplicatedLog {
         }
     }
 
-    /// Returns each home node with its share of the archives. The share is put into a request to
-    /// that node, to ask for just the archives whose home it is.
+    /// Divides the archives among the nodes that can be home nodes, and returns each node with its
+    /// share. The caller puts a share into its request to that node, so that the nodes together
+    /// answer for each archive once.
     pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
         self.update_members();
         let members = Arc::clone(&lock(&self.members).with_log);

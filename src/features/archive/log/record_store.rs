@@ -29,7 +29,8 @@ pub struct StorePosition {
 /// One page of the list of owners that [`RecordStore::changed_owners`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnerPage {
-    /// The owners, sorted by name. Each comes with a lower bound for the ids of its new records.
+    /// The owners, sorted by name. Each comes with an id: none of the owner's changed records has a
+    /// smaller one.
     pub owners: Vec<(Box<str>, RecordId)>,
     /// Whether this is the last page.
     pub is_last: bool,

@@ -34,17 +34,18 @@ const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time allowed for all nodes to learn that a node has joined or left, in milliseconds.
+/// Time allowed for all nodes to learn that a node has joined or left, in milliseconds. This is an
+/// unmeasured default, chosen to be longer than that usually takes.
 ///
 /// Such a change can give an archive a new home node. The former home node goes on confirming
-/// records until it learns of the change. During this time, the new home node therefore does not
-/// assume that it has all records. This is an unmeasured default, chosen to be longer than the news
-/// usually takes to reach all nodes.
+/// records until it learns of the change. For this long after a change, the new home node therefore
+/// does not assume that it has all records.
 const VIEW_MILLIS: u64 = 1_000;
 
-/// Upper bound on the time that a record waits in this node's write queue, in milliseconds. The
-/// queue holds 16 large writes of at most 5 seconds each, which makes 80 seconds; the rest is a
-/// margin. A slower disk is treated as failing, and its node stops being a home node.
+/// The longest time that a record can wait in this node's write queue, in milliseconds.
+///
+/// A full queue takes 16 writes to empty. Each takes at most 5 seconds: a slower disk counts as
+/// failing, and its node stops being a home node. That makes 80 seconds; the rest is a margin.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
 /// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`], that is, per half
@@ -53,11 +54,12 @@ const QUEUED_MILLIS_MAX: u64 = 120_000;
 /// throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
-/// Longest gap between two events that does not count as a stall of the process, in milliseconds. A
-/// [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
+/// Detects a stall of the process: a gap between two events that is longer than this, in
+/// milliseconds. A [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
 ///
-/// After a longer gap, this node compares its archives with those of all other nodes. After a
-/// shorter gap, it starts an extra comparison only on request ([`LogRequest::Compare`]).
+/// After a stall, this node compares its archives with those of all other nodes. If it was out of
+/// contact for a shorter time, it relies on the other nodes to ask for a comparison
+/// ([`LogRequest::Compare`]).
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -113,8 +115,8 @@ struct PendingAppend {
     number: u64,
     records: Vec<OwnedRecord>,
     groups: Vec<RecordGroup>,
-    /// The current home nodes of the records' owners. Usually this node is the only one. After a
-    /// change of the members, there may be others.
+    /// The home nodes of the records' owners, which must answer before the append is finished.
+    /// Usually this node is the only one. After a change of the members, there may be others.
     homes: BTreeSet<NodeId>,
     /// Whether this node is still writing the records to its own disk.
     is_unwritten: bool,
@@ -122,7 +124,7 @@ struct PendingAppend {
     error: Option<StoreError>,
 }
 
-/// Records that are stored on the same nodes.
+/// Those records of a `PendingAppend` that are sent to the same nodes.
 #[derive(Debug)]
 struct RecordGroup {
     /// Indices of the records in `PendingAppend::records`.
@@ -164,12 +166,13 @@ impl PendingAppend {
     }
 
     /// Returns how many disks have the records, or `None` if the append is not finished yet. The
-    /// record on the fewest disks decides. If a record is on no disk, the result is an error.
+    /// record with the fewest copies decides. If a record is on no disk, the result is an error.
     ///
     /// The append is finished in either of these cases:
-    /// - All nodes that were sent the records have answered.
-    /// - Every record is on [`DISKS_MIN`] disks, and the home nodes have answered. A new home node
-    ///   is waited for because it must have every record that the former one has confirmed.
+    /// - This node's write has ended, and all nodes that were sent the records have answered.
+    /// - Every record is on [`DISKS_MIN`] disks, and the home nodes have answered. The append waits
+    ///   for a new home node, because that node must have every record that the former one has
+    ///   confirmed.
     fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
         if self.is_unwritten && self.homes.contains(&me) {
             return None;
@@ -303,8 +306,9 @@ impl ReplicationCore {
     /// Whether this node is sure to have every archive for which it is the home node. This requires
     /// both of the following:
     /// - This node has fetched its missing records from the other members.
-    /// - Fewer than three nodes are lost or unable to be home nodes. Three such nodes might hold
-    ///   all three copies of an archive. This matters only in a cluster of more than three nodes.
+    /// - Fewer than three nodes are lost or unable to be home nodes. Otherwise all three copies of
+    ///   an archive might be on those nodes. This condition does not apply in a cluster of up to
+    ///   three nodes, where every node keeps all archives.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
@@ -382,8 +386,8 @@ impl ReplicationCore {
         wanted.map(|member| member.node.name.clone()).collect()
     }
 
-    /// Sends records of a [`PendingAppend`] to other nodes. `append` is its key in `appends`.
-    /// `requests` maps each target node to the indices of the record groups to send to that node.
+    /// Sends records of a [`PendingAppend`] to other nodes. `append` is its key in `self.appends`.
+    /// `requests` says which record groups each node gets, as indices into `PendingAppend::groups`.
     fn send_groups(
         &mut self,
         append: u64,

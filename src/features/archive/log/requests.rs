@@ -58,16 +58,16 @@ pub(super) const WANTED_OWNERS: usize = 256;
 /// Maximum number of records that are read from the log at a time.
 const READ_RECORDS: usize = 256;
 
-/// Number of records that a node reads from its log at first when it builds an answer. The number
-/// is small because a few large records may already fill the answer. It doubles with each further
-/// read.
+/// Number of records in the first read of a range, when a node builds an answer. The number is
+/// small because a few large records may already fill the answer. It doubles with each further
+/// read, up to `READ_RECORDS`.
 const FIRST_RECORDS: usize = 4;
 
-/// Number of an archive's newest ranges that are compared one by one.
+/// Number of ranges at the end of an archive that each get a digest of their own in a request for
+/// missing records.
 ///
-/// The local store splits an archive into ranges of records. A request for missing records has one
-/// digest for each of the newest ranges. Older ranges share digests to keep the request short:
-/// going back in time, a digest covers two ranges, then four, then eight, and so on.
+/// The local store splits an archive into ranges of records. Older ranges share digests to keep the
+/// request short: going back in time, a digest covers two ranges, then four, then eight, and so on.
 const SINGLE_RANGES: usize = 4;
 
 /// The answer to [`LogRequest::Store`] if the records are on the disk.
@@ -76,11 +76,11 @@ pub const STORED: Bytes = Bytes::new();
 /// The answer to [`LogRequest::Store`] if the records could not be stored.
 pub const NOT_STORED: Bytes = Bytes::from_static(b"not stored");
 
-/// The answer of a node that cannot serve a request or has nothing to report. It saves the
-/// requesting node from waiting for a timeout.
+/// The empty answer that a node sends if it cannot serve a request or has nothing to report. It
+/// saves the requesting node from waiting for a timeout.
 ///
-/// This answer is empty, so it must not be sent for [`LogRequest::Store`]: there, an empty answer
-/// means [`STORED`]. No other request has a real answer that is empty.
+/// It must not be sent for [`LogRequest::Store`], because [`STORED`] is empty too. For all other
+/// requests, it cannot be mistaken for a result.
 pub const NO_ANSWER: Bytes = Bytes::new();
 
 /// A request to another node.
@@ -118,9 +118,9 @@ pub struct ExportRequest {
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// Selects further archives to send after the archive of `owner`. Of this share, the archives
-    /// whose owners' names sort after `owner` are sent, in that order. If this is `None`, only the
-    /// archive of `owner` is sent.
+    /// Selects the archives that are sent after the archive of `owner`: those in this share whose
+    /// owners' names sort after `owner`. They are sent in the order of the names. If this is
+    /// `None`, only the archive of `owner` is sent.
     pub share: Option<ArchiveShare>,
 }
 
@@ -241,8 +241,8 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 /// nodes but not of others, so comparisons ignore them.
 pub type FirstKept<'a> = &'a dyn Fn(&str) -> RecordId;
 
-/// Answers another node's request from this node's log. Returns `None` for requests that do not
-/// read the log, which the module `replication` must handle.
+/// Answers another node's request from this node's log. Returns `None` for `Store` and `Compare`:
+/// these requests do not read the log, and the module `replication` handles them.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -504,7 +504,7 @@ pub fn count_before(
 }
 
 impl ArchiveShare {
-    /// Whether this object selects the archive of `owner`.
+    /// Whether the archive of `owner` is in this share.
     pub fn includes(&self, owner: &str) -> bool {
         home_node(owner.as_bytes(), &self.names) == Some(&self.home)
     }

@@ -105,11 +105,10 @@ impl StreamHead {
 /// Merges the streams and calls `write` for each record, in the order of owner and id. `first_kept`
 /// returns the smallest id to keep for an owner, and records with smaller ids are dropped.
 ///
-/// Damaged records in a journal are skipped, and the function then returns `true`. Damage in a
-/// segment is an error.
+/// Returns whether a journal had damaged records, which are skipped.
 ///
 /// # Errors
-/// The errors of reading and of `write`.
+/// The errors of reading, including damage in a segment, and those of `write`.
 pub(super) fn merge_streams(
     streams: Vec<RecordStream>,
     first_kept: &dyn Fn(&str) -> RecordId,

@@ -113,8 +113,8 @@ pub(super) struct SegmentWriter {
     owner: Box<str>,
     records: Vec<LogRecord>,
     records_bytes: usize,
-    /// The owner of each entry in `parts`. Both lists cover only the parts written since the last
-    /// index frame.
+    /// The owner of each entry in `parts`, where the field `owner` is left empty. Both lists cover
+    /// only the parts written since the last index frame.
     part_owners: Vec<Box<str>>,
     parts: Vec<SegmentPart<'static>>,
     contents: SegmentContents,
@@ -263,8 +263,8 @@ impl SegmentFile {
         Ok(found)
     }
 
-    /// Returns the total size, in bytes, of this owner's parts that contain an id of at least
-    /// `from`.
+    /// Returns the size, in bytes, of an owner's records whose ids are at least `from`. It counts
+    /// whole parts, so it may include some earlier records.
     pub(super) fn bytes_from(&self, owner: &str, from: RecordId) -> io::Result<u64> {
         let mut bytes = 0;
         self.visit_parts(owner, from, |part| {
@@ -310,8 +310,8 @@ impl SegmentFile {
 
     /// Calls `on_part` for each part in ascending order, until it returns `false`.
     ///
-    /// `owner` and the record id `from` say roughly where to start. The scan begins with the first
-    /// part of an index frame, so it may begin a few parts too early. `on_part` must ignore those.
+    /// The scan starts at or shortly before the record of `owner` with the id `from`: at the first
+    /// part of an index frame. `on_part` must ignore the parts that come too early.
     fn visit_parts(
         &self,
         owner: &str,

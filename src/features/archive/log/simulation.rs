@@ -181,9 +181,9 @@ struct Run {
     writes: (u64, u64),
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
-    /// The unfinished fetches of missing records ([`ReplicationEvent::Complete`]), by number. An
-    /// entry holds the archive's owner and the record ids that this node must have afterwards.
-    /// These are the confirmed records that any member had when the fetch began.
+    /// What each unfinished [`ReplicationEvent::Complete`] must achieve, by its number. An entry
+    /// holds the archive's owner and the ids of the records that this node must have afterwards:
+    /// the confirmed records that any member had when the fetch began.
     completions: BTreeMap<u64, (Arc<str>, BTreeSet<RecordId>)>,
     next_number: u64,
 }
@@ -362,8 +362,8 @@ impl ArchiveRun {
         }
     }
 
-    /// Excuses the loss of records that had only one disk when they were confirmed. If such a
-    /// record is now on no disk, it is removed from `confirmed`, so the checks no longer expect it.
+    /// Stops expecting records that were confirmed with only one disk and are now on none, because
+    /// losing them is allowed. Removes them from `confirmed`.
     fn forget_single_copies(&mut self) {
         let has = |machine: &&Machine, (owner, id): &(Arc<str>, RecordId)| {
             let state = machine.log.0.borrow();

@@ -15,9 +15,8 @@ use crate::store::backup::replace_file;
 
 /// The initial value of the checksums in a state file.
 ///
-/// Other files of the log contain text from clients, which could be crafted to look like a valid
-/// frame. They prevent this with a random initial value. State files contain no such text, so a
-/// constant is enough.
+/// A constant is enough, because state files contain no text from clients. The other files of the
+/// log need a random value, so that a client cannot craft a message that looks like a valid frame.
 const SALT: u32 = 0;
 
 /// Reads the content of a state file. Returns `None` if the file is missing or damaged.

@@ -58,12 +58,12 @@ const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 /// in-memory index, which takes about 32 bytes per record.
 const JOURNAL_RECORDS_MAX: usize = 500_000;
 
-/// Limit on the backlog of journals that wait to be rewritten. Above it, writers are slowed down,
-/// because the indexes of these journals could otherwise fill the memory.
+/// Number of full journals that may wait to be rewritten before writers are slowed down. Without a
+/// limit, the indexes of these journals could fill the memory.
 ///
-/// The backlog is measured in records: every [`JOURNAL_RECORDS_MAX`] records count as one full
-/// journal. Before each batch, a writer pauses for one [`CATCH_UP_PAUSE`] per journal over the
-/// limit.
+/// The number is computed from the records in all journals: [`JOURNAL_RECORDS_MAX`] records count
+/// as one full journal. Before each batch, a writer pauses for one [`CATCH_UP_PAUSE`] per journal
+/// over the limit.
 const FULL_JOURNALS_MAX: usize = 5;
 
 /// How long a writer pauses before a batch, for each full journal in excess of
@@ -119,8 +119,8 @@ const MARKS_FILE: &str = "marks";
 /// The name of an empty file whose presence means that this node may have lost records. It keeps
 /// the loss from being forgotten in a crash.
 ///
-/// The file is created before a damaged log file is replaced. It is deleted when the replication
-/// has handled the loss and saved new marks (its results of comparing records with other nodes).
+/// The file is created before a damaged log file is replaced. It is deleted once the replication
+/// has been told of the loss and has saved new marks, which no longer claim the lost records.
 const LOSS_FILE: &str = "loss";
 
 /// The extension that is appended to a file's name if the disk could not read all of the file.
@@ -131,8 +131,8 @@ const UNREADABLE: &str = "unreadable";
 const READ_AGAIN_BYTES: usize = 8 << 20;
 
 /// Size of the test file that is written to check whether the disk accepts writes, in bytes. It is
-/// larger than a typical write to the journal, including any padding added to the file. With a
-/// smaller file, a nearly full disk would pass the test and then fail again on the next write.
+/// larger than a typical write to the journal, including the journal's padding. With a smaller
+/// file, a nearly full disk would pass the test and then fail again on the next write.
 const PROBE_BYTES: usize = 512 << 10;
 
 /// The log on the disk of this node.
@@ -166,12 +166,12 @@ struct JournalMemory {
     used_at: u64,
 }
 
-/// Keeps outdated marks from being saved. Marks are the results of comparing records with other
-/// nodes. A loss of records outdates them, because they claim that this node has those records.
+/// Keeps outdated marks from being saved. Marks claim that this node has certain records, so they
+/// become outdated when it loses records.
 #[derive(Debug, Default)]
 struct MarksState {
-    /// Each version of the marks has a sequence number. Versions with a lower number than this are
-    /// outdated and are not saved.
+    /// The lowest sequence number that marks must have to be saved. Marks with a lower one are
+    /// outdated.
     first_number: u64,
     loss: LossState,
 }
@@ -523,8 +523,9 @@ impl ArchiveLog {
     /// Whether a damaged file has caused a loss of records since the last call. A loss that may not
     /// have been handled before a restart is reported again after the restart.
     ///
-    /// After `true`, the caller must fetch the records from other nodes and call
-    /// [`Self::accept_marks`]. Until that call, [`Self::save_marks`] has no effect.
+    /// After `true`, the caller must discard its marks, so that the next comparisons fetch the lost
+    /// records. It must then call [`Self::accept_marks`]. Until that call, [`Self::save_marks`] has
+    /// no effect.
     pub fn take_loss(&self) -> bool {
         self.has_loss.swap(false, Ordering::Relaxed)
     }
@@ -1051,12 +1052,12 @@ fn partition_micros(kept: u64) -> u64 {
     (kept / 8).max(3_600_000_000)
 }
 
-/// Returns the start of the time span in which a record with the time `micros` is stored. Both
-/// times are in microseconds since 1970.
+/// Chooses the time span in which a record with the time `micros` is stored, and returns the start
+/// of that span. Both times are in microseconds since 1970.
 ///
 /// Normally this is the span that contains `micros`. Two exceptions limit the number of files:
-/// - Records from the future all go to the last possible span, which contains `u64::MAX`. Only a
-///   wrong clock produces such records.
+/// - Records whose span begins more than one span from now all go to the last possible span, which
+///   contains `u64::MAX`. Only a wrong clock produces such records.
 /// - Imported records that have already expired go to the oldest span that is still kept.
 fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     let span = partition_micros(retention.kept);
@@ -1070,9 +1071,10 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
 /// Chooses segments to merge. They cover the same time span and have about the same size. Returns
 /// `None` if there are not enough such segments.
 ///
-/// The choice must leave no gap in the order of journal numbers. A merged segment is named after
-/// the whole range of journals that its inputs came from. A segment left out of the middle of that
-/// range would look as if it had been merged too, and be deleted (see `SegmentName::is_part_of`).
+/// The chosen segments must be neighbours in the order of journal numbers. The merged segment is
+/// named after the first and the last journal of its inputs. A skipped segment between them would
+/// look like one of the inputs, and would be deleted at the next start (see
+/// `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
     sorted.sort_unstable_by_key(|segment| segment.name);
@@ -1115,11 +1117,12 @@ fn bytes_of(segments: &[Arc<SegmentFile>]) -> u64 {
 /// Deletes redundant files, whose records are all in other files too. A crash can leave such files
 /// behind. Returns the remaining segments.
 ///
-/// `journals` lists each journal by the two values in its file name: its number and a random salt.
-/// Deleted journals are removed from this list.
+/// `journals` has the number and the salt of each journal. Deleted journals are removed from this
+/// list.
 ///
-/// This function relies on two rules. Journals are rewritten in the order of their numbers, and a
-/// journal is deleted before its segments are merged with others.
+/// The file names alone show which files are redundant, because maintenance follows two rules. It
+/// rewrites journals in the order of their numbers, and it deletes a journal before it merges that
+/// journal's segments with others.
 fn remove_superseded(
     folder: &Path,
     journals: &mut Vec<(u64, u32)>,
