@@ -157,8 +157,8 @@ fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> E
 ///
 /// - the components that are connected anywhere in the cluster,
 /// - the chat room domains,
-/// - each extension that serves a subdomain. If another service already has that subdomain, the
-///   server's own domain is given as the extension's address.
+/// - the subdomains that extensions serve. If another service already has an extension's subdomain,
+///   the extension is listed under the server's own domain instead.
 fn host_items(cx: &IqContext<'_>) -> Element {
     let mut names: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
     cx.modules.cluster.tables().components.for_each(|entry| {

@@ -137,8 +137,8 @@ impl ExternalServices {
 /// Returns the standard port and transport of a STUN or TURN service (RFC 8489 §18.6), or `None`
 /// for any other `kind` of service.
 ///
-/// Clients ignore a service that has no port and transport. So if the configuration gives none, the
-/// server announces these defaults.
+/// The server announces these values where the configuration omits them, because clients ignore a
+/// service that is announced without them.
 fn standard_transport(kind: &str) -> Option<(u16, &'static str)> {
     match kind {
         "stun" | "turn" => Some((3_478, "udp")),

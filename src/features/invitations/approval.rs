@@ -38,8 +38,9 @@ enum Decision {
 
 /// A registration as it is stored.
 ///
-/// Do not add fields. [`Self::encode`] writes this struct first and the SCRAM-SHA-512 keys after
-/// it. In existing rows, the keys would be misread as the new field. Store new data after the keys.
+/// Do not add fields. [`Self::encode`] appends the SCRAM-SHA-512 keys of `credentials` to this
+/// struct, so the keys in existing rows would be misread as the new field. Store new data after the
+/// keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RegistrationRow {
     decision: Decision,
@@ -87,8 +88,10 @@ impl RegistrationRow {
 }
 
 impl Invites {
-    /// Stores a registration until an administrator decides about it. If the same username was
-    /// registered before with the same password, returns the state of that registration.
+    /// Stores a new registration, which then waits for an administrator's decision.
+    ///
+    /// If the client repeats an earlier registration with the same username and password, nothing
+    /// is stored, and the result is the state of the earlier registration.
     pub(super) async fn request_approval(
         &self,
         applicant: Applicant<'_>,

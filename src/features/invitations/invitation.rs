@@ -42,7 +42,8 @@ pub enum LinkPurpose {
 pub struct Invitation {
     /// SHA-256 of the token.
     pub(super) token_hash: Vec<u8>,
-    /// The main purpose of the invitation.
+    /// What the invitation's link tells the app to do. The invitation may allow more than that: see
+    /// `allows_registration` and `adds_contact`.
     pub purpose: LinkPurpose,
     /// The domain on which an account can be created.
     pub domain: String,

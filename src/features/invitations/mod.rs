@@ -44,9 +44,8 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// Limit for the total number of invitations in the cluster. At this limit, users cannot create
-/// more. For operators, the limit is twice as high. All invitations are cached in memory, which
-/// takes about 3 MB (not measured).
+/// Users cannot create invitations once the cluster has this many in total. Operators can, until it
+/// has twice as many. All invitations are cached in memory, which takes about 3 MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
@@ -64,12 +63,11 @@ const REPEATABLE_SECONDS: u64 = 3_600;
 
 /// Assumed maximum clock difference between two nodes, in seconds.
 ///
-/// An invitation is invalid if it is older than the inviter's account, because it then came from an
-/// earlier account of the same name. The two creation times may come from different nodes, so the
-/// comparison allows this tolerance.
+/// It is the tolerance with which `Invites::is_inviter_valid` compares the creation times of an
+/// invitation and of its inviter's account. The two times may come from different nodes.
 ///
-/// The value equals `AHEAD_MAX`, which limits how far in the future the timestamp of a stored row
-/// may be.
+/// The value equals `store::clock::AHEAD_MAX`, which limits how far in the future the timestamp of
+/// a stored row may be.
 const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
 
 /// Rules for registration; the same on all nodes.
@@ -279,8 +277,9 @@ impl Invites {
         }
     }
 
-    /// Returns the rules for the names and passwords of new accounts, or `None` if registration is
-    /// not possible. `invitations` is the result of [`Self::registration_mode`].
+    /// Returns the rules for the names and passwords of new accounts. Returns `None` if no account
+    /// can be registered, with or without an invitation. Pass the result of
+    /// [`Self::registration_mode`] as `invitations`.
     pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
         let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
         is_possible.then(|| self.policy.rules.clone())
@@ -485,11 +484,11 @@ impl Invites {
         Ok(invitation.filter(|invitation| invitation.matches(token)))
     }
 
-    /// Whether the inviter still exists and is not banned. Always `true` for an operator's
-    /// invitation.
+    /// Whether the inviter's account still exists and is not banned. Always `true` for an
+    /// invitation without an inviter.
     ///
-    /// Returns `false` if the inviter's account was created after the invitation, because it is
-    /// then a different account with the same name.
+    /// An account that was created after the invitation does not count: it only has the same name
+    /// as the inviter, whose account was removed.
     fn is_inviter_valid(&self, invitation: &Invitation) -> Result<bool, StoreError> {
         let Ok(inviter) = BareJid::parse(&invitation.inviter) else { return Ok(true) };
         if !self.accounts.may_be_used(&inviter)? {

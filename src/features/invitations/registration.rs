@@ -35,13 +35,15 @@ use crate::xmpp::jid::BareJid;
 /// How often the maintenance task runs. The task finishes abandoned registrations, and removes
 /// expired invitations and registrations.
 ///
-/// Only one node does this work. It is the node through which all uses of invitations are written
-/// (see the module `uses`).
+/// Only one node does this work: the home node of the rows that record the uses of invitations (see
+/// the module `uses`).
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A registration with an invitation counts as abandoned if it is unfinished after this many
-/// seconds, and the maintenance task then finishes it. This happens if the node that began it was
+/// Age in seconds at which an unfinished registration with an invitation counts as abandoned. The
+/// maintenance task then finishes it. A registration stays unfinished if the node that began it was
 /// killed, or could not reach the home node of the new account.
+///
+/// It is also how long a contact may repeat a subscription request that an invitation has approved.
 const ABANDONED_SECONDS: u64 = 60;
 
 /// Maximum number of rows that are removed in one transaction; further ones follow in the next.
@@ -431,9 +433,11 @@ impl Invites {
 
     /// Decides whether to approve a subscription request automatically (XEP-0379 §3.5).
     ///
-    /// `contact` has sent the request to `account`, and has included `token`. Approval requires
-    /// that the token belongs to an invitation from `account`. If the invitation's purpose is to
-    /// add a contact, this call also marks the invitation as used.
+    /// `contact` has sent the request to `account`, and has included `token`. The token must belong
+    /// to an invitation from `account` that has `adds_contact` set. The rest depends on the
+    /// invitation's purpose:
+    /// - `Contact`: this call claims the invitation for `contact`, and so marks it as used.
+    /// - `Account`: `contact` must be the account that was just registered with the invitation.
     pub async fn approves_subscription(
         &self,
         token: &str,
@@ -570,11 +574,13 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether the registration `used` has created its account, and the password has changed since.
+    /// Detects that the user has changed the password while the registration `used` was unfinished.
+    /// Returns `true` if the account was created after the registration began, and has other
+    /// credentials than the registration.
     ///
-    /// A registration can be interrupted after it has created the account. The user may then change
-    /// the password before the registration is resumed. The credentials no longer match, which
-    /// would otherwise look as if another person had taken the username.
+    /// A registration can be interrupted after it has created the account, and the user can log in
+    /// before it is resumed. Without this check, a changed password would look as if another person
+    /// had taken the username.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

@@ -49,8 +49,9 @@ pub(super) enum Progress {
 
 /// One use of an invitation, as it is stored.
 ///
-/// Do not add fields. [`Self::encode`] writes this struct first and the SCRAM-SHA-512 keys after
-/// it. In existing rows, the keys would be misread as the new field. Store new data after the keys.
+/// Do not add fields. [`Self::encode`] appends the SCRAM-SHA-512 keys of `credentials` to this
+/// struct, so the keys in existing rows would be misread as the new field. Store new data after the
+/// keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationUse {
     /// Bare JID of the new account, or of the new contact.
@@ -102,11 +103,11 @@ impl InvitationUse {
 }
 
 impl Invites {
-    /// Claims an invitation for the account `by`, unless another account has already used it.
+    /// Claims an invitation for an account (`by`), and stores the use. A single-use invitation is
+    /// refused if another account has already used it.
     ///
-    /// If `by` is an account that is being registered, `credentials` are its credentials, which are
-    /// stored until the account exists. If `by` only becomes a contact of the inviter,
-    /// `credentials` is `None`.
+    /// For a registration, `credentials` are those of the new account. They are stored until the
+    /// account exists. Pass `None` if the account only becomes a contact of the inviter.
     ///
     /// # Errors
     /// [`ChangeError`]: it is unknown whether the invitation was used. The same account may try
@@ -250,9 +251,9 @@ impl Invites {
 
 /// Builds the key under which one use of the invitation `id` is stored.
 ///
-/// A slot has room for one valid use. A single-use invitation has one slot, whose name `slot` is
-/// empty. A reusable invitation has a slot for each account, named by its bare JID. `number` counts
-/// the earlier uses of the slot, all of which are void ([`Progress::Void`]).
+/// `slot` is empty for a single-use invitation. For a reusable invitation it is the bare JID of the
+/// account that uses it, so that each account can use the invitation once. `number` counts the
+/// earlier uses with the same `id` and `slot`, all of which are void ([`Progress::Void`]).
 fn key(id: &str, slot: &str, number: u8) -> Vec<u8> {
     key_of(NAME, &[id.as_bytes(), &[0], slot.as_bytes(), &[0, number]].concat())
 }

@@ -26,8 +26,8 @@ enum AdminItem {
 }
 
 impl AdminItem {
-    /// The change that this item makes to the room's stored affiliations. `None`: it changes a
-    /// role, and roles are not stored.
+    /// The change that this item makes to the room's stored affiliations. Returns `None` for an
+    /// item that changes a role.
     fn affiliation_change(&self) -> Option<RoomChange> {
         let Self::Affiliation { account, entry, .. } = self else { return None };
         let is_stored = entry.affiliation != Affiliation::None;
@@ -266,8 +266,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Returns the occupants with the requested role, or the accounts with the requested
-    /// affiliation. Fails if the sender may not see them.
+    /// Answers one `<item/>` of a request for a list. Returns the occupants that have the item's
+    /// role, or the accounts that have its affiliation. Fails if the sender may not see the list.
     fn list_items(&self, item: &Element) -> Result<Vec<Element>, StanzaError> {
         let own = self.state.affiliation(&self.account());
         let requester = self.state.occupant_by_jid(&self.from);

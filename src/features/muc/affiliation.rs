@@ -51,9 +51,12 @@ impl Role {
         }
     }
 
-    /// Returns an occupant's new role after its affiliation changes from `from` to `to`. `self` is
-    /// the current role. A higher affiliation never lowers the role: for example, an occupant who
-    /// was made a moderator for this visit remains a moderator.
+    /// Returns an occupant's new role after a change of its affiliation. `self` is the current
+    /// role, `from` the old affiliation and `to` the new one.
+    ///
+    /// The occupant normally gets the initial role of the new affiliation. But it keeps a higher
+    /// role unless the affiliation was lowered: for example, a moderator without an affiliation
+    /// remains a moderator after becoming a member.
     pub fn after_affiliation_change(
         self,
         from: Affiliation,
@@ -77,8 +80,9 @@ pub fn may_demote(actor: Affiliation, other: Affiliation) -> bool {
     }
 }
 
-/// Whether an account with the affiliation `actor` may change another account's affiliation from
-/// `from` to `to` (§5.2.2).
+/// Whether an account may change another account's affiliation (§5.2.2). `actor` is the affiliation
+/// of the account that makes the change. `from` and `to` are the other account's old and new
+/// affiliation.
 pub fn may_affiliate(actor: Affiliation, from: Affiliation, to: Affiliation) -> bool {
     match actor {
         Affiliation::Owner => true,

@@ -170,8 +170,10 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Checks that an account may be in the room: it is not banned, it is a member if the room
-    /// requires that, and the room is not locked. Does not check the password.
+    /// Checks that an account may be in the room. The password is not checked. Refuses:
+    /// - a banned account;
+    /// - any account but an owner, while a new room is locked;
+    /// - an account that is not at least a member, if the room is only for members.
     pub(super) fn may_be_in_room(&self, account: &BareJid) -> Result<(), StanzaError> {
         let affiliation = self.state.affiliation(account);
         if affiliation == Affiliation::Outcast {
@@ -283,10 +285,11 @@ impl RoomState {
     /// Builds the stanzas that the session `jid` receives on entering the room (§7.1). These are
     /// the presence of the other occupants, its own presence, the history and the subject.
     ///
-    /// - `step` says when the session entered. It is the number of that event
-    ///   ([`RoomStep`](crate::features::muc::step::RoomStep)) in the room's sequence of events.
+    /// - `step` is the number of the room event
+    ///   ([`RoomStep`](crate::features::muc::step::RoomStep)) in which the session entered.
+    ///   Later occupants and later messages are left out.
     /// - `codes` are additional status codes for the session's own presence.
-    /// - `id` is the stanza id of that presence.
+    /// - `id` is the `id` attribute of that presence.
     /// - `history` says how much history the session has requested.
     pub fn welcome_stanzas(
         &self,

@@ -13,11 +13,11 @@ use crate::session_manager::dedup::DedupId;
 use crate::session_manager::session::SessionRef;
 use crate::xmpp::namespaces::STANZA_ERRORS;
 
-/// The error conditions for which a session is not removed from the room.
+/// The error conditions which mean that a client is reachable, but has refused one message from the
+/// room. Its session stays in the room.
 ///
-/// They mean that the client is reachable, but has refused one message. Servers report an
-/// unreachable session in many different ways, so every condition that is not listed here counts as
-/// such a report (XEP-0045 §18.1.2).
+/// An error with any other condition removes the session, because servers report an unreachable
+/// session in many different ways (XEP-0045 §18.1.2).
 const MESSAGE_REFUSALS: [&str; 9] = [
     "bad-request",
     "conflict",
@@ -77,8 +77,9 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::Left(occupant.address.resource().into()));
     }
 
-    /// Handles a presence probe, which a cluster node sends to check that one of its sessions is
-    /// still in the room. If the session is not in the room, it is told so.
+    /// Handles a presence probe, by which a cluster node checks that one of its sessions is still
+    /// in the room. If so, the room updates its reference to the session and sends no answer.
+    /// Otherwise it tells the session that it is not in the room.
     pub(super) fn handle_probe(&mut self) {
         // senders without a session in this cluster get no answer: it would reveal who is in the
         // room
