@@ -14,8 +14,8 @@ pub enum AckSupport {
     Offered,
     /// Stream management is not available on this stream.
     None,
-    /// We have resumed an earlier stream to the remote server. The number says how many of our
-    /// stanzas the remote server has acknowledged since that stream first began.
+    /// We have resumed an earlier stream to the remote server. Contains the `h` of its
+    /// `<resumed/>`: the number of our stanzas that it has received since the earlier stream began.
     Resumed(u32),
 }
 

@@ -57,12 +57,12 @@ pub struct AckSettings {
     pub timeout: Duration,
 }
 
-/// Time after which an acknowledgement that the server has requested is overdue. The value is
-/// longer than an awake phone takes to answer (not measured).
+/// Time after which a requested acknowledgement is overdue. The value is longer than an awake phone
+/// takes to answer (not measured). It is also the minimum interval between two reports of overdue
+/// items.
 ///
-/// The connection stays open. Its owner gets the unacknowledged items from
-/// `StreamConnection::take_overdue`, and can store copies of them. The owner gets overdue items
-/// at most once in this time.
+/// An overdue acknowledgement does not end the connection. The task that owns the connection gets
+/// the unacknowledged items from `StreamConnection::take_overdue`, and can store copies of them.
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
 /// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from
@@ -77,7 +77,8 @@ const UNREAD_FACTOR: usize = 16;
 /// How late a peer's answer to a request for an acknowledgement is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckTimeout {
-    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. The report is repeated only if:
+    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. This is reported again for the same
+    /// request only if:
     /// - more stanzas have been written since the last report, or
     /// - the peer has answered, but has acknowledged nothing new.
     Overdue,
@@ -118,8 +119,9 @@ struct PendingAckRequest {
     reported_at: Option<Instant>,
     /// Whether a stanza was written after `reported_at`.
     has_newer_stanzas: bool,
-    /// Whether the peer has answered the latest `<r/>`, but has acknowledged nothing new. If so,
-    /// the server sends another `<r/>`, and the time limit keeps running.
+    /// Marks an answer without progress: the peer has answered the latest `<r/>`, but has
+    /// acknowledged nothing new. The request then stays pending. The server sends another `<r/>`,
+    /// and the time limit keeps running.
     is_answered: bool,
 }
 
@@ -270,7 +272,8 @@ impl<T> AckTracker<T> {
         self.window.sent_count()
     }
 
-    /// Ready when the peer's answer to a request for an acknowledgement is overdue.
+    /// Ready when the peer's answer to `<r/>` is late. The result says whether the answer is only
+    /// overdue, or so late that the peer counts as lost.
     pub(super) fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<AckTimeout> {
         let Some(request) = &mut self.pending_request else { return Poll::Pending };
         let (lost_at, overdue_at) =

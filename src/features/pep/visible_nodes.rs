@@ -20,9 +20,9 @@ impl PepStore<'_> {
         Ok(stored.or_else(|| bookmarks::default_options(node)))
     }
 
-    /// Returns the nodes that service discovery lists. These are the stored nodes, with one
-    /// exception: the bookmark node of older clients is listed exactly if the account has
-    /// bookmarks.
+    /// Returns the nodes that service discovery lists: the stored nodes and, if the account has
+    /// bookmarks, the bookmark node of older clients. Whether that bookmark node is stored makes no
+    /// difference.
     ///
     /// # Errors
     ///

@@ -51,8 +51,8 @@ const NODE_BYTES_MAX: usize = 1_023;
 /// requires.
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
-/// How long a stored registration counts as fresh. Clients repeat their registration whenever they
-/// connect. To save writes, an unchanged registration is not stored again while it is fresh.
+/// Age up to which a stored registration is not written again when the client repeats it unchanged.
+/// This saves writes, because clients repeat their registration whenever they connect.
 ///
 /// The stored time of registration can therefore be out of date. That is harmless: it is only used
 /// to find an account's oldest registration.
@@ -190,8 +190,8 @@ fn is_unchanged(known: &PushRegistration, new: &PushRegistration) -> bool {
         && age < FRESH_TIME_MAX
 }
 
-/// Returns the registrations that must be removed to make room for a new one. `others` are the
-/// account's existing registrations, of which the oldest are chosen.
+/// Returns the registrations that must be removed to make room for a new one, the oldest first.
+/// `others` are the account's registrations, without the one that has the same key as the new one.
 fn surplus(mut others: Vec<PushRegistration>, registrations_max: usize) -> Vec<PushRegistration> {
     others.sort_by_key(|registration| registration.stored.registered_micros);
     others.truncate((others.len() + 1).saturating_sub(registrations_max));

@@ -64,8 +64,8 @@ pub(super) fn notification_payload(registration: &PushRegistration, messages: us
     pubsub.to_bytes(CLIENT)
 }
 
-/// Evaluates a push service's answer to a notification. An error that is not temporary ends the
-/// client's registration (XEP-0357 §7.1).
+/// Classifies a push service's answer to a notification. After a permanent error, the caller
+/// removes the client's registration (XEP-0357 §7.1).
 pub(super) fn parse_response(answer: &Stanza) -> PushResponse {
     if answer.kind == Kind::Iq(IqType::Result) {
         return PushResponse::Accepted;

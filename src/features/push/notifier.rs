@@ -71,9 +71,10 @@ impl PushNotifier {
         limiters.entry(key.clone()).or_default().add_messages(Instant::now(), messages)
     }
 
-    /// Calls `update` with the client's rate limiter, and returns the result. Returns `None` if the
-    /// client has no rate limiter, which means that no messages have waited for it since it was
-    /// last connected.
+    /// Calls `update` with the rate limiter of the registration `key`, and returns the result.
+    ///
+    /// Returns `None` if there is no rate limiter. Either no messages have waited for the client
+    /// since it was last connected, or the rate limiter was removed to make room (`ACCOUNTS_MAX`).
     pub(super) fn with_rate_limiter<T>(
         &self,
         account: &BareJid,
@@ -125,8 +126,10 @@ impl PushNotifier {
     }
 
     /// Resets a client's rate limiter, so that the next message causes a notification at once.
-    /// Called when the client is connected or has just lost its connection. `client` is its
-    /// resource.
+    /// `client` is the client's resource.
+    ///
+    /// Called when the client has just been active. A lost connection counts as activity too,
+    /// because the client was connected until then.
     pub(super) fn reset_push_state(&self, modules: &Modules, account: &BareJid, client: &str) {
         if !self.rate_limiters.contains_key(account) {
             return;

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 /// the same value.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Each pause is twice as long as the previous one, up to this limit. This is an
-/// unmeasured default. It should be long enough that a busy chat room does not ring a phone all
-/// night, and short enough that the phone soon shows the right number of messages.
+/// Longest pause between two notifications. Each pause is twice as long as the previous one, up to
+/// this limit.
+///
+/// This is an unmeasured default. It should be long enough that a busy chat room does not ring a
+/// phone all night, and short enough that the phone soon shows the right number of messages.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// How long notifications for a client may keep failing before its registration is removed. This is
@@ -68,8 +70,9 @@ impl PushRateLimiter {
         Some(self.messages)
     }
 
-    /// Resets the message count and the pauses, because the client is connected or has just lost
-    /// its connection. The next message causes a notification at once.
+    /// Resets the message count and the pauses, and cancels a scheduled notification. The next
+    /// message causes a notification at once. Called when the client is connected, or was until a
+    /// moment ago.
     pub(super) fn reset(&mut self) {
         *self = Self { failing_since: self.failing_since, ..Self::default() };
     }
@@ -89,8 +92,8 @@ impl PushRateLimiter {
         self.failing_since = None;
     }
 
-    /// Records that the push service has not accepted a notification. Returns `true` if it has
-    /// accepted none for [`FAILING_TIME_MAX`], so that the registration must be removed.
+    /// Records that a notification has failed. Returns `true` if notifications have kept failing
+    /// for [`FAILING_TIME_MAX`]. The caller must then remove the registration.
     pub(super) fn note_failed(&mut self, now: Instant) -> bool {
         now.duration_since(*self.failing_since.get_or_insert(now)) >= FAILING_TIME_MAX
     }

@@ -101,8 +101,8 @@ impl Extension for Register {
     }
 }
 
-/// Returns the sender's account if the request is addressed to the sender's own domain. Returns
-/// `None` if the sender is not an account of that domain.
+/// Returns the sender's account, for a request that is addressed to a domain. Returns `None` if the
+/// sender is not an account of that domain.
 fn local_sender(request: &Stanza) -> Option<BareJid> {
     let (from, to) = (request.from.as_ref()?, request.to.as_ref()?);
     (from.local().is_some() && from.domain() == to.domain()).then(|| Jid::bare(from))

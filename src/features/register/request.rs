@@ -80,8 +80,8 @@ pub struct NewAccountRequest {
     /// The password. It obeys the [`RegistrationRules`]. Its characters are checked later, when the
     /// SCRAM keys are derived from it.
     pub password: Zeroizing<String>,
-    /// The invitation that the client presented. `None` if the client presented no invitation, and
-    /// this username does not require one.
+    /// The invitation that the client presented, if any. A request without one has already been
+    /// checked: invitations are not required, and the username is not reserved.
     pub invitation: Option<PresentedInvitation>,
 }
 

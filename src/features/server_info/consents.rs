@@ -21,9 +21,9 @@ const KNOWN_TIME: Duration = Duration::from_secs(86_400);
 /// Delay before a server that did not answer is queried again. This is an unmeasured default.
 const RETRY_TIME: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of servers in each half (`recent` and `older`) of the cache [`KnownConsents`].
-/// The answers of all published servers must fit into the cache. So this value is greater than
-/// `LISTED_MAX`, the limit for published server names.
+/// Maximum number of servers in each generation (`recent` and `older`) of the cache
+/// [`KnownConsents`]. It is greater than `LISTED_MAX`, so that the cache can hold the answers of
+/// all servers in the published item.
 const HALF_MAX: usize = 5_000;
 
 /// Maximum number of servers that wait to be queried. If the queue is full, a server is skipped
@@ -108,8 +108,9 @@ impl ServerInfoConsents {
         }
     }
 
-    /// Records whether another server allows publishing its name. `answer` is `None` if the server
-    /// did not answer, in which case its previous answer remains valid.
+    /// Records whether the server `theirs` allows publishing its name. `answer` is `None` if the
+    /// server did not answer, or if the answer was an error. Its previous answer then remains
+    /// valid.
     fn note_answer(&self, theirs: &str, answer: Option<bool>, now: Instant) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let last_answer = known.get(theirs).is_some_and(|known| known.has_consented);

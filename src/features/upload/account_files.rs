@@ -15,12 +15,12 @@ use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of, owner_of};
 
-/// The part of a row's key that identifies the row as an uploaded file. The same table also holds
-/// other rows of the account. The full key consists of the account, this prefix, and the file name.
+/// Distinguishes the rows of uploaded files from the account's other rows in the same table. The
+/// key of a file's row consists of the account, this prefix, and the file name.
 const PREFIX: &[u8] = b"upload ";
 
-/// Minimum size that a file counts as in its account's quota. Smaller files are rounded up, because
-/// a file's row and directory entry also take space. This is an unmeasured default.
+/// Every file counts against its account's quota with at least this many bytes, because its row and
+/// its directory entry also take space. This is an unmeasured default.
 const COUNTED_BYTES_MIN: u64 = 16 << 10;
 
 /// Maximum size of the cache of accounts and their files: the number of cached accounts plus the
@@ -116,7 +116,8 @@ fn parse_row(rest: &[u8], row: &[u8]) -> Option<AccountFile> {
 }
 
 /// Checks whether a new file of size `bytes` fits into an account's quota of `bytes_max`. `files`
-/// are the account's existing files. Those that have expired by `now` are not counted.
+/// are the account's existing files, of which only those that have not expired by `now` count. If
+/// none counts, the new file is accepted whatever its size.
 ///
 /// If the new file does not fit, returns `Err(time)`. By that time, enough files will have expired
 /// to make room for it. Times are in seconds since 1970.

@@ -47,7 +47,7 @@ pub struct HttpsBaseUrl(String);
 #[error("expected the HTTPS address of the nodes: \"https://files.example.org\"")]
 pub struct InvalidHttpsBaseUrl;
 
-/// The base URL for the users of each domain, for file uploads or for web pages.
+/// How the base URL of file uploads or web pages is chosen for the users of a domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DomainBaseUrl {
     /// One URL for all domains.

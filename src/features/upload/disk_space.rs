@@ -22,7 +22,7 @@ pub struct DiskSpace {
 }
 
 /// Where a file comes from. This decides how much disk space must remain free after the file is
-/// stored: a copy from another node needs to leave less than a client's upload.
+/// stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileOrigin {
     /// A file that a client uploads. If it is refused, the client still has it.

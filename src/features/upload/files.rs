@@ -22,9 +22,9 @@ const PARTIAL_FOLDER: &str = "half";
 /// Maximum number of unfinished uploads of one slot; further ones are refused.
 const UPLOADS_PER_SLOT_MAX: u32 = 2;
 
-/// Divisor for the share of the storage that is guaranteed to profile files, such as avatars. The
-/// share is `bytes_max / PROFILE_SHARE`, a quarter of the limit for all files together. Files sent
-/// in messages cannot displace profile files from this share.
+/// Reserves a share of the storage for profile files, such as avatars. The share is the limit for
+/// all files together (`bytes_max`), divided by this number. As long as profile files fit into
+/// their share, none is removed to make room for files sent in messages.
 const PROFILE_SHARE: u64 = 4;
 
 #[derive(Debug)]

@@ -54,19 +54,20 @@ const TRANSFERS_MAX: usize = 2_000;
 /// an unmeasured default.
 const FETCHES_MAX: usize = 8;
 
-/// Maximum total size of the files in an account's profile. This is an unmeasured default, chosen
-/// to be enough for a few avatars, each in several formats.
+/// Maximum total size of an account's profile files, such as avatars. A further one is not refused,
+/// but is kept only as long as a file sent in a message. This is an unmeasured default, chosen to
+/// be enough for a few avatars, each in several formats.
 const PROFILE_BYTES_MAX: u64 = 16 << 20;
 
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The ages of a slot, in seconds, at which the server checks whether the slot was used. If no node
-/// has the slot's file, the slot's record is removed.
+/// Period in which the server checks whether a slot was used, in seconds after the slot was
+/// granted. If no node has the slot's file, the slot stops counting against the account's quota.
 ///
-/// The checks begin an hour after the deadline for starting the upload, so that even the slowest
-/// upload has ended. They continue for half an hour, so that [`Uploads::remove_expired_files`] can
-/// try again if a node did not answer.
+/// The period begins an hour after the deadline for starting the upload, so that even the slowest
+/// upload has ended. It lasts half an hour, so that [`Uploads::remove_expired_files`] can try again
+/// if a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
 
@@ -233,8 +234,8 @@ impl Uploads {
 
     /// Grants a slot if the account's limits allow it.
     ///
-    /// The account's home node (the node that makes all changes to the account) counts its files,
-    /// so this runs there. If the home node does not answer, the requesting node runs this itself.
+    /// Normally runs on the account's home node, which counts the account's files. If the home node
+    /// does not answer, it runs on the node that has asked for the slot.
     async fn grant_slot(
         &self,
         request: &UploadSlotRequest,

@@ -129,10 +129,12 @@ impl Uploads {
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Asks another node to store a copy of the slot's file.
+    /// Asks other nodes, one after the other, to store a copy of the slot's file, until one does.
+    /// Also succeeds if no node answers.
     ///
-    /// This also detects a slot that is used twice. A client could upload to two nodes with the
-    /// same slot. Both then ask the same node first, and that node notices the duplicate.
+    /// This also detects a client that uses one slot to upload to two nodes. All nodes ask in the
+    /// same order, so the second upload reaches a node that already has the file, and fails with
+    /// `PutError::Used`.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));

@@ -53,8 +53,8 @@ pub enum FilePurpose {
     Profile,
 }
 
-/// Identifies a file on all nodes. It is secret, because it is part of the URL with which any
-/// client can download the file.
+/// Identifies a file on all nodes. Must be kept secret: it is part of the file's URL, and any
+/// client that knows the URL can download the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileId {
     /// When the slot was granted, in seconds since 1970. For a profile file, such as an avatar,
