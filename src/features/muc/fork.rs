@@ -20,15 +20,14 @@ use crate::xmpp::jid::BareJid;
 /// enough even if nearly all affiliations of a full room change.
 ///
 /// A fork that exceeds the limit forgets all former values. The merge then uses the fork from the
-/// other side of the split. If both forks have exceeded the limit, the settings, affiliations and
-/// subject are not merged: the copy on the room's home node wins. (That node handles the room's
-/// stanzas.) A persistent room still gets the changes that the other side has written to disk.
+/// other side of the split. If both forks have exceeded the limit, the room keeps the settings,
+/// affiliations and subject that it has on its home node. A persistent room still gets the changes
+/// that the other side has written to disk.
 const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 
-/// The first byte of an encoded [`Fork`] that is incomplete.
-///
-/// A fork is incomplete if so much has changed that it has forgotten the room's former state. Older
-/// server versions fail to decode such a fork, and merge nothing.
+/// A byte that precedes an encoded [`Fork`] to mark it as incomplete: the fork has exceeded
+/// `AFFILIATION_BYTES_MAX` and forgotten the room's former state. Older server versions fail to
+/// decode such a fork, and merge nothing.
 ///
 /// A complete fork cannot start with this byte. It starts with the length of a node name, which is
 /// at most 63.

@@ -127,8 +127,8 @@ pub(super) fn archive_choice(form: &Element) -> Option<bool> {
     values(form, ARCHIVE).first().map(|value| is_true(value))
 }
 
-/// Returns the settings `before` with the changes from the submitted form. Settings that the form
-/// lacks keep their values.
+/// Parses a submitted configuration form, and returns the new settings. A setting that the form
+/// lacks keeps the value that it has in `before`.
 ///
 /// # Errors
 /// `not-acceptable` if a value is invalid or too long; the error's text tells which.

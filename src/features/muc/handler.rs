@@ -40,13 +40,12 @@ pub struct RoomContext<'a> {
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// Whether the archive is now on or off, after the owner's request to switch it was stored.
+    /// The owner's choice to turn the archive on (`true`) or off (`false`), once it has been
+    /// stored. `None` unless the stanza is the request that made this choice.
     ///
-    /// Such a request is handled twice:
-    ///
-    /// 1. With `None` here. The room asks the room service to store the owner's choice
-    ///    ([`RoomStep::archive_choice`]).
-    /// 2. Once the choice is stored, with that choice here (`true` for on).
+    /// The room handles such a request twice. The first time, this field is `None`, and the room
+    /// only asks the room service to store the choice ([`RoomStep::archive_choice`]). The service
+    /// then passes the request to the room again, with this field set.
     pub stored_archive_choice: Option<bool>,
     /// If the stanza is a retraction request, the message to retract, as read from the archive.
     /// [`requested_id`](crate::features::muc::retraction::requested_id) gives that message's id.

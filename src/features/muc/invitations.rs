@@ -175,8 +175,9 @@ impl RoomHandler<'_> {
         self.send(recipients, &message);
     }
 
-    /// Notifies the occupants who may see real addresses that the affiliation of an absent account
-    /// has changed (§9). Their clients need this to encrypt messages for all members.
+    /// Announces the new affiliation of an account that is not in the room (§9). Only occupants who
+    /// may see real addresses are told. Their clients need to know all members, to encrypt messages
+    /// for them.
     pub(super) fn announce_affiliation(&mut self, account: &BareJid, entry: &AffiliationEntry) {
         let mut item = Element::new("item", MUC_USER)
             .attr("affiliation", entry.affiliation.word())

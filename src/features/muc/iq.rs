@@ -129,10 +129,11 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Adds an occupant's nickname to the id of a request that the room forwards to that occupant.
+/// Adds an occupant's nickname to the id of a request that the room forwards to that occupant's
+/// bare JID.
 ///
-/// This is needed for requests that go to the occupant's bare JID. One account may have several
-/// nicknames in the room, so the answer's `from` does not identify the occupant. Its id does.
+/// The answer repeats the id, and so tells the room which occupant has answered. The answer's
+/// `from` is not enough, because one account may have several nicknames in the room.
 fn add_nick_to_id(nick: &str, id: &str) -> String {
     format!("{}:{nick}:{id}", nick.len())
 }

@@ -66,12 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Builds a made-up previous row that makes a write of `merged` overwrite both sides of a split.
+/// Builds the value of [`RoomStep::row_before`] for writing the room `merged` after a network
+/// split. `ours` and `theirs` are the rows of the two sides.
 ///
-/// A write stores only the fields that differ from the previous row ([`RoomStep::row_before`]).
-/// After a network split there are two previous rows on disk, `ours` and `theirs`. A field must be
-/// stored if either of them differs from `merged`. So the returned row differs from `merged` in
-/// every such field.
+/// A write stores only the fields that differ from `row_before`, but here it must overwrite both
+/// rows. So the result is a made-up row: it differs from `merged` in every field in which `ours` or
+/// `theirs` does.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,
@@ -122,10 +122,8 @@ fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSetting
     )
 }
 
-/// Merges changes from the room's row on disk into `state`, the room in memory.
-///
-/// The other side of a network split has made these changes. `known` is the row before them, and
-/// `row` is the row after them.
+/// Merges into `state` the changes that the other side of a network split has made to the room's
+/// row. `known` is the row before those changes, and `row` is the row as it is on disk now.
 pub fn merge_row(
     state: &mut RoomState,
     known: &StoredRoom,

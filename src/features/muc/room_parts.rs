@@ -37,9 +37,8 @@ pub struct OccupantSession {
     pub jid: Jid,
     /// Identifies the session within this cluster. `None` if the session is on another server.
     pub session_ref: Option<SessionRef>,
-    /// When the session entered the room, as the number of that
-    /// [`RoomStep`](crate::features::muc::step::RoomStep). The session receives only the broadcasts
-    /// of later steps.
+    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) in which the session
+    /// entered the room. The session receives only the broadcasts of later steps.
     pub entry_step: u64,
     /// The payload of the session's presence, without the elements that only the room may add.
     pub presence: Bytes,

@@ -86,7 +86,8 @@ struct RoomPageRequest {
 type RoomPagePart = (Vec<RoomSummary>, Option<String>);
 
 impl MucService {
-    /// Lists up to `limit` rooms of one domain, or of all domains, beginning at the address `from`.
+    /// Lists up to `limit` rooms of `domain`, or of all domains if it is `None`. `from` is the
+    /// address at which the page begins.
     ///
     /// # Errors
     /// [`StoreError`] if the persistent rooms cannot be read from the disk.

@@ -34,9 +34,10 @@ const WAITING_MAX: usize = 1_000;
 /// page may have about 256 KiB.
 const READING_MAX: usize = 32;
 
-/// The longest time that a room pauses to let archive writes catch up (see `wait_for_disks`).
+/// The longest time that a room waits for its archive: for writes to catch up (`wait_for_disks`),
+/// or for a message to be read (`find_retracted_message`).
 ///
-/// After this time, the room continues anyway. Its backup node keeps only the newest of the
+/// If writes take longer, the room continues anyway. Its backup node keeps only the newest of the
 /// messages that are not on disk yet, so the older ones can be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 

@@ -54,10 +54,8 @@ const OFFER_TIME_MAX: Duration = Duration::from_secs(60);
 /// Size of each part of a large room.
 const PART_BYTES: usize = 512 << 10;
 
-/// The first byte of an answer to [`HAND_OVER`] if the replica must be fetched in parts.
-///
-/// This answer is sent if the replica is too large for one answer. The byte is followed by the id
-/// of the offer and the size of the replica.
+/// The first byte of an answer to [`HAND_OVER`] if the replica is too large for one answer and must
+/// be fetched in parts. It is followed by the id of the offer and the size of the replica.
 ///
 /// An ordinary answer is an encoded `Option`, so it starts with 0 or 1. Server versions that cannot
 /// fetch parts fail to decode this byte, and behave as if there was no answer.
@@ -67,10 +65,10 @@ const IN_PARTS: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// The home node from which this backup copy was made, or `None` if this is not a backup copy.
+    /// For a backup copy, the home node from which it was made. `None` for the room itself.
     ///
-    /// During a hand-over, the old home node's replica does not count as a backup copy until the
-    /// new home node has confirmed the hand-over.
+    /// The replica that an old home node keeps counts as the room itself until the new home node
+    /// has confirmed the hand-over.
     pub(super) copy_of: Option<NodeId>,
 }
 
@@ -211,11 +209,11 @@ impl MucService {
         request.answer([&[IN_PARTS][..], &offer].concat().into());
     }
 
-    /// Hands a room over to its new home node `to`, and returns the replica to send there. Returns
-    /// `None` if this node has no replica.
+    /// Hands a room over to the node `to`, its new home node, and returns the replica to send
+    /// there. Returns `None` if this node has no replica.
     ///
-    /// This node keeps a copy of the room until `to` confirms the hand-over. After that, this node
-    /// either serves as the backup node or is told to delete the copy.
+    /// This node keeps a copy of the room until the new home node confirms the hand-over. After
+    /// that, this node either serves as the backup node or is told to delete the copy.
     pub(super) fn hand_over_room(&self, name: &BareJid, to: NodeId) -> Option<HandedOverReplica> {
         let mut replica = self.replicas.get_mut(name.as_str())?;
         let (snapshot, backup_node) = match &*replica {

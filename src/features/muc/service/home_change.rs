@@ -35,7 +35,8 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;
 
 /// Pause before a room is checked again if some of its occupants are connected to a node that is
-/// not visible yet. This is an unmeasured default.
+/// about to become visible. Those occupants stay in the room meanwhile. This is an unmeasured
+/// default.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause before a node that did not answer a request for a room is asked again.
@@ -102,8 +103,9 @@ impl MucService {
         }
     }
 
-    /// Checks whether `other`, a node with a replica of the room, has been lost. If so, records the
-    /// loss in the room's `state`, so that the two replicas can be merged after a network split.
+    /// Prepares a later merge if the node `other`, which has a replica of the room, was just lost.
+    /// The room's `state` gets a fork: a record of what the two replicas had in common
+    /// (`features::muc::fork`).
     pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
         if self.modules.cluster.members().contains(other) {
             return;
@@ -114,13 +116,12 @@ impl MucService {
         }
     }
 
-    /// Checks that this node's sessions are still in the rooms whose home node was lost.
+    /// Checks that this node's sessions are still in the rooms whose home node was lost. The
+    /// arguments are the cluster members before and after the loss.
     ///
     /// For each session in such a room, a presence probe is sent to the room's new home node. If
     /// the room's backup node was lost too, the list of occupants is gone. The answer to the probe
     /// then tells the client that it is no longer in the room.
-    ///
-    /// `before` and `now` are the cluster members before and after the loss.
     fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
         let Some(service) = self.this.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
@@ -302,8 +303,8 @@ impl MucService {
     /// Collects the replicas of a room from all nodes, sorted with the best first. `own` is this
     /// node's replica.
     ///
-    /// A backup copy is only a substitute for the home node from which it was made. If that node
-    /// has answered, the copy is left out.
+    /// A backup copy is left out if the home node from which it was made has answered too, because
+    /// that node knows the room's latest state.
     async fn find_room_replicas(
         &self,
         name: &BareJid,

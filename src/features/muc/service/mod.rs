@@ -115,10 +115,10 @@ pub struct MucService {
     rooms_max_warning: Mutex<LogRateLimiter>,
 }
 
-/// What this node holds while a stanza is on its way to a room's home node.
+/// What this node holds until another node has processed a stanza that was sent there for a room.
 ///
-/// The first field is the stanza's delivery token. The second is an optional guard: as long as it
-/// exists, later stanzas for the room go to the same node (see [`MucService::routes`]).
+/// The first field is the stanza's delivery token. The second keeps the room's stanzas in order: as
+/// long as this guard exists, later ones go to the same node (see [`MucService::routes`]).
 #[derive(Debug)]
 struct RoomEnvelopeToken(
     DeliveryToken,
@@ -487,13 +487,14 @@ impl MucService {
         (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
     }
 
-    /// Counts this node's rooms, to check the limits on room creation.
+    /// Counts the rooms whose home node is this one, to check the limits on room creation.
     ///
-    /// - `total` counts the rooms that this node runs in memory as their home node.
-    /// - `owned` counts the rooms that `account` owns, including persistent ones only on disk.
+    /// - `total` counts the rooms in memory.
+    /// - `owned` counts the rooms that `account` owns, in memory or only on disk.
     ///
-    /// An owner can make a whole domain an owner too. Such ownership is not counted. Otherwise one
-    /// user could add a domain to many rooms, and so use up the limit of all its accounts.
+    /// A room whose owner is the account's whole domain does not count as owned. Otherwise one user
+    /// could make a domain the owner of many rooms, and so use up the limit of all accounts of that
+    /// domain.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
@@ -536,10 +537,8 @@ impl MucService {
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.is_idle())
     }
 
-    /// Whether another node may have the room too.
-    ///
-    /// When this node became the room's home node, it asked all other nodes for their replicas.
-    /// Returns `true` if one of them did not answer.
+    /// Whether another node may have the room too. This is the case if a node did not answer when
+    /// this node became the room's home node and asked the others for their replicas.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
         let replica = self.replicas.get(name.as_str());
         matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.may_exist_elsewhere)

@@ -148,11 +148,10 @@ impl MucService {
         self.deliver_numbered_room_step(name, (number, step), delivery_token);
     }
 
-    /// Delivers the stanzas of one step of a room. `number` is the step's sequence number in the
-    /// room.
+    /// Delivers the stanzas of `step`, whose sequence number in the room is `number`.
     ///
-    /// The step can be an earlier one: a node that takes over a room delivers the recent steps
-    /// again.
+    /// The step need not be the room's latest: a node that takes over a room delivers the recent
+    /// steps again.
     pub(super) fn deliver_numbered_room_step(
         &self,
         name: &BareJid,
@@ -294,12 +293,9 @@ impl MucService {
     /// without a session in this cluster are added to `deliveries.elsewhere`.
     ///
     /// Each item of `recipients` is an address and, optionally, the session that the room has
-    /// recorded for that address. The recorded session is used only if this node knows no current
-    /// one.
-    ///
-    /// That can happen while a client resumes its stream on another node. This node may learn that
-    /// the old session has ended before it learns of the new one. The stanza then goes to the old
-    /// session's node, which forwards it.
+    /// recorded for it. The recorded session is a fallback for a client that is resuming its stream
+    /// on another node: this node may learn that the old session has ended before it learns of the
+    /// new one. The stanza then goes to the old session's node, which forwards it.
     fn add_recipients<'a>(
         &self,
         recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,

@@ -55,9 +55,9 @@ pub(super) struct HomeReplica {
     pub(super) may_exist_elsewhere: bool,
     /// The room's row on disk, as this node has last read or written it.
     pub(super) row: KnownRoomRow,
-    /// The value of the database's write counter for the room's row, when this node last read the
-    /// row. Once the counter has another value, the row is read again. `None` if this node has not
-    /// read the row.
+    /// Detects that the room's row may have changed and must be read again. Holds the value that
+    /// `DurableTables::write_count_of_owner` had at the last read. `None` if this node has not read
+    /// the row.
     pub(super) row_changes: Option<u64>,
     /// Recent changes of the room that have not reached all occupants.
     recent_steps: VecDeque<UndeliveredStep>,
@@ -70,8 +70,8 @@ pub(super) struct BackupReplica {
     pub(super) epoch: u64,
     /// The room's home node, which sends all changes of the room.
     pub(super) home_node: NodeId,
-    /// Whether a handover of the room still awaits confirmation. In that case this node has handed
-    /// the room over to `home_node`, which has not yet confirmed that it has the room.
+    /// Set if this node has handed the room over to `home_node`, and that node has not yet
+    /// confirmed that it has the room.
     pub(super) is_unconfirmed: bool,
     recent_steps: VecDeque<(u64, Instant, RoomStep)>,
 }
@@ -112,8 +112,10 @@ impl KnownRoomRow {
     }
 
     /// Records that this node has written `room` to the row. `stored` is the row as read back from
-    /// disk after the write. Its timestamp is recorded only if its content equals `room`. The two
-    /// can differ after a disk failure, or if another node has also written the row.
+    /// disk after the write.
+    ///
+    /// The version that was read back counts as applied only if its content equals `room`. It can
+    /// differ after a disk failure, or if another node has also written the row.
     pub(super) fn record_written(
         &mut self,
         room: StoredRoom,
@@ -222,8 +224,8 @@ impl BackupReplica {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }
 
-    /// The home node for which this node keeps the backup. Returns `None` while a handover from
-    /// this node to a new home node is unconfirmed.
+    /// The home node for which this node keeps the backup copy. Returns `None` while a handover
+    /// from this node is unconfirmed, because until then this replica counts as the room itself.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }
@@ -236,9 +238,11 @@ impl BackupReplica {
         Self { state, epoch, home_node, is_unconfirmed: false, recent_steps }
     }
 
-    /// Applies the room's next change, `step`, whose sequence number is `number`. Also discards the
-    /// remembered changes up to number `delivered_up_to`, since they have reached all occupants. If
-    /// an earlier change is missing, does nothing and returns `false`.
+    /// Applies the room's next change, `step`, whose sequence number is `number`. Returns `false`,
+    /// and does nothing, if `number` is not the next in the sequence.
+    ///
+    /// Also discards the remembered changes up to number `delivered_up_to`, since they have reached
+    /// all occupants.
     pub(super) fn apply_step(
         &mut self,
         (number, delivered_up_to): (u64, u64),

@@ -63,9 +63,8 @@ pub(super) struct PartialReplicaMessages(DashMap<(NodeId, Box<str>), Vec<u8>>);
 
 /// Encodes a message about the room `name`.
 ///
-/// A room can have a fork record: its state at the time a node was lost, kept for a later merge.
-/// This record is appended to a snapshot message. Server versions that do not know the record
-/// ignore it.
+/// A snapshot is followed by the room's fork record, if it has one: the room's state at the time a
+/// node was lost, kept for a later merge. Server versions that do not know this record ignore it.
 pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     let fork = match message {
         ReplicaMessage::Snapshot(snapshot) => snapshot.state.fork.as_ref(),

@@ -37,10 +37,9 @@ const STEP_BYTES_MAX: usize = 4 << 20;
 /// the copy did not reach the node, for example because the node was lost.
 const TRIES_MAX: usize = 3;
 
-/// Wakes the task that waits for the backup node's answer. Dropping this value is what wakes the
-/// task.
+/// When dropped, wakes the task that waits for the backup node.
 ///
-/// The value is attached to the outgoing replication message. It is dropped when the backup node
+/// The signal is attached to the outgoing replication message. It is dropped when the backup node
 /// has accepted the message, or when the message is returned as undeliverable.
 #[derive(Debug)]
 struct CopyAckSignal(
@@ -113,7 +112,8 @@ impl MucService {
         }
     }
 
-    /// Records that the backup node has the whole room, or that there is no backup node.
+    /// Marks all changes of the room so far as replicated. Called when the backup node's copy is up
+    /// to date, or when there is no backup node.
     fn confirm_room_backup(&self, name: &BareJid) {
         if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.mark_replicated();

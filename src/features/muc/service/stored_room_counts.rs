@@ -109,8 +109,8 @@ impl StoredRoomCounts {
         state.owners.apply(change);
     }
 
-    /// Returns whether the caller must start a new count. If so, the count is marked as running:
-    /// the caller must scan the rows and then call [`Self::finish_count`].
+    /// Marks a new count as running if one is due, and returns whether it did. After `true`, the
+    /// caller must scan the rows and then call [`Self::finish_count`].
     ///
     /// A count is due if the last one has expired or the cluster members have changed. Only one
     /// count runs at a time.
