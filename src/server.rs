@@ -102,9 +102,10 @@ const STORE_FILE: &str = "store.redb";
 /// A running server, with the modules that are needed to reload its configuration and to stop it.
 struct RunningServer {
     config: Config,
-    /// The configuration as the operator wrote it, without changes that still need a restart. A
-    /// reload compares the new configuration with this one to find out what has changed. It then
-    /// copies in only the settings that it has applied.
+    /// The baseline with which a reload compares the new configuration, to find what has changed.
+    /// It starts as the configuration that the operator wrote, whereas startup adds seeds to
+    /// `config`. A reload updates only the settings that it has applied, so changes that need a
+    /// restart are reported again by the next reload.
     configured: Config,
     origin: ConfigOrigin,
     set_log_level: SetLogLevel,

@@ -220,8 +220,8 @@ impl S2sRouteProvider<DeliveryToken> for RemoteServers {
     }
 }
 
-/// Identifies the flow of a stanza by its sender and recipient. Stanzas of one flow take the same
-/// connection.
+/// Identifies the flow of a stanza by the bare JIDs of its sender and recipient. Stanzas of one
+/// flow take the same connection.
 fn flow_id(stanza: &Stanza) -> FlowId {
     let from = stanza.from.as_ref().map_or("", Jid::bare_str);
     let to = stanza.to.as_ref().map_or("", Jid::bare_str);

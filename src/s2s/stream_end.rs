@@ -92,7 +92,8 @@ impl S2sConnection<'_> {
     }
 
     /// Ends the stream with a stream error, which is written after the elements that are already
-    /// queued. Stanzas that arrive afterwards can still be processed.
+    /// queued. This method does not stop reading: the caller decides whether stanzas that still
+    /// arrive are processed.
     pub(super) fn refuse(&mut self, error: &StreamError) {
         debug!(%error, "stream refused");
         metrics::count(metrics::S2S_CLOSED, error.condition.word());
@@ -111,8 +112,8 @@ impl S2sConnection<'_> {
         self.reverse.finish(self.final_bytes(last_bytes));
     }
 
-    /// Returns `last_bytes`, the bytes that close the stream. If stream management is enabled, they
-    /// are preceded by a final acknowledgement.
+    /// Returns the bytes that close the stream: a final acknowledgement if stream management is
+    /// enabled, and then `last_bytes`.
     fn final_bytes(&self, last_bytes: Bytes) -> Bytes {
         match self.machine.handled() {
             Some(handled) => [&ack::answer(handled)[..], &last_bytes].concat().into(),

@@ -62,8 +62,8 @@ pub struct Credentials {
     pub is_disabled: bool,
     /// The keys for SCRAM-SHA-512, if the account has any.
     ///
-    /// They are not serialized with the other fields, but separately by [`Self::encode_sha512`].
-    /// This keeps `Credentials` readable for nodes that run the first version of this server.
+    /// They are serialized separately, by [`Self::encode_sha512`], so that nodes that run the first
+    /// version of this server can still decode `Credentials`.
     #[serde(skip)]
     sha512: Option<Box<ScramKeys>>,
 }
@@ -71,8 +71,8 @@ pub struct Credentials {
 /// The serialized form of the keys for SCRAM-SHA-512. New fields may only be appended.
 #[derive(Serialize, Deserialize)]
 struct Sha512Keys {
-    /// Identifies the password from which `keys` were made, by its [`Credentials::fingerprint`]. If
-    /// the account now has a different fingerprint, `keys` are out of date.
+    /// Detects that `keys` belong to an earlier password. Holds the [`Credentials::fingerprint`]
+    /// that the account had when `keys` were made.
     password: Vec<u8>,
     keys: Box<ScramKeys>,
 }
@@ -202,9 +202,9 @@ impl Credentials {
         is_same(HashFunction::Sha1) || is_same(HashFunction::Sha256)
     }
 
-    /// A hash of the credentials, which changes whenever a password is set, even to the same text.
-    /// It is stored with data that is valid only until the next change of the password, such as
-    /// login tokens.
+    /// Returns a hash that identifies the account's current password. The hash changes whenever a
+    /// password is set, even the same one again. Data that a password change must invalidate, such
+    /// as login tokens, is stored together with this hash.
     pub fn fingerprint(&self) -> Vec<u8> {
         let data = self.main_keys().map(|keys| [&keys.salt[..], &keys.stored_key].concat());
         let mut fingerprint = HashFunction::Sha256.digest(&data.unwrap_or_default());
@@ -248,9 +248,9 @@ impl Credentials {
     /// Returns the salt and the iteration count of the account's keys, or `None` if the account has
     /// no keys.
     ///
-    /// Use this salt and count when adding keys for SCRAM-SHA-512. Otherwise a client could tell
-    /// that the account exists: it would see a different salt or count for that mechanism, which
-    /// never happens with decoy credentials.
+    /// Keys for SCRAM-SHA-512 that are added later must use this salt and count. Decoy credentials
+    /// have the same salt and count for all mechanisms, so a difference would tell a client that
+    /// the account exists.
     pub fn salt(&self) -> Option<(&[u8], Iterations)> {
         self.main_keys().map(|keys| (&keys.salt[..], keys.iterations))
     }
@@ -397,8 +397,8 @@ impl fmt::Debug for ScramKeys {
     }
 }
 
-/// Checks that a new password is neither empty nor too long. The server refuses every login with an
-/// empty or too long password.
+/// Checks that a new password is neither empty nor too long. An account with such a password could
+/// never log in, because the server refuses it at every login.
 ///
 /// # Errors
 /// [`InvalidPassword`].
@@ -421,9 +421,10 @@ pub fn check_password(password: &str) -> Result<(), InvalidPassword> {
 /// Normalises a password for hashing, in the same way as clients do.
 ///
 /// SASLprep (RFC 5802 §2.2) is tried first, because existing keys were made with it. But SASLprep
-/// refuses characters newer than Unicode 3.2. A refused password is normalised in two steps:
-/// - With `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep.
-/// - Then with Unicode NFKC, because many clients apply only NFKC.
+/// refuses characters newer than Unicode 3.2. If SASLprep refuses the password, two other steps are
+/// applied:
+/// - First `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep.
+/// - Then Unicode NFKC, because many clients apply only NFKC.
 fn prepare_password(password: &str) -> Result<Zeroizing<String>, InvalidPassword> {
     check_password_length(password)?;
     if let Ok(prepared) = stringprep::saslprep(password)

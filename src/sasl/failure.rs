@@ -40,7 +40,8 @@ pub enum SaslFailure {
 pub struct SaslRefusal {
     /// What the client is told.
     pub failure: SaslFailure,
-    /// Whether the account does not exist. This is used only for logging.
+    /// Whether the login failed because the account does not exist. The client is not told. This
+    /// affects only the log, the metrics and the record of an account's failed logins.
     pub is_unknown: bool,
 }
 

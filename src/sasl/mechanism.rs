@@ -59,9 +59,9 @@ impl Mechanism {
         Self::Plain,
     ];
 
-    /// The mechanisms that are offered by default. SCRAM-SHA-512 is not among them, because some
-    /// accounts have no keys for it, and clients choose a mechanism before the server knows their
-    /// account.
+    /// The mechanisms that are offered by default. SCRAM-SHA-512 is not among them, because
+    /// accounts that have no keys for it would fail to log in. The server cannot offer it to some
+    /// accounts only: a client chooses a mechanism before it names its account.
     pub const DEFAULT: [Self; 5] = [
         Self::scram(HashFunction::Sha256, true),
         Self::scram(HashFunction::Sha1, true),

@@ -27,8 +27,8 @@ pub struct PlainMessage {
 /// that serves other clients.
 pub struct PlainPasswordCheck {
     credentials: Credentials,
-    /// The account's address, for adding SCRAM-SHA-512 keys to the account once the password has
-    /// proved correct. `None` if no keys are to be added.
+    /// The account that gets keys for SCRAM-SHA-512 if the password is right. `None` if no keys are
+    /// to be added.
     upgradable: Option<BareJid>,
     password: Zeroizing<String>,
 }

@@ -34,8 +34,8 @@ pub struct ClientFirst {
     /// `name`.
     pub authorization: String,
     hash: HashFunction,
-    /// The GS2 header and the channel binding data: the expected value of `c=` in the client's
-    /// final message.
+    /// The value that `c=` in the client's final message must have, after base64 decoding. It
+    /// consists of the GS2 header and, with a `-PLUS` mechanism, the channel binding data.
     channel_binding: Vec<u8>,
     bare: String,
     nonce: String,
@@ -49,9 +49,9 @@ pub struct ClientFirst {
 pub struct ExpectClientFinal {
     hash: HashFunction,
     channel_binding: Vec<u8>,
-    /// The messages so far: the client's first message without its GS2 header, and the server's
-    /// challenge. Appending the client's final message, without its proof, gives the `AuthMessage`
-    /// that both sides sign (RFC 5802 §3).
+    /// The start of the `AuthMessage` that both sides sign (RFC 5802 §3): the client's first
+    /// message without its GS2 header, and the server's challenge. The client's final message,
+    /// without its proof, completes it.
     exchange: String,
     nonce: String,
     keys: ScramKeys,

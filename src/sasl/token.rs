@@ -50,8 +50,7 @@ pub struct FastTokenLogin {
     pub count: Option<u64>,
     /// Whether the token is to be revoked after this login.
     pub invalidates_token: bool,
-    /// The client's request for a new token, if any. The value is the mechanism that the new token
-    /// will be used with.
+    /// The mechanism for which the client requests a new token. `None` if it requests no token.
     pub requested_token: Option<TokenMechanism>,
 }
 

@@ -54,9 +54,11 @@ pub fn certificate_domains(config: &Config) -> Vec<Domain> {
 /// Returns the default list of domains for which the cluster obtains ACME certificates. The
 /// `[acme]` section can override it.
 ///
-/// The list contains the domains of the user accounts, and the hosts in the WebSocket, BOSH and
-/// upload URLs. If other servers can connect to this node, it also contains the chat room and
-/// component domains.
+/// The list contains:
+/// - The domains of the user accounts.
+/// - The chat room and component domains, if other servers can connect to this node.
+/// - The host of each WebSocket, BOSH or upload URL, if this node listens for web clients with TLS
+///   on the URL's port.
 pub fn acme_domains(config: &Config) -> Vec<Domain> {
     let mut domains = certificate_domains(config);
     if is_federated(config) {

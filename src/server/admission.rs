@@ -45,8 +45,8 @@ pub(super) struct StartupContext<'a> {
 pub(super) struct AdmittedStartup {
     /// The node's bound listeners.
     pub(super) listeners: BoundListeners,
-    /// The helper with which a new node searches for other nodes before it creates a cluster of its
-    /// own. `None` if this node has been a cluster member before.
+    /// Searches for other nodes before this node creates a cluster of its own. `None` if this node
+    /// has been a cluster member before, because only a new node needs the search.
     pub(super) surveyor: Option<Surveyor>,
 }
 

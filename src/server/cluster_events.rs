@@ -46,9 +46,8 @@ pub struct ClusterEventModules {
     pub durable: Arc<DurableTables>,
 }
 
-/// Returns the JID of the session that `change` adds or updates, or an empty slice for any other
-/// change. This is for fault injection: a test can trigger a fault when the session with a given
-/// JID changes.
+/// Returns the bytes by which a test selects a row change for fault injection. They are the JID of
+/// the session that `change` adds or updates, and empty for any other change.
 fn session_address(change: &RowChange) -> &[u8] {
     match &change.new {
         Some(EphemeralRow::Session(row)) => row.jid.as_bytes(),

@@ -67,11 +67,13 @@ fn upload_base_url(config: &Config) -> Option<DomainBaseUrl> {
 }
 
 /// Returns the base URL for web clients, from the first of these that is configured:
-/// - The WebSocket URL. Its host is used for all XMPP domains.
-/// - A port for web clients. Each XMPP domain is then its own host, with that port. For a port
-///   without TLS, the URL names port 443 of an assumed reverse proxy.
+/// - The WebSocket URL. All XMPP domains use its host.
+/// - A port for web clients with TLS. Each XMPP domain uses its own name as the host, with that
+///   port.
+/// - A port for web clients without TLS. Each XMPP domain uses its own name as the host, with port
+///   443, where a reverse proxy is assumed to listen.
 ///
-/// Returns `None` if neither is configured.
+/// Returns `None` if none of them is configured.
 fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
     let web = &config.c2s.websocket;
     if let Some(url) = &web.service_url {

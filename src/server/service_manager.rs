@@ -20,8 +20,8 @@ const SOCKET: &str = "NOTIFY_SOCKET";
 /// Waits until this node serves clients, and then tells the service manager that startup is
 /// complete.
 ///
-/// If the node turns out to need an operator's help first, startup is reported as complete right
-/// away, together with the reason why the node is waiting.
+/// If the node cannot serve clients without an operator's help, startup is reported as complete at
+/// once, with the reason as the status. The status is updated when the node serves clients.
 pub(super) async fn report_start(cluster: Arc<Cluster>) {
     tokio::select! {
         () = wait_until_joined(&cluster) => {}

@@ -14,12 +14,12 @@ use crate::router::UnfinishedWork;
 use crate::server::{RunningServer, saved_state, service_manager};
 use crate::util::drain::ShutdownResult;
 
-/// Time limit for the second phase of the shutdown. In the first phase, clients disconnect, which
-/// may take up to `[server] stop_time_max`. In the second phase, the remaining stanzas are stored
-/// or handed to another node or server. Stanzas that are left after this limit are lost.
+/// Time limit for the part of the shutdown that follows the disconnection of clients. In this time,
+/// the remaining stanzas are stored or handed to another node or server. Stanzas that are left
+/// after this limit are lost.
 ///
-/// This limit plus the default `stop_time_max` of 10 s is less than the `TimeoutStopSec` in
-/// `config/jabiru.service`.
+/// The clients have their own limit, `[server] stop_time_max`, which is 10 s by default. With that
+/// default, the two limits together are less than the `TimeoutStopSec` in `config/jabiru.service`.
 const STOP_AFTER_CLIENTS_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The part of [`STOP_AFTER_CLIENTS_TIME_MAX`] that is reserved for closing the links to other
@@ -110,11 +110,12 @@ async fn wait_until_idle(admin: &Admin) {
     }
 }
 
-/// Waits until all links to other servers are closed, and other nodes have taken over their unsent
-/// stanzas. Then closes this node's queues of stanzas for other servers.
+/// Waits until all links to other servers are closed, and other nodes have taken over the stanzas
+/// that the links have not sent. Then closes this node's queues of stanzas for other servers.
 ///
-/// Another node may still forward such a stanza to this node. The stanza is not lost: this node
-/// neither sends nor acknowledges it, so the forwarding node reroutes it once this node is gone.
+/// Another node may still forward a stanza to these closed queues. That stanza is not lost: this
+/// node neither sends nor acknowledges it, so the forwarding node reroutes it once this node is
+/// gone.
 async fn wait_for_s2s_links(admin: &Admin) {
     let links = &admin.s2s_links;
     while links.active_count() > 0

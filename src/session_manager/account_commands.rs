@@ -59,8 +59,7 @@ pub enum AccountCommand {
     ContactRemove(BareJid),
     /// Delete the account's offline messages.
     OfflineClear,
-    /// Replace the account's vCard by this XML element, or delete the vCard if the element is
-    /// empty.
+    /// Replace the account's vCard with this XML element. A value of zero bytes deletes the vCard.
     Vcard(Bytes),
     /// Delete one batch of the oldest messages of an account or chat room. To delete all old
     /// messages, repeat the command until the answer reports 0 deleted messages.
@@ -78,8 +77,8 @@ pub enum AccountCommand {
 pub struct AccountCommandDone {
     /// How many nodes have stored the change.
     pub confirmation: ChangeConfirmation,
-    /// For a command that deletes messages, the number of deleted messages. For any other command,
-    /// 1 if it changed something and 0 if there was nothing to change.
+    /// For a command that deletes messages, the number of deleted messages. For `Unban`, 1 if the
+    /// account was disabled and 0 if it was not. For all other commands, always 1.
     pub count: u64,
 }
 
@@ -126,12 +125,12 @@ impl From<ChangeConfirmation> for AccountCommandDone {
 /// The home node's answer to a command.
 pub type AccountCommandResult = Result<AccountCommandDone, AccountCommandError>;
 
-/// Sends a command to the account's home node, and returns its answer.
+/// Sends a command to the account's home node, and returns its answer. If the home node dies, the
+/// command is sent again, to the account's new home node.
 ///
 /// # Errors
-/// [`AccountCommandError`]. If the home node dies, the command is retried at the account's new home
-/// node. If the first attempt had already created the account, the retry fails with the error that
-/// the account exists.
+/// [`AccountCommandError`]. `Add` can fail with the error that the account exists although this
+/// call has created it: the first home node may have executed the command just before it died.
 pub async fn send(
     cluster: &Arc<Cluster>,
     account: &BareJid,
