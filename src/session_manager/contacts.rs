@@ -283,10 +283,11 @@ impl ContactStore {
         })
     }
 
-    /// Stores a change of one of the account's own contacts, from `before` to `after`.
+    /// Changes one of the account's own contacts, and stores it. `before` is the old contact, and
+    /// `after` is the new one.
     ///
-    /// Changes to an account must not overlap. So call this only from a job in the account's queue
-    /// (`router::account_queues`), on the node that is responsible for the account (its home node).
+    /// Call this only on the account's home node, from a job in the account's queue
+    /// (`router::account_queues`), because changes to an account must not overlap.
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
@@ -299,9 +300,8 @@ impl ContactStore {
         self.write(account, (before, after), Self::rows(account, before, after)).await
     }
 
-    /// Changes one of the account's own contacts from `before` to `after`, and fails if another
-    /// node changes the contact at the same time. This function must be used instead of
-    /// [`Self::save`] if `after` was computed from `before`.
+    /// Like [`Self::save`], but fails if another node changes the contact at the same time. Use
+    /// this function if the new contact `after` was computed from the old one, `before`.
     ///
     /// # Errors
     /// [`ChangeError::Conflict`] if another node has changed the contact at the same time: the

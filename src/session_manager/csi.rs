@@ -117,9 +117,9 @@ impl CsiBuffer {
 /// Returns who wrote a message, and whether the message contains only a chat state. For a carbon
 /// copy, both results describe the message inside the copy.
 ///
-/// The first result is the key for `held_back`. Normally it is the `from` address. For a `sent`
-/// carbon copy, the `to` address is appended, because the user may have a different chat state in
-/// each conversation.
+/// The first result is the sender's part of a key of `held_back`. Normally it is the `from`
+/// address. For a `sent` carbon copy, the `to` address is appended, because the user may have a
+/// different chat state in each conversation.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

@@ -50,9 +50,9 @@ impl DedupWindow {
 
     /// Forgets the id of a message, so that the message is accepted if it arrives again.
     ///
-    /// When a client resumes its stream in a new session, the old session forwards the undelivered
-    /// messages there and forgets their ids. If such a message is returned to the old session, it
-    /// must not be dropped as a duplicate.
+    /// This is needed when a client resumes its stream, and the old session forwards its
+    /// undelivered messages to the new session. A forwarded message may come back to the old
+    /// session, which must not drop it as a duplicate.
     pub fn remove(&mut self, dedup_id: DedupId) {
         if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
             found.remove();

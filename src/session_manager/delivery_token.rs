@@ -57,8 +57,8 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
-    /// Number of events that an early acknowledgement still waits for. At 0, the sender can be
-    /// acknowledged although the token has not ended. The events are:
+    /// Decides when the sender can be acknowledged early, before the token ends. It counts the
+    /// events that still have to happen, and the sender is acknowledged at 0. The events are:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
     /// - An archive is sure to get the message even if this node crashes. There is one such event
     ///   for each archive that the message goes to.
@@ -98,8 +98,9 @@ pub enum Duty {
     /// is done.
     LocalArchive(DeliveryToken),
     /// The stanza is on its way to one of the connected instances of a component. The `FlowGuard`
-    /// keeps stanzas in order: while it exists, later stanzas for another instance wait. When the
-    /// token with this duty ends, the guard is dropped and the wrapped token ends.
+    /// keeps the stanzas of a flow in order: while it exists, later ones wait if they would go to
+    /// another instance. When the token with this duty ends, the guard is dropped and the wrapped
+    /// token ends.
     Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
 }
 
@@ -128,9 +129,9 @@ impl DeliveryToken {
         Self(self.0.clone())
     }
 
-    /// Wraps this token in a new one, which has its own set of holders. This lets the caller
-    /// [`Self::watch`] only those holders. When the new token ends, the wrapped token ends in the
-    /// same way.
+    /// Wraps this token in a new one, so that the caller can [`Self::watch`] the holders of the new
+    /// token without those of the wrapped one. When the new token ends, the wrapped token ends in
+    /// the same way.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -257,8 +258,9 @@ impl DeliveryToken {
     /// Shares the token with an archive on this node. The archive must end the returned token when
     /// it has stored the message.
     ///
-    /// The sender is acknowledged only after that. It is not enough that a session on another node
-    /// has the message too: that node would not archive the message if this node crashed.
+    /// The sender is not acknowledged until the archive has stored the message. It is not enough
+    /// that a session on another node has the message too: that node would not archive the message
+    /// if this node crashed.
     pub fn share_with_archive(&self) -> Self {
         match &self.0 {
             Some(token)
@@ -337,8 +339,8 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Records that one of the conditions counted in `awaited_events` is met. After the last one,
-    /// the sender is acknowledged.
+    /// Records that one of the events counted in `awaited_events` has happened. After the last one,
+    /// a sending client is acknowledged, or the wrapped token is notified.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

@@ -30,8 +30,8 @@ const ACCOUNTS_MAX: usize = 4_096;
 /// client address and reason. At this limit, a new record replaces the least recently updated one.
 const CAUSES_MAX: usize = 4;
 
-/// Failed logins with the same client address and reason are counted in one record, unless there is
-/// a gap of at least this many milliseconds between them. After such a gap, a new record begins.
+/// How long a `FailedLogins` record is continued after its last failure, in milliseconds. A later
+/// failure begins a new record, even if it has the same client address and reason.
 const COUNTED_TIME: u64 = 86_400_000;
 
 /// Failed logins of one account from the same address and for the same reason.
@@ -54,7 +54,7 @@ pub struct FailedLogins {
 pub struct FailedByAccount(Mutex<HashMap<Box<str>, Vec<FailedLogins>>>);
 
 impl FailedByAccount {
-    /// Adds a failed login. `account` is the address that the client has sent.
+    /// Adds a failed login. `account` is the JID as the client has sent it, not yet normalised.
     pub fn note(&self, account: &str, address: IpAddr, reason: &str) {
         let Ok(account) = BareJid::parse(account) else { return };
         self.note_at(account.as_str(), address, reason, now_millis());

@@ -36,7 +36,8 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
     }
 
     /// Tries to reserve a message for `session`. Returns `false` if the message was already handed
-    /// out to another session that still exists. `exists` tells whether a session still exists.
+    /// out to another session for which `exists` returns `true`. That callback tells whether a
+    /// session still exists and its client is connected.
     pub(super) fn claim(
         &self,
         account: &str,

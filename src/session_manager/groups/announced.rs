@@ -91,9 +91,8 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns the changes in `update` that the session's presence does not reflect yet, or `None`
-    /// if there are none. The recipients of the presence were chosen from some state of the groups.
-    /// The result has the changes since that state.
+    /// Returns the changes of the groups since the recipients of the session's presence were
+    /// chosen, up to and including `update`. Returns `None` if there are none.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -136,9 +135,9 @@ impl SharedGroups {
         (now.number() != self.announced.known_to_all().number()).then_some(now)
     }
 
-    /// Returns the accounts that have just lost the right to see a session's presence, because a
-    /// shared group changed. They have received that presence, so they must still be told when the
-    /// session ends.
+    /// Returns the accounts that have received a session's presence, but may no longer see it
+    /// because a shared group has changed. Until that change is announced, they still consider the
+    /// session available, so they must be told if it ends.
     ///
     /// `session` belongs to `account`. The accounts in `current` may see the presence now, and are
     /// left out of the result.

@@ -32,9 +32,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// failure, up to the configured interval. This is an unmeasured default.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// Number of configured intervals without a successful reading of the directory, after which every
-/// node tries to read it. Normally only the home node reads it. But that node may be unable to
-/// reach the directory, or may run a version without this feature.
+/// Every node tries to read the directory once no node has read it successfully for this many
+/// configured intervals. Normally only the home node reads it. But that node may be unable to reach
+/// the directory, or may run a version without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
 /// How long the stored groups are kept when no node reads the directory any more. After this time,
@@ -208,7 +208,8 @@ struct GroupsUpdate {
     after: GroupDefinitions,
     /// Messages about groups and members that were left out.
     omissions: BTreeSet<String>,
-    /// Whether the members of at least one domain were read successfully.
+    /// Whether this counts as a successful reading, whose time is stored. That requires the members
+    /// of at least one domain to be updated.
     is_useful: bool,
     /// The reason why the members from some domain were not updated. `None` if all domains were
     /// updated.

@@ -357,7 +357,8 @@ fn without_unique_id(member: &str) -> &str {
 }
 
 /// Normalises a distinguished name, so that two names of the same entry are equal: removes spaces
-/// at separators, and changes letters to lower case. The result is a valid distinguished name.
+/// at separators, and changes ASCII letters to lower case. The result is a valid distinguished
+/// name.
 fn dn_key(dn: &str) -> String {
     let parts = dn.split(',').map(|part| match part.split_once('=') {
         Some((name, value)) => format!("{}={}", name.trim(), value.trim()),

@@ -50,9 +50,10 @@ const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// Time allowed for telling all clients about a change of the groups.
 ///
-/// Until it is over, a client's roster may still lack the change. So ordinary roster pushes carry
-/// no roster version meanwhile: a version would tell the client that its roster is up to date. This
-/// is an unmeasured default, chosen to be enough for a change of a large group.
+/// During this time, a client's roster may still lack the change. Roster pushes for the account's
+/// own contacts then carry no roster version, because a version would tell the client that its
+/// roster is up to date. This is an unmeasured default, chosen to be enough for a change of a large
+/// group.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -89,12 +90,12 @@ pub struct SharedGroups {
     /// Tells when this node must load the directory's groups from the store again.
     directory_rows: Mutex<RowsInUse>,
     configured: RwLock<Arc<GroupDefinitions>>,
-    /// How often the groups of the configuration have changed.
+    /// Number of times that the groups of the configuration were replaced.
     configured_changes: AtomicU64,
     current: RwLock<CurrentGroups>,
-    /// A shortcut for the many servers that have no groups. Holds the [`SharedGroups::version`] at
-    /// which the last computation found no groups. While the version stays the same, lookups return
-    /// at once. `u64::MAX` if there are groups, or if they were not computed yet.
+    /// Lets lookups return at once on the many servers that have no groups. If the last computation
+    /// found no groups, this holds its [`SharedGroups::version`], and the shortcut applies while
+    /// that version is current. `u64::MAX` if there are groups, or if they were not computed yet.
     empty_at: AtomicU64,
     /// The accounts of those domains that are members of groups. Locked while the groups are
     /// computed.
@@ -120,8 +121,8 @@ struct DomainMemberSearch {
     /// Domains whose accounts are left out, because the domain has more than [`MEMBERS_MAX`]
     /// accounts. They are recorded so that each domain is logged only once.
     large_domains: BTreeSet<Box<str>>,
-    /// Number of writes to the table `accounts` at the last search. While this number stays the
-    /// same, no new search is needed.
+    /// Detects that accounts may have been created or removed, so that a new search is needed.
+    /// Holds the write counter of the table `accounts` as of the last search.
     account_changes: u64,
     next_search: Option<Instant>,
 }
@@ -343,8 +344,8 @@ impl SharedGroups {
         self.command_groups.changes().wrapping_add(configured)
     }
 
-    /// Returns `Some` if the LDAP groups must be reloaded from the store. The value counts the
-    /// writes to their rows so far. After reloading, the caller passes it to
+    /// Checks whether the LDAP groups must be reloaded from the store. If so, returns the current
+    /// write counters of their rows. After reloading, the caller passes these counters to
     /// [`RowsInUse::set_read`].
     fn new_directory_rows(&self) -> Option<DirectoryWriteCounts> {
         let mut rows = self.directory_rows.lock().unwrap_or_else(PoisonError::into_inner);

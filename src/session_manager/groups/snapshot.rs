@@ -63,8 +63,9 @@ struct Class {
     /// The basis for the roster versions of this class's accounts, computed on first use. It is the
     /// sum of the hashes of all roster items that the class gets from shared groups.
     ///
-    /// These items may include an account of the class itself. An account is not its own contact,
-    /// so [`GroupView::version`] then subtracts the hash of that account's item.
+    /// If the accounts of this class see each other, the sum includes an item for each of them. An
+    /// account is not its own contact, so [`GroupView::version`] subtracts the hash of the
+    /// account's own item.
     sum: OnceLock<u64>,
 }
 
@@ -103,7 +104,7 @@ struct RosterItemCache {
 #[derive(Debug, Default)]
 struct ClassRosterItems {
     bytes: Vec<u8>,
-    /// For each roster item, its end offset in `bytes`, which has the XML of all items.
+    /// The offset in `bytes` at which the XML of each roster item ends.
     ends: Vec<usize>,
     /// Where the roster items of each visible class begin. The key is the index of that class. The
     /// value is the index in `ends` of the item for its first member. The items for its other
@@ -143,8 +144,8 @@ fn intersect(left: &[usize], right: &[usize]) -> bool {
 }
 
 impl GroupSnapshot {
-    /// Computes who sees whom from the definitions of the groups. Accounts that a definition names,
-    /// but for which `exists` returns `false`, are left out.
+    /// Computes who sees whom from the definitions of the groups. An account that a group lists
+    /// individually is left out if `exists` returns `false` for it.
     pub(super) fn new(
         definitions: &GroupDefinitions,
         domain_accounts: &DomainAccounts,

@@ -119,8 +119,9 @@ pub(super) struct RowsInUse {
     /// The write counters when the groups were last read from the store. `None` if they were not
     /// read yet.
     counts: Option<DirectoryWriteCounts>,
-    /// The latest write to the stored groups that this node has not loaded yet: the value of their
-    /// write counter, and when this node first saw that value. `None` if there is no such write.
+    /// Measures how long no further row of an update has arrived. Holds the latest value of the
+    /// groups' write counter, and when this node first saw that value. `None` if this node has
+    /// loaded all rows that have arrived.
     unused: Option<(u64, Instant)>,
 }
 
@@ -139,8 +140,8 @@ impl RowsInUse {
         counts.readings != present.readings || now.duration_since(since) >= READ_TIME_DELAY_MAX
     }
 
-    /// Records that the groups were read from the store. `counts` are the write counters just
-    /// before that.
+    /// Records that the groups were read from the store. `counts` must have been taken before the
+    /// groups were read.
     pub(super) fn set_read(&mut self, counts: DirectoryWriteCounts) {
         *self = Self { counts: Some(counts), unused: None };
     }
