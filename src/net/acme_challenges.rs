@@ -19,8 +19,9 @@ pub const HTTP_PATH: &str = "/.well-known/acme-challenge/";
 /// The ALPN protocol id of the TLS handshake by which the authority checks a name (RFC 8737).
 pub const ALPN: &[u8] = b"acme-tls/1";
 
-/// How long the answer to a challenge is kept. This is an unmeasured default, chosen to be longer
-/// than a certificate order takes.
+/// Age at which the answer to a challenge expires. An expired answer is still served until new
+/// challenges are added. This is an unmeasured default, chosen to be longer than a certificate
+/// order takes.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// Maximum number of challenge answers that are kept. At the limit, a new answer replaces the

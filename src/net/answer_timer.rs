@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Threshold for reusing the Tokio timer (`AnswerTimer::sleep`). If two answers arrive at most this
-/// far apart, the Tokio timer keeps running. This is an unmeasured default.
+/// A connection counts as busy if two answers arrive at most this far apart. This is an
+/// unmeasured default.
 ///
-/// Reuse is faster on a busy connection, because setting or removing a Tokio timer takes a lock
-/// that all connections share. On a quiet connection, the Tokio timer is removed after each answer,
-/// so that it does not wake an idle process.
+/// On a busy connection, the Tokio timer (`AnswerTimer::sleep`) keeps running and is reused. That
+/// is faster, because setting or removing a Tokio timer takes a lock that all connections share. On
+/// a quiet connection, the Tokio timer is removed after each answer, so that it does not wake an
+/// idle process.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tells when the answer of a peer is overdue.

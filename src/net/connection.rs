@@ -42,8 +42,9 @@ const SLICES_MAX: usize = 16;
 /// Event on a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ConnectionEvent {
-    /// New bytes are in [`StreamConnection::buffer`], or the peer's acknowledgement is overdue. The
-    /// caller checks for the second case with [`StreamConnection::take_overdue`].
+    /// New bytes are in [`StreamConnection::buffer`]. This event also occurs without new bytes,
+    /// when the peer's acknowledgement is overdue. So the caller must also call
+    /// [`StreamConnection::take_overdue`].
     Read,
     /// The peer has closed its sending direction: no more data will arrive.
     PeerClosed,
@@ -176,9 +177,9 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     /// Closes the connection gracefully, and returns the items that were taken from the outbox but
     /// not written completely.
     ///
-    /// After closing TLS and TCP, it keeps reading for a short time until the peer has closed its
-    /// side. Otherwise unread bytes might make the kernel reset the connection, and the peer might
-    /// lose the end of the stream.
+    /// Closes the sending direction of TLS and TCP first. Then reads until the peer has closed its
+    /// side, or until `CLOSE_TIME_MAX` is over. Otherwise unread bytes might make the kernel reset
+    /// the connection, and the peer might lose the end of the stream.
     pub async fn shutdown(mut self) -> Vec<OutboxItem<T>> {
         let closed = poll_fn(|cx| self.poll_close(cx));
         // a timeout or an error means that the peer has gone already
@@ -412,8 +413,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// To be called while the peer accepts no data. Returns an error when the write timeout is
-    /// over.
+    /// Runs the write timeout: starts its timer if necessary, and is ready with an error when the
+    /// timer fires. To be called whenever a write is blocked because the peer accepts no data.
     fn poll_write_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(self.write_timeout)));
         ready!(timer.as_mut().poll(cx));

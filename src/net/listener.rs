@@ -122,8 +122,8 @@ impl Listener {
 
     /// Closes the socket: connections are refused until [`ClosedListener::reopen`].
     ///
-    /// Reopening needs the socket's address. If the system does not report that address, the socket
-    /// is closed for good, and the result is `None`.
+    /// Returns `None` if the system does not report the socket's address. The socket is then closed
+    /// too, but cannot be reopened.
     pub fn close(self) -> Option<ClosedListener> {
         let address = self.address().ok()?;
         Some(ClosedListener { address, connection_permits: self.connection_permits })

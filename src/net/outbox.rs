@@ -26,12 +26,12 @@ const ITEMS_PER_WRITE_MAX: usize = 64;
 /// outbox's size limit, because items stop counting towards that limit once they are taken.
 const BYTES_PER_WRITE_MAX: usize = 64 << 10;
 
-/// Factor by which the outbox of a resumable stream may exceed its soft limit (`bytes_max`).
+/// Sets the hard limit of a resumable stream's outbox: the soft limit (`bytes_max`) times this
+/// factor. If the outbox allows bursts, the hard limit is also multiplied by [`BURST_FACTOR`].
 ///
-/// Exceeding the soft limit ends the connection, and the client gets the items after it has resumed
-/// the stream. Items keep arriving until the connection has ended. The outbox accepts them up to a
-/// hard limit, which is the soft limit times this factor. If the outbox allows bursts, the hard
-/// limit is also multiplied by [`BURST_FACTOR`].
+/// Exceeding the soft limit ends the connection, but not the stream. Items keep arriving until the
+/// connection has ended. The outbox accepts them up to the hard limit, and the client gets them
+/// after it has resumed the stream.
 const OVERRUN_FACTOR: usize = 2;
 
 /// An outbox from [`Outbox::with_bursts`] may briefly hold this many times its limit, because a
@@ -52,7 +52,7 @@ const BURST_TIME_MAX: Duration = Duration::from_secs(5);
 pub struct OutboxItem<T> {
     /// The bytes to write.
     pub bytes: Bytes,
-    /// The delivery token. While it exists, the item is not delivered yet.
+    /// The token through which the item's delivery is reported.
     pub token: T,
 }
 
@@ -108,9 +108,9 @@ struct OutboxQueue<T> {
     /// Items that wait until older ones are written: see [`Outbox::hold_back`].
     held_back: VecDeque<OutboxItem<T>>,
     hold_count: usize,
-    /// Whether the connection has ended and [`Outbox::take_separately`] has been called. From then
-    /// on, held-back items are never released. They stay in `held_back` until a caller takes them
-    /// out, for example with another call of `take_separately`.
+    /// Keeps held-back items apart from the others after the connection has ended. Set by
+    /// [`Outbox::take_separately`]. From then on, held-back items are never released for writing.
+    /// They stay in `held_back` until a caller takes them out.
     is_detached: bool,
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
@@ -118,8 +118,9 @@ struct OutboxQueue<T> {
     /// by [`Outbox::put_back`] and [`Outbox::push_returned`]. Their size is included in `bytes`,
     /// but does not count towards the soft limit.
     returned_bytes: usize,
-    /// Time at which the outbox went above its limit, or `None` if it has not. Set back to `None`
-    /// whenever the connection takes items.
+    /// Start of the current burst, that is, the time at which the outbox went above its soft limit.
+    /// Reset to `None` whenever the connection takes items, so `BURST_TIME_MAX` runs out only if
+    /// the peer reads nothing.
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
@@ -230,8 +231,9 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    /// Appends an item like [`Self::push`], but respects [`Self::hold_back`]. While items are being
-    /// held back, the new item is held back too, unless `passes` returns true for its bytes.
+    /// Appends an item, or holds it back while [`Self::hold_back`] is in effect. An item for whose
+    /// bytes `passes` returns true is never held back. The limits are the same as for
+    /// [`Self::push`].
     ///
     /// # Errors
     /// [`OutboxError`], with the item.
@@ -289,9 +291,9 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Whether the outbox may exceed its limit and grow to `counted_bytes`. The outbox must allow
-    /// bursts, and this burst must stay within `BURST_FACTOR` and `BURST_TIME_MAX`. Starts timing
-    /// the burst if it is a new one.
+    /// Whether growing to `counted_bytes`, which is above the soft limit, is allowed as a burst. It
+    /// is if the outbox allows bursts, and this burst stays within `BURST_FACTOR` and
+    /// `BURST_TIME_MAX`. Starts timing the burst if it is a new one.
     fn is_allowed_burst(&self, queue: &mut OutboxQueue<T>, counted_bytes: usize) -> bool {
         counted_bytes <= self.bytes_max.saturating_mul(self.burst_factor)
             && self.burst_factor > 1

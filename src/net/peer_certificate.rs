@@ -186,13 +186,12 @@ pub fn verify_path(
 /// Verifies that a server's certificate chain leads to one of the trust anchors. `chain` holds the
 /// certificates that the server has presented, its own first.
 ///
-/// There are two further checks of the authorities on the path:
-/// - If `tlsa_matcher` is given, one of them must satisfy a TLSA record (DANE).
-/// - If the certificate names the domain of `identity` only by SRV-ID or XmppAddr, their name
-///   constraints must all permit that domain.
+/// Does not check that the certificate names the server. [`matches_identity`] does that.
 ///
-/// A certificate that does not name the server at all passes here. [`matches_identity`] checks the
-/// names.
+/// The authorities on the certification path must meet two further conditions:
+/// - If `tlsa_matcher` is given, at least one authority must satisfy a TLSA record (DANE).
+/// - If the certificate names the domain of `identity` only by SRV-ID or XmppAddr, the name
+///   constraints of every authority must permit that domain.
 pub(crate) fn verify_chain(
     anchors: &[TrustAnchor<'_>],
     chain: &[CertificateDer<'_>],
@@ -250,9 +249,9 @@ pub fn names_domain(leaf: &CertificateDer<'_>, domain: &Domain) -> bool {
 /// Whether all authorities on a certification path may issue SRV-IDs and XmppAddrs for `domain`.
 ///
 /// This depends on the name constraints of each authority (RFC 5280 §4.2.1.10):
-/// - An authority without constraints may issue them for every domain.
-/// - If it has constraints for DNS names, `domain` must satisfy these.
-/// - If it has constraints only for other kinds of names, it may not issue them for any domain.
+/// - An authority without constraints may issue such names for every domain.
+/// - An authority with constraints for DNS names may do so if `domain` satisfies them.
+/// - An authority with constraints only for other kinds of names may do so for no domain.
 pub fn permits_domain(path: &VerifiedPath<'_>, domain: &Domain) -> bool {
     let host = to_ascii(domain);
     let permits = |constraints: &NameConstraints<'_>| {

@@ -31,12 +31,12 @@ pub struct PeerTlsInfo {
     pub cipher: &'static str,
 }
 
-/// Builds the TLS configuration for incoming connections.
-///
-/// The server presents the certificate for the name that the peer sends in SNI. If there is no such
-/// certificate, it presents the certificate of `domain`. `domain` is the local domain to which the
+/// Builds the TLS configuration for incoming connections. `domain` is the local domain to which the
 /// stream is addressed, or `None` if that is not known yet. If `alpn` is empty, no protocol is
 /// negotiated.
+///
+/// The server presents the certificate for the name that the peer sends in SNI. If there is no such
+/// certificate, it presents the certificate of `domain`.
 ///
 /// # Errors
 /// Only if the crypto provider lacks TLS 1.2 or 1.3.

@@ -43,9 +43,9 @@ impl TrafficRateLimit {
 #[derive(Debug, Clone, Copy)]
 pub struct TrafficMeter {
     rate: TrafficRateLimit,
-    /// The time at which the permitted rate will have caught up with the counted bytes. Each
-    /// counted byte moves this time forward. `None` if no bytes were counted, or if their rate is
-    /// not limited.
+    /// Tracks how far the traffic is ahead of the byte limit. Holds the time at which all counted
+    /// bytes would have passed, had they been sent at the permitted rate. `None` if no bytes were
+    /// counted, or if their rate is not limited.
     bytes_until: Option<Instant>,
     /// As `bytes_until`, for stanzas.
     stanzas_until: Option<Instant>,
@@ -74,8 +74,8 @@ impl TrafficMeter {
         until.checked_sub(self.rate.burst.get()).filter(|until| *until > now)
     }
 
-    /// Whether the permitted rate has caught up with all counted traffic. The meter then behaves
-    /// like a new one, so it can be discarded.
+    /// Whether the counted traffic is no longer ahead of the limit. The meter then behaves like a
+    /// new one, so it can be discarded.
     pub fn is_idle(&self, now: Instant) -> bool {
         self.bytes_until.max(self.stanzas_until).is_none_or(|until| until <= now)
     }

@@ -26,8 +26,8 @@ const WRONG_PASSWORD_ATTEMPTS: u32 = 10;
 /// defines which requests are large.
 const LARGE_REQUESTS_MAX: u32 = 8;
 
-/// Number of failed registrations that use up as much of an address's quota as one new account.
-/// This is an unmeasured default.
+/// A failed registration costs an address only a fraction of what a new account costs: this many
+/// failures count as one account. This is an unmeasured default.
 ///
 /// If failures were free, a client could try to register many names to find out which accounts
 /// exist.
@@ -186,8 +186,8 @@ impl AddressLimiter {
         self.registrations.acquire(address, now)
     }
 
-    /// Makes a failed registration cost the address less than a new account. Gives back most of the
-    /// quota that [`Self::admit_registration`] took for the attempt.
+    /// Gives an address back most of the quota that [`Self::admit_registration`] took. To be called
+    /// when the registration has failed.
     pub fn refund_registration(&self, address: IpAddr) {
         self.registrations.refund(address, FAILED_REGISTRATIONS_PER_ACCOUNT);
     }

@@ -52,10 +52,9 @@ impl AddressRateLimiter {
 
     /// Takes one use from the address's quota.
     ///
-    /// The call also succeeds if only part of a use is left, provided that it is more than half.
-    /// Suppose that the quota is a single registration, and the registration fails.
-    /// [`Self::refund`] then gives back slightly less than a whole use, but the address must be
-    /// able to try again.
+    /// It is enough if more than half a use is left. This matters after [`Self::refund`], which
+    /// gives back slightly less than a whole use. Otherwise an address with a quota of one
+    /// registration could not try again at once after a failure.
     ///
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.
