@@ -39,9 +39,9 @@ pub struct RoomSettings {
 }
 
 impl RoomSettings {
-    /// Returns the status code that tells occupants of a change from `before` to these settings
-    /// (XEP-0045 §10.2.1). The code is 172 or 173 if the room's anonymity has changed, because that
-    /// concerns privacy. For all other changes, it is 104.
+    /// Returns the status code that tells occupants that these settings have replaced the settings
+    /// `before` (XEP-0045 §10.2.1). The code is 172 or 173 if the room's anonymity has changed,
+    /// because that concerns privacy. For all other changes, it is 104.
     pub(super) fn status_code(&self, before: &Self) -> u16 {
         match (self.whois == before.whois, self.whois) {
             (true, _) => 104,

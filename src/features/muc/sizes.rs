@@ -62,12 +62,14 @@ pub(super) fn row_bytes(room: &StoredRoom) -> usize {
 }
 
 /// Returns the accounts whose affiliations must be removed to keep the stored room within
-/// [`MERGED_ROW_BYTES_MAX`]. The result is empty if the room already fits.
+/// [`MERGED_ROW_BYTES_MAX`]. The result is empty if the room fits. A room can grow too large when
+/// its copies are merged after a network split.
 ///
-/// A room can grow too large when its copies are merged after a network split. Owners are kept
-/// first, then admins, outcasts and members. So an admin who bans many users during the split
-/// cannot displace owners and admins. Entries with the same affiliation are kept in the order of
-/// their JIDs. All nodes therefore remove the same entries, and repeating a merge changes nothing.
+/// The order of priority is owners, admins, outcasts, members. So an admin who bans many users
+/// during the split cannot displace owners and admins.
+///
+/// Among entries with the same affiliation, the order of their JIDs decides. All nodes therefore
+/// remove the same entries, and repeating a merge changes nothing.
 pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
     // the estimated size is never less than the exact one
     if row_bytes(room) <= MERGED_ROW_BYTES_MAX || room.encode().len() <= MERGED_ROW_BYTES_MAX {

@@ -19,8 +19,9 @@ use crate::xmpp::stanza::Stanza;
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PresenceDetails {
-    /// Selects the type of the presence. `None` means available presence. `Some` means unavailable
-    /// presence with this payload, for an occupant who leaves the room or gives up the nickname.
+    /// Set if the occupant leaves the room or gives up the nickname. The presence is then of type
+    /// `unavailable`, and has this payload in place of the session's own. `None` for available
+    /// presence.
     pub(super) leave_payload: Option<Bytes>,
     /// Status codes (§16.6.2).
     pub(super) status_codes: Vec<u16>,
@@ -91,7 +92,7 @@ pub(super) fn closing_payload(destroy: Element) -> Bytes {
 }
 
 /// The unavailable presence that `occupant` receives when the room is closed. `farewell` is the
-/// part of the payload that is the same for all occupants.
+/// result of `closing_payload`, which is the same for all occupants.
 pub fn closing_presence(occupant: &RemovedOccupant, farewell: &Bytes) -> Bytes {
     let payload = [farewell, &occupant_id_element(&occupant.id)[..]].concat().into();
     let from = Some(occupant.address.as_jid().clone());

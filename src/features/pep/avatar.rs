@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Size limit of the cache of avatar hashes. An account with a hash counts as two entries, and an
-/// account without a hash as one. A full cache takes about 20 MB (not measured).
+/// Maximum size of the cache of avatar hashes: the number of cached accounts plus the number of
+/// their hashes. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// The extension that tells clients that the server converts avatars. The conversion itself is done
@@ -79,11 +79,10 @@ impl Default for AvatarHashes {
 }
 
 impl AvatarHashes {
-    /// Returns a copy of `presence` with the hash of the account's avatar added, or `None` if the
-    /// presence should be sent unchanged.
+    /// Returns a copy of `presence` with the hash of the account's avatar added.
     ///
-    /// For example, a client can put an empty hash into its presence to say that it has no avatar.
-    /// Such presence is not changed.
+    /// Returns `None` if the presence should be sent unchanged: for example if there is no hash to
+    /// add, or if the client has sent an empty hash to say that it has no avatar.
     pub(super) fn add_to_presence(
         &self,
         modules: &Modules,
@@ -144,8 +143,9 @@ fn presence_with_hash(presence: &Stanza, hash: &str) -> Option<Stanza> {
 /// Returns the avatar hash to add to an account's presence. The hash is empty if the account has
 /// published that it has no avatar.
 ///
-/// Returns `None` if the account has not published an avatar that a vCard can contain. Also returns
-/// `None` if the avatar's access model excludes some of the account's contacts.
+/// Returns `None` if no hash is to be added:
+/// - The account has not published an avatar that a vCard can contain.
+/// - The avatar's access model is neither `open` nor `presence`, so some contacts may be excluded.
 ///
 /// # Errors
 ///

@@ -118,9 +118,10 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
     Ok(Effect::SendPepEvent { node: OLD_BOOKMARKS.into(), access: AccessModel::Whitelist, event })
 }
 
-/// Merges a stored XEP-0048 list, if there is one, into the XEP-0402 items. Must be called before
-/// any change to the bookmarks. It must run on the account's home node, the cluster node that makes
-/// all changes to the account.
+/// Converts a list that is stored in the XEP-0048 node, for example by an import, into XEP-0402
+/// items, and deletes that list. Does nothing if that PEP node is not stored.
+///
+/// Must be called on the account's home node, before any change to the bookmarks.
 ///
 /// # Errors
 ///
@@ -283,8 +284,7 @@ fn bookmarks_by_room(store: &PepStore<'_>) -> Result<BTreeMap<String, (u64, Elem
     Ok(rooms.collect())
 }
 
-/// Key of the database row with the elements that are not bookmarks of rooms. They are stored as
-/// private XML.
+/// Key of the row in private XML that holds the entries of the XEP-0048 list that are not rooms.
 fn other_elements_key(account: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), format!("{OLD_BOOKMARKS}\0storage").as_bytes())
 }
@@ -300,8 +300,9 @@ fn to_old(room: &str, conference: &Element) -> Element {
     copy_properties(conference, Element::new("conference", OLD_BOOKMARKS).attr("jid", room))
 }
 
-/// Converts a bookmark to XEP-0402. Copies the element `<extensions/>` from `before`, the previous
-/// version of the bookmark, because XEP-0048 has no such element.
+/// Converts the XEP-0048 bookmark `old` to XEP-0402. `before` is the XEP-0402 bookmark that the
+/// result replaces, if any. Its `<extensions/>` element is kept, because XEP-0048 has no such
+/// element.
 fn to_new(old: &Element, before: Option<&Element>) -> Element {
     let new = copy_properties(old, Element::new("conference", BOOKMARKS));
     let extensions = before.and_then(|before| before.find("extensions", BOOKMARKS));

@@ -31,8 +31,8 @@ const CACHED_HASHES_MAX: usize = 10_000;
 const ID_PREFIX: &str = "caps-";
 
 impl PepNotifier {
-    /// Records the capabilities in a client's broadcast presence, and returns the PEP nodes whose
-    /// events the client wants.
+    /// Records the capabilities in a client's broadcast presence. If they have changed, returns the
+    /// PEP nodes whose events the client now wants.
     ///
     /// Returns `None` in these cases:
     /// - The presence has no capabilities, or the same ones as before.

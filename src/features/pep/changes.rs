@@ -63,8 +63,9 @@ impl Pep {
     /// Handles a request to change the XEP-0048 bookmark node. Only publish requests have an
     /// effect.
     ///
-    /// This node shows the same bookmarks that newer clients use, only in the older format. So a
-    /// client may neither delete the node nor make it readable for other users.
+    /// That PEP node is only a view of the bookmarks that newer clients use. So a request to make
+    /// it readable for other users is refused. Other requests, such as to delete it, get a result
+    /// but change nothing.
     async fn change_old_bookmarks(
         &self,
         cx: &IqContext<'_>,
@@ -288,12 +289,12 @@ fn precondition_error() -> StanzaError {
 /// Returns the configuration to use when an item is published to a PEP node. `form` holds the
 /// publish options of the request (XEP-0060 §7.1.5).
 ///
-/// - If the node exists, the result is its configuration, `existing`. The publish options must
-///   match it.
+/// - If the node exists, the result is its configuration, `existing`. If the publish options do not
+///   match it, the request fails with `precondition-not-met`.
 /// - Otherwise the result is the default configuration, `new`, with the publish options applied.
 ///
-/// `server_max` is the server's limit on items per node. Item limits are capped at this value
-/// before they are compared.
+/// Two values of `max_items` match if they are equal after both are capped at `server_max`, the
+/// server's limit on items per node.
 fn publish_options(
     existing: Option<&PepNodeOptions>,
     new: PepNodeOptions,
@@ -335,8 +336,8 @@ fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usi
     others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
 }
 
-/// Total size in bytes of the account's `items` that a publication leaves in place. Publishing to
-/// `node` replaces the item `id`, and deletes the items in `removed`. Those are not counted.
+/// Total size in bytes of the account's `items` that remain when an item is published to `node`. In
+/// that node, the item `id` (which is replaced) and the items in `removed` are not counted.
 fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
     let is_removed = |item: &&PepItemMetadata| {
         item.node == node && (item.id == id || removed.contains(&item.id))

@@ -263,9 +263,8 @@ impl PresenceHooks for Pep {
 
     /// Forgets which clients on other servers want PEP events.
     ///
-    /// That information is kept by each account's home node, the cluster node that makes all
-    /// changes to the account. Some accounts have just got a new home node, so what this node knows
-    /// may be outdated.
+    /// Only an account's home node keeps track of these clients. Some accounts have just got a new
+    /// home node, so the records on this cluster node may be outdated.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
     }

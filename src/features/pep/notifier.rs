@@ -55,8 +55,9 @@ pub(super) struct PepNotifier {
 /// Clients on other servers that get events from one account.
 #[derive(Debug, Default)]
 pub(super) struct RemotePepClients {
-    /// Whether the list of clients is considered complete. It is once presence probes have been
-    /// sent to the account's contacts, because the answers reveal all their online clients.
+    /// Whether `clients` is assumed to be complete, so that the next event needs no presence
+    /// probes. Set when probes are sent to the account's contacts, because the answers reveal all
+    /// their online clients.
     pub(super) is_complete: bool,
     /// The online clients, and the PEP nodes whose events they want.
     pub(super) clients: BTreeMap<FullJid, PepInterests>,
@@ -222,11 +223,11 @@ impl PepNotifier {
     }
 }
 
-/// Returns the accounts to notify of an event in one of the PEP nodes of `account`. These are
-/// `account` itself and the contacts that the node's access model, `access`, allows to read.
+/// Returns the accounts to notify of an event in one of the PEP nodes of `account`: the account
+/// itself, and those subscribers to its presence whom the node's access model, `access`, admits.
 ///
-/// `is_selected` filters the contacts that come only from shared roster groups, because there can
-/// be thousands of them. Such a contact is included only if `is_selected` returns `true`.
+/// Shared roster groups can add thousands of contacts. A contact that comes only from such a group
+/// is therefore included only if `is_selected` returns `true` for it.
 pub(super) fn notified_accounts(
     modules: &Modules,
     account: &BareJid,

@@ -15,8 +15,8 @@ const NODE_CONFIG: &str = "http://jabber.org/protocol/pubsub#node_config";
 pub const PUBLISH_OPTIONS: &str = "http://jabber.org/protocol/pubsub#publish-options";
 
 /// Maximum size in bytes of a PEP node's title, and of its payload type. This is an unmeasured
-/// default. It is small because the node configurations of all contacts are read whenever a user
-/// comes online.
+/// default. It is small because the server reads the node configurations of all of a user's
+/// contacts whenever that user comes online.
 const TEXT_BYTES_MAX: usize = 255;
 /// Maximum total size in bytes of the names of the roster groups that may read a PEP node.
 const GROUPS_BYTES_MAX: usize = 1_023;

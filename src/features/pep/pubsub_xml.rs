@@ -88,12 +88,12 @@ fn subscription(node: &str, jid: &Jid) -> Element {
     element.attr("subscription", "subscribed")
 }
 
-/// Builds the answer to a request for items (§6.5.3). `items` are all items of the node, and `page`
-/// selects those that the client wants.
+/// Builds the answer to a request for items (§6.5.3). `items` are the items that the request names,
+/// or all items of the node if it names none. `page` selects a range of them.
 ///
-/// The answer contains at most `items_max` items and `ANSWER_BYTES_MAX` bytes. If the selected
-/// items do not all fit, the first ones are sent. If `page.before` is set, the last ones are sent
-/// instead. An answer that omits any of the node's items includes their total number.
+/// The answer contains at most `items_max` items and `ANSWER_BYTES_MAX` bytes. A range that does
+/// not fit is cut at its end, or at its start if the client pages backwards (`page.before`). An
+/// answer that omits any of `items` includes their total number.
 ///
 /// # Errors
 ///
@@ -139,8 +139,8 @@ pub fn items(
     Ok(out.into())
 }
 
-/// Returns how many of the leading `items` fit into one answer. The first item always counts,
-/// whatever its size.
+/// Returns how many items from the start of `items` fit into one answer. The first item is always
+/// included, whatever its size.
 fn fitting_count<'a>(items: impl Iterator<Item = &'a (String, PepItem)>) -> usize {
     let mut bytes = 0;
     let fits = |(_, item): &&(String, PepItem)| {

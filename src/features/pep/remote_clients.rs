@@ -127,8 +127,8 @@ impl PepNotifier {
         self.remote_clients.entry(account.as_str().into()).or_default()
     }
 
-    /// Queues a job that sends the last item of each of the account's PEP `nodes` to a remote
-    /// client. Called when that client has come online.
+    /// Queues a job that sends last items to a remote client that has come online. `nodes` names
+    /// the PEP nodes of `account` whose events the client wants.
     ///
     /// The job runs in the same queue as changes to the account. So an old item cannot arrive after
     /// the event for a newer one.

@@ -113,8 +113,8 @@ pub enum PubsubRequest {
 pub struct ItemPage {
     /// Only items after the one with this id.
     pub after: Option<String>,
-    /// The id of the item before which the page ends. An empty id stands for the end of the list.
-    /// If too many items precede that point, the page contains those closest to it.
+    /// Only items before the one with this id. An empty id stands for the end of the list. If these
+    /// items do not all fit, the page contains the last of them.
     pub before: Option<String>,
 }
 

@@ -12,7 +12,7 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// The part of a row's key that identifies the row as the configuration of a PEP node. It keeps an
+/// Marks the key of a row that contains the configuration of a PEP node. The mark keeps an
 /// account's configuration rows together, so they can be listed without reading the items.
 const NODES: &str = "n";
 /// Marks the key of a row that contains an item.
@@ -216,8 +216,8 @@ impl<'a> PepStore<'a> {
 
 /// Returns the key prefix for one kind of an account's rows. `what` is the kind, such as [`ITEMS`].
 ///
-/// `DurableTables::rows_of_owner` lists the rows with a given prefix, which in other tables is just
-/// the account. Including the kind lets it list each kind separately.
+/// The prefix is passed to `DurableTables::rows_of_owner` as the owner. In other tables the owner
+/// is just the account. Here it includes the kind, so that each kind can be listed separately.
 fn key_prefix(account: &BareJid, what: &str) -> String {
     format!("{account}\0{what}")
 }

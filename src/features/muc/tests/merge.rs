@@ -15,8 +15,8 @@ use crate::xmpp::jid::BareJid;
 
 const WORDS: [&str; 5] = ["outcast", "none", "member", "admin", "owner"];
 
-/// Makes one change. `what` selects a setting, the subject or an account's affiliation; `value`
-/// selects its new value.
+/// Makes one change to `room`. `what` selects the field: a setting (0 to 2), the subject (3) or an
+/// account's affiliation (4 and above). The field's new value is derived from `value`.
 fn write(room: &mut StoredRoom, what: usize, value: usize) {
     let text = || format!("{value}").into_boxed_str();
     match what {

@@ -34,7 +34,7 @@ use crate::xmpp::stanza::Stanza;
 
 const JOIN: &str = "<x xmlns='http://jabber.org/protocol/muc'/>";
 
-/// A room, and a copy that only receives its steps.
+/// A room under test (`state`), and a backup copy that changes only by the room's steps (`copy`).
 struct RoomScenario {
     state: RoomState,
     copy: RoomState,
