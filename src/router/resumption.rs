@@ -54,21 +54,24 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum length of each queue of a former session. The queues hold stanzas that arrive while
-/// earlier stanzas are being forwarded to the successor. If a queue is full, a stanza is routed
-/// like any other, outside the handover. This is an unmeasured default.
+/// Maximum number of stanzas in each `LateStanzas` queue of a former session. A stanza that finds
+/// its queue full is not forwarded to the successor, but routed like any other stanza. This is an
+/// unmeasured default.
 const LATE_STANZAS_MAX: usize = 1_000;
 
-/// A former session of this node that was resumed, here or on another node.
+/// A session of this node that a successor has replaced, here or on another node.
+///
+/// A client may resume twice in quick succession, so the session may itself still be waiting for
+/// stanzas from a predecessor. To keep the order, the successor is sent `from_predecessor` first,
+/// then `waiting`, then `late`.
 #[derive(Debug)]
 pub(super) struct FormerSession {
     session: Arc<BoundSession>,
     successor: SessionRef,
-    /// Messages that this session held back while it was waiting for the stanzas of its own
-    /// predecessor, which must be delivered first.
+    /// Messages that this session held back so that they would not overtake the stanzas of its own
+    /// predecessor.
     waiting: Vec<OutboxItem<DeliveryToken>>,
-    /// Stanzas from this session's own predecessor that have arrived since this session ended. The
-    /// predecessor is the session that this one had resumed.
+    /// Stanzas from this session's own predecessor that have arrived since this session ended.
     from_predecessor: LateStanzas,
     /// Stanzas that have arrived for this session since it ended, except those from its
     /// predecessor.
@@ -79,8 +82,11 @@ pub(super) struct FormerSession {
 /// Once that is done, the queue is set to `None`, and new stanzas are forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Timeout for each of two waits during a resumption. The successor waits for the stanzas of its
-/// predecessor, and the predecessor's node waits to learn of the successor. This is an unmeasured
+/// Timeout for each of these waits during a resumption:
+/// - The successor waits for the stanzas of its predecessor.
+/// - The predecessor's node waits to learn of the successor.
+///
+/// A former session is also remembered for this long after the handover. This is an unmeasured
 /// default, far longer than either wait normally takes.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -196,11 +202,11 @@ impl Router {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
     }
 
-    /// Forwards a stanza to the successor of a session, after all earlier stanzas.
+    /// Forwards a stanza that has arrived for the former session `number` to its successor. The
+    /// stanza is queued if earlier stanzas have yet to be forwarded.
     ///
     /// # Errors
-    /// Returns the stanza if the session was not resumed, or if too many stanzas wait for its
-    /// successor.
+    /// Returns the stanza if `number` is not a former session, or if the queue is full.
     pub(crate) fn forward_to_successor(
         &self,
         number: SessionNumber,
@@ -353,7 +359,11 @@ impl Router {
         drop(self.awaiting_predecessor.remove(&number));
     }
 
-    /// Ends a session that was resumed by `to`, and forwards the stanzas that still arrive for it.
+    /// Completes the handover that `begin_session_handover` has started. Ends `session`, and
+    /// forwards the stanzas that still arrive for it to the successor, `to`.
+    ///
+    /// If no session has the client's full JID any more, the stanzas are routed again instead, and
+    /// unavailable presence is sent for `session`.
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
         self.report_connected_client(session);
         let _ = timeout(HANDOVER_TIME_MAX, session.ended()).await;
@@ -395,7 +405,8 @@ impl Router {
     }
 
     /// Handles a client that has not resumed its stream in time. The stanzas that it did not
-    /// receive (`items`) go to other sessions of its account, or to the offline store.
+    /// receive (`items`) go to other sessions of its account, or to the offline store. A message is
+    /// not passed on if another session already has a carbon copy of it.
     ///
     /// `since` is the time at which this node noticed that the connection was lost. `silence` is
     /// how long the client had been silent by then, so the connection may have been lost that much

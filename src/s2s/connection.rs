@@ -63,7 +63,8 @@ pub struct S2sConnection<'a> {
     pub(super) rate_limiter: StreamRateLimiter,
     /// Flow control: slows the stream while its recipients' queues are full.
     pub(super) flow_control: DomainFlowControl,
-    /// Bytes that were read and not yet counted for the rate limit.
+    /// Size of the elements received since the last stanza. `count_stanza` counts these bytes
+    /// towards the rate limit together with the next stanza.
     pub(super) uncounted_bytes: usize,
     /// The stream's entry in the table of resumable streams, or `None` if the stream cannot be
     /// resumed.
@@ -78,7 +79,8 @@ pub(super) enum S2sConnectionEnd {
     /// queued for writing, and no further elements from the peer are processed.
     Refused,
     /// This server ends the stream through no fault of the peer, for example because this node is
-    /// stopping. Stanzas that still arrive are processed.
+    /// stopping. Stanzas that still arrive are routed, unless stream management is enabled: the
+    /// peer then sends them again.
     Stopped,
     /// The connection failed.
     Lost(io::Error),
@@ -393,8 +395,8 @@ impl<'a> S2sConnection<'a> {
     /// Performs the TLS handshake, which must finish by `deadline`. Any data received before the
     /// handshake is discarded (RFC 6120 §5.4.3.1).
     ///
-    /// This server first looks for a certificate for the name in the peer's SNI. If that finds
-    /// none, it tries `domain`, and then the default certificate.
+    /// This server presents its certificate for the name in the peer's SNI. If it has none, it
+    /// falls back to the certificate for the local `domain`, and then to the default certificate.
     async fn start_tls(
         &mut self,
         connection: &mut Option<StreamConnection<TransitToken<DeliveryToken>>>,

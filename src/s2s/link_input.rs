@@ -17,12 +17,12 @@ use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas
 use crate::util::metrics;
 use crate::util::supervision::{catch_panic, spawn};
 
-/// The longest pause after routing one stanza that was received on a link. Routing pauses while
-/// other nodes are behind in processing the link's stanzas.
+/// How long routing may pause after each stanza from a link, to let other nodes catch up with the
+/// link's earlier stanzas.
 ///
-/// A longer pause could fill the link's channel to the router. The link's task would then block,
-/// and stop sending too. This is an unmeasured default, far longer than a healthy node needs to
-/// catch up.
+/// During a longer pause, the link's channel to the router could fill up. That would block the
+/// link's task, which also sends the outgoing stanzas. This is an unmeasured default, far longer
+/// than a healthy node needs to catch up.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Routes the stanzas from all links, until the process ends.

@@ -67,9 +67,9 @@ pub struct Config {
     /// Maximum total size of the stanzas queued for one link. Above it, new stanzas are returned
     /// with `resource-constraint`.
     ///
-    /// When a link is ending, new stanzas wait in separate queues so that they cannot overtake
-    /// earlier ones. There is one such queue for each pair of sender and recipient, and each has
-    /// this limit too.
+    /// The same limit applies to the queue of each flow (the stanzas from one sender to one
+    /// recipient). New stanzas wait there while their link is ending, so that they cannot overtake
+    /// earlier ones.
     pub queue_bytes_max: Size,
     /// Timeout for opening a link. When it expires, another node tries to open the link. If that
     /// node fails too, the waiting stanzas are returned with `remote-server-timeout`.

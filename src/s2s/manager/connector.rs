@@ -43,11 +43,11 @@ use crate::xmpp::error::StreamCondition;
 /// of a negotiation together.
 const NEGOTIATION_BYTES_MAX: usize = 64 << 10;
 
-/// How long to wait for a host before the domain's next host is tried in parallel. In this time,
-/// the host should complete the TCP and TLS handshakes and send its stream features.
+/// How long a host may take to complete the TCP and TLS handshakes and send its stream features.
+/// After this time, the domain's next host is tried in parallel. If `connect_timeout` is shorter,
+/// it applies instead.
 ///
-/// The wait is never longer than `connect_timeout`. This is an unmeasured default, longer than a
-/// TLS handshake over a slow network.
+/// This is an unmeasured default, longer than a TLS handshake over a slow network.
 const HOST_DELAY: Duration = Duration::from_secs(5);
 
 /// How long to wait for a host to answer this server's authentication request. After this time, the
@@ -436,9 +436,10 @@ impl<T: OutboxToken + Unpin> OutgoingNegotiation<T> {
     }
 }
 
-/// Whether an error from one host counts as a refusal by the whole domain. The domain's other hosts
-/// would then probably fail in the same way, so they need not be tried. A host that merely closes
-/// the stream does not count: it may be shutting down.
+/// Whether an error from one host counts as a refusal by the whole domain, so that no further hosts
+/// are tried. They would probably fail in the same way.
+///
+/// A host that merely closes the stream does not count: it may be shutting down.
 fn refuses_domain(error: &S2sLinkError) -> bool {
     match error {
         S2sLinkError::Stream(error) => !matches!(error, S2sStreamError::ClosedByPeer(_)),

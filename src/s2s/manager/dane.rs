@@ -170,8 +170,8 @@ fn matches_trust_anchor(record: &Tlsa, presented: PresentedCertificate<'_>, now:
         && verify_chain(&anchors, presented.chain, presented.identity(), now, None).is_ok()
 }
 
-/// The usable records. If records differ only in the hash function, only the one with the strongest
-/// function is used (RFC 7671 §9).
+/// Returns the usable records, without those that have a weaker hash (RFC 7671 §9). A SHA-256
+/// record is left out if there is a SHA-512 record with the same usage and selector.
 fn usable_records(records: &[Tlsa]) -> Vec<&Tlsa> {
     let usable: Vec<&Tlsa> =
         records.iter().take(RECORDS_MAX).filter(|record| record.is_usable()).collect();

@@ -25,11 +25,11 @@ use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
 use crate::xmpp::domain_pair::DomainPair;
 
-/// Number of new flows between two cleanups. A cleanup removes the flows that have no stanzas
-/// waiting or in transit. This many flows take about 5 MB (not measured).
+/// A cleanup runs each time this many flows have been added. It removes the flows that have no
+/// stanzas waiting or in transit. This many flows take about 5 MB (not measured).
 ///
-/// If a removed flow gets another stanza, its route is chosen again. The result is the same unless
-/// a link was added or removed.
+/// If a removed flow gets another stanza, its route is chosen again. It gets the same route as
+/// before, unless a link was added or removed in the meantime.
 const NEW_FLOWS_MAX: usize = 32_768;
 
 /// The route by which a stanza leaves this node.
@@ -63,8 +63,8 @@ pub struct UnsentS2sStanza<T> {
     pub reason: S2sLinkErrorKind,
 }
 
-/// Chooses routes for stanzas, and sends the stanzas on them. Implemented by the router, and by a
-/// test. The methods are called while a flow is locked, so they must not call [`FlowQueues`].
+/// Chooses routes for stanzas, and sends the stanzas on them. Implemented in `s2s/routing`, and by
+/// a test. The methods are called while a flow is locked, so they must not call [`FlowQueues`].
 pub trait S2sRouteProvider<T> {
     /// Chooses a route for a flow that has no stanzas in transit.
     ///
@@ -84,10 +84,10 @@ pub trait S2sRouteProvider<T> {
 
     /// Sends a stanza on `route`.
     ///
-    /// A route that is closing refuses new stanzas, but may still be sending earlier ones. A
-    /// refused stanza must not overtake those on another route. So the implementation must clone
-    /// the `FlowTransit` in `item.token`, and keep the clone until the route has sent everything.
-    /// While the clone exists, the flow counts as in transit and cannot change its route.
+    /// A route that is closing refuses the stanza, but may still be sending earlier ones. In that
+    /// case, the implementation must keep a clone of the `FlowTransit` in `item.token` until the
+    /// route has sent everything. The clone keeps the flow in transit, so the refused stanza cannot
+    /// take another route and overtake the earlier ones.
     ///
     /// # Errors
     /// Returns the stanza if the route accepts no more stanzas or is full.
@@ -255,10 +255,11 @@ impl<T> FlowQueues<T> {
         self.queues.iter().filter(|queue| queue.transit.strong_count() > 0).count()
     }
 
-    /// Stops sending for good: all stanzas stay queued until the process exits.
+    /// Stops sending for good, because this node is shutting down. Waiting and new stanzas stay
+    /// queued until the process exits.
     ///
-    /// This node never acknowledges these stanzas to the nodes or clients that they came from.
-    /// Those nodes and clients will therefore send them again.
+    /// This node never acknowledges these stanzas, so the nodes or clients that they came from will
+    /// send them again.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }

@@ -181,8 +181,8 @@ impl<T> S2sLink<T> {
     /// Removes and returns the first `count` stanzas of the queue. Only the task that writes to the
     /// link may call this.
     ///
-    /// Used to resume a stream: the queue then begins with the stanzas that were sent on the lost
-    /// connection but not acknowledged.
+    /// A link that resumes a stream uses this to take out the stanzas that the peer had not
+    /// acknowledged on the lost connection. They are at the head of the queue.
     pub(super) fn take_first(&self, count: usize) -> Vec<OutboxItem<T>> {
         let mut first = VecDeque::new();
         let mut cx = Context::from_waker(Waker::noop());

@@ -39,8 +39,8 @@ impl S2sLinkRateLimiter {
         if self.rate.is_unlimited() { None } else { self.limiter.next_allowed_at() }
     }
 
-    /// How many stanzas may be taken from the link's queue at once: one if there is a rate limit,
-    /// otherwise any number.
+    /// How many stanzas may be taken from the link's queue at once. With a rate limit it is one, so
+    /// that the limit is checked after each stanza. Otherwise it is any number.
     pub fn stanzas_max(&self) -> usize {
         if self.rate.is_unlimited() { usize::MAX } else { 1 }
     }

@@ -59,10 +59,10 @@ impl FlowId {
 /// Chooses the node whose link carries a flow. `rows` lists the links of all nodes for the flow's
 /// pair of domains.
 ///
-/// The candidates are:
+/// The flow goes to the candidate with the highest `FlowId::weight`. The candidates are:
 /// - The nodes whose links stay open (`kept_link_owners`), unless they are about to leave.
-/// - This node, if there are fewer than `links_max` such nodes. It must not be about to leave, or
-///   have a `known_failure`. If chosen, it opens a link.
+/// - This node, if the first rule yields fewer than `links_max` nodes. It is excluded if it is
+///   about to leave, or if `known_failure` returns a failure. If chosen, it opens a link.
 ///
 /// If there is no candidate, the links of leaving nodes are used.
 ///

@@ -53,7 +53,8 @@ pub(super) enum S2sLinkEnd {
     Requested,
     /// The peer closes the link.
     ClosedByPeer,
-    /// The peer has violated the protocol. Contains the last bytes to send.
+    /// The peer has violated the protocol, or has sent a stream error. Contains the bytes with
+    /// which this node closes the stream, and the error.
     ProtocolError(Bytes, S2sStreamError),
     /// The connection broke, or the peer does not answer.
     ConnectionLost,
@@ -91,9 +92,8 @@ pub(super) struct S2sLinkWriter<'a, T> {
     write_limiter: S2sLinkRateLimiter,
     /// Applies the rate limit to stanzas that are received from the peer.
     read_limiter: S2sLinkRateLimiter,
-    /// The remote domains from which this node reads slowly, because they send stanzas to
-    /// recipients whose queues are full. `None` while the link is closing, so that it reads at full
-    /// speed.
+    /// Flow control: slows reading while the peer's stanzas fill the queues of their recipients.
+    /// `None` while the link is closing, so that the last stanzas are read at full speed.
     slowed: Option<&'a ThrottledDomains>,
 }
 
@@ -416,8 +416,8 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         Some(S2sResumeParams { id, handled, acknowledged: self.sender.acknowledged()? })
     }
 
-    /// Returns `last_bytes`, the bytes that close the stream. If stream management is enabled, a
-    /// final acknowledgement of the peer's stanzas is prepended.
+    /// Prepends a final acknowledgement of the peer's stanzas to `last_bytes`, the bytes that close
+    /// the stream. Without stream management, returns `last_bytes` unchanged.
     fn with_last_ack(&self, last_bytes: Bytes) -> Bytes {
         match self.machine.handled() {
             Some(handled) => [&ack::answer(handled)[..], &last_bytes].concat().into(),
@@ -425,8 +425,8 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         }
     }
 
-    /// Sends the stanzas that are left in the link's queue. If the peer acknowledges stanzas, waits
-    /// until it has acknowledged all of them.
+    /// Sends the stanzas that are left in the link's queue. If stream management is enabled, waits
+    /// until the peer has acknowledged all stanzas.
     async fn wait_for_acks(&mut self) {
         let stanzas = self.link.outbox.close().into();
         self.sender.send_stanzas(self.without_too_large(stanzas));
