@@ -23,8 +23,8 @@ pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Maximum time for which a domain is slowed without a break. This time is a budget: slowing uses
-/// it up, and reading at full speed refills it at the same rate.
+/// Maximum time for which a domain is slowed without a break. This time is a budget: each second of
+/// slowing uses one second of it, and each second at full speed gives one back.
 ///
 /// The value is meant to be shorter than the time after which other servers give up a connection
 /// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a
@@ -50,8 +50,8 @@ struct DomainThrottle {
     /// slowing began.
     time_before: Duration,
     meter: TrafficMeter,
-    /// The last time that `ThrottledDomains::throttle` asked its caller to tell the other nodes
-    /// that the domain is slowed.
+    /// When the other nodes were last told that the domain is slowed. Limits how often
+    /// `ThrottledDomains::throttle` asks its caller to tell them.
     last_notice_at: Option<Instant>,
     /// Whether the slowing has been logged.
     is_logged: bool,
@@ -95,13 +95,14 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Slows a domain for `time` from now, or for as long as its budget (`THROTTLE_TIME_MAX`)
-    /// lasts. Returns `true` if the caller must tell the other nodes that the domain is slowed.
+    /// Slows a domain for the duration `time`, or until its budget (`THROTTLE_TIME_MAX`) is used up
+    /// if that is sooner. Returns `true` if the caller must tell the other nodes that the domain is
+    /// slowed.
     ///
     /// Returns `false`, and does not start or prolong the slowing, if:
     /// - the domain is already slowed, and the nodes were told less than `interval` ago,
     /// - the domain has used up its budget, or
-    /// - the table is full (`DOMAINS_MAX`).
+    /// - the domain is not tracked yet, and `DOMAINS_MAX` others are.
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {
         let (now, mut domains) = (Instant::now(), self.lock());
         if domains.len() >= DOMAINS_MAX {

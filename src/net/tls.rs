@@ -55,8 +55,8 @@ impl fmt::Debug for ClientTlsInfo {
 #[derive(Debug)]
 pub struct Certificates {
     files: RwLock<Vec<CertificateConfig>>,
-    /// Certificate files that are no longer in the configuration. Their certificates stay in use,
-    /// even if the files are deleted.
+    /// The entries of `files` that are no longer in the configuration: see
+    /// `replace_and_keep_removed`. Their certificates stay in use, even if the files are deleted.
     removed: RwLock<Vec<CertificateConfig>>,
     /// The folder with the certificates that the cluster has obtained by ACME. Each file contains a
     /// certificate chain and its private key.
@@ -76,8 +76,8 @@ struct LoadedCertificates {
     /// The certificates that are configured for particular domains. The key is the domain in ASCII
     /// form, as [`dns_name`] returns it.
     by_domain: HashMap<String, Arc<CertifiedKey>>,
-    /// The certificates whose configuration lists no domains. They are used for every domain that
-    /// has no certificate of its own.
+    /// The default certificates: those whose configuration lists no domains. They are used for
+    /// every domain that has no certificate of its own.
     fallbacks: Vec<DatedCertificate>,
     /// Certificates that the cluster has obtained by ACME. If one of them is valid for a domain, it
     /// is preferred to those in `fallbacks`.
@@ -182,15 +182,14 @@ impl Certificates {
         self.read_files(files, Vec::new())
     }
 
-    /// Switches to the certificates in `files`, and keeps the previous ones as a reserve. Unlike
-    /// with [`Self::replace`], a domain that has no certificate in `files` keeps its old one.
-    /// Returns all files in use.
+    /// Like [`Self::replace`], but a domain that has no certificate in `files` keeps its old one.
+    /// Returns all files in use, new and old.
     ///
     /// This is needed when a new configuration switches from certificate files to ACME. The node
-    /// orders no certificates until it is restarted, so it needs the previous ones until then.
+    /// orders no certificates until it is restarted, so it needs the old ones until then.
     ///
     /// # Errors
-    /// As [`Self::replace`]. It is no error if a previous file no longer exists.
+    /// As [`Self::replace`]. It is no error if an old file no longer exists.
     pub fn replace_and_keep_removed(
         &self,
         files: Vec<CertificateConfig>,
@@ -263,9 +262,9 @@ impl Certificates {
         self.loaded().modified_times != modified_times(self.files().iter().chain(&acme))
     }
 
-    /// Creates the TLS configuration for an incoming stream to `domain`. Pass `None` if the stream
-    /// has not named a domain yet. The client gets the certificate for the name in its SNI. If
-    /// there is no such certificate, the client gets the one for `domain`.
+    /// Creates the TLS configuration for an incoming stream. The client gets the certificate for
+    /// the name in its SNI or, if there is no such certificate, the one for `domain`. `domain` is
+    /// the domain that the stream is addressed to, or `None` if the stream has not named one yet.
     ///
     /// `alpn` lists the protocols that the server accepts. If the list is empty, no protocol is
     /// negotiated. If it is not empty, the configuration also answers ACME challenges (RFC 8737).
@@ -447,8 +446,8 @@ impl LoadedCertificates {
     /// Finds a default or ACME certificate that is issued for `name`, and prefers one that has not
     /// expired. `name` must be in ASCII form, as [`dns_name`] returns it.
     ///
-    /// If the node has only one default or ACME certificate in total, there is nothing to choose.
-    /// The result is then `None`, and `fallback` supplies that certificate for every name.
+    /// If the node has only one default or ACME certificate in total, returns `None` without
+    /// checking its names. `fallback` then supplies that certificate for every name.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {

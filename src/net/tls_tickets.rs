@@ -15,9 +15,10 @@ use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// Lifetime of a ticket: long enough for a phone that was off for a night. A longer lifetime would
-/// help an attacker who reads a node's memory, because the ticket keys can decrypt recorded TLS 1.2
-/// connections. TLS 1.3 is not affected.
+/// Lifetime of a ticket: long enough for a phone that was off for a night.
+///
+/// A longer lifetime would keep ticket keys in memory for longer. An attacker who reads these keys
+/// can decrypt recorded TLS 1.2 connections. TLS 1.3 is not affected.
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 
 /// How long a key encrypts new tickets. The other nodes get each key this long before its first

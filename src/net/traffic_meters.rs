@@ -10,11 +10,11 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// Minimum number of meters in the table for a sweep, which removes the unused meters. This is an
-/// unmeasured default.
+/// Number of meters at which the table is first swept. A sweep removes the unused meters. This is
+/// an unmeasured default.
 ///
-/// A sweep also waits until the table has doubled in size since the last one. That keeps the
-/// average cost of adding a meter constant.
+/// A later sweep needs at least this number too, and twice as many meters as the last sweep left.
+/// That keeps the average cost of adding a meter constant.
 const SWEEP_METERS_MIN: usize = 1_024;
 
 /// The meters for one direction of traffic: one for each remote domain or each account. All streams

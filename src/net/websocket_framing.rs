@@ -109,12 +109,12 @@ impl WebSocketEncoder {
         Ok(())
     }
 
-    /// Sends an element as a WebSocket message. The message is a document of its own, so the
-    /// namespace that the element inherits from the stream is declared in it.
+    /// Sends an element as a WebSocket message. The message is a document of its own, so this
+    /// function declares the namespace that the element would inherit from the stream.
     ///
-    /// A stream error that redirects the client is not sent, because a WebSocket client needs a
-    /// URI:
-    /// - If the error contains a URI, the URI is sent later in `<close/>`.
+    /// A stream error that redirects the client is replaced, because a WebSocket client can only be
+    /// redirected to a URI:
+    /// - If the error contains a URI, nothing is sent now. The URI is sent later in `<close/>`.
     /// - Otherwise the stream error `<reset/>` is sent, which makes the client reconnect.
     fn send_element(&mut self, raw: &Raw, send: &mut impl FnMut(&[&[u8]])) {
         let declared = match raw.head.ns {

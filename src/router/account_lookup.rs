@@ -21,8 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the name of the queue in which stanzas wait while `account` is looked up.
 ///
-/// This is not the account's usual queue. The lookup creates the account's row by a job in the
-/// usual queue, and that job would be stuck behind the stanzas that wait for it.
+/// The lookup cannot run in the account's usual queue. It adds a job to that queue to create the
+/// account's row, and waits for the job. In a single queue, the two would wait for each other.
 fn lookup_queue(account: &BareJid) -> String {
     format!("directory {account}")
 }

@@ -45,15 +45,16 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(2);
 /// nodes.
 const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Assumed maximum difference between the clocks of two nodes, in milliseconds. An account counts
-/// as created after a session was bound only if the two times differ by more than this. See
-/// `belongs_to_former_account`.
+/// Assumed maximum difference between the clocks of two nodes, in milliseconds.
+/// `belongs_to_former_account` allows for it when it compares the creation time of an account with
+/// the time at which a session was bound.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
-/// Whether a session belongs to an account that was removed and then created again.
+/// Whether a session is left over from a removed account whose name a new account now has.
 ///
 /// Normally this compares two incarnations: the account's current one, and the one that it had when
-/// the session was bound. But accounts that an older version has created have no incarnation:
+/// the session was bound. But accounts that an older version of the server has created have no
+/// incarnation:
 /// - If `account_incarnation` is `None`, the result is `false`.
 /// - If only `session_incarnation` is `None`, the result is whether the current account was created
 ///   after the session was bound. `bound_millis` is the time of binding, in milliseconds since
@@ -178,8 +179,9 @@ impl Router {
     /// Continues the interrupted removals of accounts whose home node is this one. Called when this
     /// node starts and whenever nodes join or leave.
     ///
-    /// A node that has just joined may know of further removals. If its database rows have not
-    /// arrived yet, the search is repeated when they have.
+    /// A task searches this node's database for such accounts. A node that has just joined may know
+    /// of further removals, so the task searches again once the database rows of that node have
+    /// arrived.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {

@@ -87,11 +87,12 @@ impl Router {
         });
     }
 
-    /// Forwards a stanza to the home node of the sender's account, if necessary.
+    /// Forwards a stanza to the home node of the sender's account, and returns `None`. A stanza
+    /// without a sender is dropped instead.
     ///
-    /// The caller must handle the stanza itself if this node is the home node, or if the stanza has
-    /// reached the hop limit. It then gets the sender's account, the stanza and the context.
-    /// Otherwise the result is `None`.
+    /// Nothing is forwarded if this node is the home node, or if the stanza has reached the hop
+    /// limit. The function then returns the sender's account, the stanza and the context, and the
+    /// caller must handle the stanza itself.
     fn forward_to_senders_home(
         &self,
         stanza: Stanza,
@@ -203,8 +204,9 @@ impl Router {
     /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
     /// delivered when the job finishes.
     ///
-    /// A job can be aborted, for example by a panic. The sender of a request then gets an error,
-    /// unless the delivery token causes the request to be handled again.
+    /// If the job is aborted, for example by a panic, the delivery token in `context` is dropped,
+    /// so the stanza is handled again. If the token is empty and the stanza is a request, its
+    /// sender gets an error instead.
     pub(crate) fn run_in_account_queue<F>(
         &self,
         account: &str,

@@ -61,8 +61,8 @@ impl Router {
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
     /// sender's archive and to the sender's other sessions.
     ///
-    /// The message may contain a read marker (XEP-0490), which is to be stored in the sender's
-    /// account. Returns `true` in that case, to tell the caller that the account changes.
+    /// Returns whether the message changes the sender's account. It does if it contains a read
+    /// marker (XEP-0490), which is stored in the account.
     fn send_message(&self, mut stanza: Stanza, context: RouteContext) -> bool {
         let marker = self.local_router.take_account_request(&mut stanza);
         let account = marker.as_ref().and_then(|marker| marker.to.as_ref()).map(Jid::bare);

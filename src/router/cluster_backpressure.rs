@@ -23,9 +23,9 @@ const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes for a confirmation.
     bytes: usize,
-    /// Shows, by its reference count, whether this node is waiting for a confirmation. A task holds
-    /// a second reference until the confirmation arrives. `None` if no confirmation has ever been
-    /// requested.
+    /// Shows whether this node is waiting for a confirmation. The waiting task holds a clone of the
+    /// `Arc`, so a reference count of 1 means that the confirmation has arrived. `None` until the
+    /// first confirmation is requested.
     pending_confirmation: Option<Arc<()>>,
 }
 

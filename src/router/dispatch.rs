@@ -218,8 +218,8 @@ impl Router {
 
     /// Routes a serialised stanza again, unless it is a carbon copy (XEP-0280).
     ///
-    /// A carbon copy is sent by an account to one of its own sessions. It is dropped here, because
-    /// the account's other sessions have already received their own copies.
+    /// A carbon copy is dropped, because it was meant for one session only. The account's other
+    /// sessions have already received their own copies.
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
         self.parse_for_routing(bytes, context, |stanza, context| {
             match is_from_own_account(&stanza) {
@@ -265,11 +265,11 @@ impl Router {
         context.token.returned();
     }
 
-    /// Decides whether to route a stanza again after a failed delivery.
+    /// Routes a stanza again after a failed delivery, unless another of its sessions gets it.
     ///
-    /// The stanza was sent to all sessions in `session_refs`, and did not reach those in `failed`.
-    /// If a session that has not failed still exists, the stanza is not routed again, because that
-    /// would cause a duplicate. Otherwise it is routed again.
+    /// `session_refs` lists all sessions that the stanza was sent to, and `failed` says which of
+    /// them it did not reach. If one of the others still exists, the stanza is not routed again,
+    /// because that session would get it twice.
     pub(super) fn handle_failed_delivery(
         &self,
         failed: FailedRecipient,

@@ -12,9 +12,8 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The sending domain that makes this node read the stream slowly, if any. Stanzas from that
-    /// domain have filled the queues of their recipients. If this applies to several domains on the
-    /// stream, the field holds the one that sent a stanza most recently.
+    /// The sending domain whose slowdown applies to this stream: of all slowed domains, the one
+    /// that last sent a stanza on it. The field stays set after the slowdown has ended.
     slowed_domain: Option<Box<str>>,
 }
 

@@ -139,7 +139,8 @@ pub struct ReturnedEnvelope {
     pub token: EnvelopeToken,
 }
 
-/// Prepares a new routing attempt for the stanza in a returned envelope. `token` must contain a
+/// Prepares a new routing attempt for the stanza in a returned envelope. `token` is the
+/// `EnvelopeToken` that came back with the envelope. It must be empty or contain a
 /// `StanzaEnvelopeToken`.
 ///
 /// Returns the context for the new attempt, and the time at which the stanza was first sent (see

@@ -54,8 +54,9 @@ pub enum EnvelopeCommand {
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Get the presence of the given account, and send it to a viewer's sessions on the receiving
-    /// node. The stanza is a presence probe, and its `from` is the viewer.
+    /// Probe the given account on behalf of a viewer, so that the viewer's sessions on the
+    /// receiving node get the account's presence. The viewer is the account in the `from` of the
+    /// stanza, which is a presence probe.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -65,11 +66,10 @@ pub enum EnvelopeCommand {
     /// The receiving node is the recipient's home node: deliver the stanza in the account queue, so
     /// that earlier changes of the account are made first.
     AccountQueue,
-    /// Write the stanza to the given session, which has taken over from an older one.
+    /// Write the stanza to the given session, which has resumed a session of the sending node.
     ///
-    /// The client had the old session on the sending node, and has resumed its stream on the
-    /// receiving node. The old session now passes on its remaining stanzas, and marks the end with
-    /// an empty stanza. New messages for the client are held back until that mark arrives.
+    /// With this command, the old session passes on its remaining stanzas. An envelope without a
+    /// stanza marks the end. The new session holds back new messages until that envelope arrives.
     FromPredecessor(SessionNumber),
     /// The stanza is a PEP event: send it to the receiving node's sessions that want it.
     PepEvent {
@@ -131,8 +131,8 @@ pub enum ArchiveParty {
     Sender,
     /// The archive of the recipient.
     Recipient,
-    /// The recipient of a message from a chat room. The message goes into this occupant's personal
-    /// archive. It is not delivered again, because the room has already delivered it.
+    /// The personal archive of an occupant who has received the message from a chat room. The
+    /// message is only archived, because the room has already delivered it.
     RoomReader,
 }
 
@@ -182,8 +182,8 @@ pub(super) struct StanzaEnvelopeToken {
     pub(super) token: DeliveryToken,
     /// When the message in the envelope was sent, in microseconds since 1970; 0 for other stanzas.
     ///
-    /// The envelope may be returned to this node, and the message may then go to the offline store.
-    /// There, this time places the message before later ones from the same sender.
+    /// Keeps messages in order if the envelope is returned and its message goes to the offline
+    /// store. The store uses this time to place the message before later ones from the same sender.
     pub(super) time: u64,
 }
 

@@ -56,9 +56,9 @@ pub struct WebSocket {
     /// empty.
     frames: BytesMut,
     /// Number of XMPP bytes that `poll_write` has put into `frames`, but not yet reported as
-    /// written. It reports them only when the underlying socket has accepted all of `frames`. If
-    /// the connection fails before that, the caller can still send the bytes over another
-    /// connection.
+    /// written. The report waits until the underlying socket has accepted all of `frames`. So if
+    /// the connection fails earlier, the caller knows that it must send these bytes again, over
+    /// another connection.
     unreported_bytes: usize,
     ping_timer: PingTimer,
     close_state: WebSocketCloseState,
@@ -74,8 +74,8 @@ enum WebSocketCloseState {
     ReadingEnded(CloseCode),
     /// The server has sent a closing frame, and the peer has not.
     Closing,
-    /// The closing handshake is complete, or the server has sent its closing frame and does not
-    /// wait for the peer's closing frame. Further data is ignored.
+    /// The server reads no more WebSocket messages. Either the closing handshake is complete, or
+    /// the server has sent its closing frame and does not wait for that of the peer.
     Closed,
 }
 

@@ -61,8 +61,8 @@ pub type ArchiveFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// [`MessageArchive::export_messages`] as `from`. On the last page, the cursor is `None`.
 pub type ArchiveExport = (Vec<Element>, Option<Vec<u8>>);
 
-/// One page of the result of [`MessageArchive::old_messages`]. That method is given a time, and
-/// counts the older messages of each account and room.
+/// One page of the result of [`MessageArchive::old_messages`]: how many messages of each account
+/// and room are older than the requested time.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct OldMessageCounts {
     /// Accounts and rooms in the order of their names, each with the number of its messages from
@@ -136,11 +136,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     }
 
     /// Tells the archive about messages that replication has copied from other nodes. Must be
-    /// called whenever archived messages are copied into this node's database. `keys` are their
-    /// database keys.
+    /// called whenever archived messages are copied into this node's durable tables. `keys` are
+    /// their database keys.
     ///
-    /// A copied message can arrive late, after clients have fetched newer messages. These clients
-    /// would miss it. Where that is possible, the message is moved to the end of its archive.
+    /// A copied message can arrive after clients have already fetched newer messages. These clients
+    /// would never fetch it, so the archive moves such a message to the end.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
@@ -249,9 +249,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(()))
     }
 
-    /// Removes messages of an account or a room that were archived before the time `before`, in
-    /// microseconds since 1970. Returns the number of removed messages. A single call may not
-    /// remove all of them, so callers repeat it until it returns 0.
+    /// Removes the old messages of an account or a room, and returns how many it has removed. A
+    /// message is old if it was archived earlier than `before`, a time in microseconds since 1970.
+    ///
+    /// One call may leave some old messages, so callers repeat it until it returns 0.
     fn remove_before<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -261,9 +262,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Err(ChangeError::Store(NO_ARCHIVES.into()))))
     }
 
-    /// Counts, for each account and room, the messages that were archived before the time `before`,
-    /// in microseconds since 1970. Counting starts at the account or room named `from`, or at the
-    /// first one if `from` is empty. May be called at any node.
+    /// Counts the old messages of each account and room. A message is old if it was archived
+    /// earlier than `before`, a time in microseconds since 1970. `from` names the account or room
+    /// at which to start, and is empty for the first page. May be called at any node.
     ///
     /// Messages that are stored in the durable tables are left out. Every node has these tables, so
     /// the caller counts those messages itself.

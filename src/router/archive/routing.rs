@@ -45,7 +45,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     );
 
     /// Resends a message after the node that should have archived it was lost or refused it. The
-    /// message goes to the account's current home node, without waiting for earlier messages.
+    /// message goes to the account's current home node, without waiting for earlier messages. If
+    /// `context` has reached the hop limit, this node archives the message itself.
     fn resend_to_archive(
         &self,
         router: &Router,
