@@ -127,9 +127,9 @@ impl S2sListener {
     /// Returns the TLS configuration for a stream to the local `domain`. The configuration chooses
     /// the certificate by the peer's SNI first, and then by `domain`.
     ///
-    /// With direct TLS, the handshake comes before the stream header, so `domain` is `None`. The
-    /// configuration for that case skips the choice by domain. It is also used if `domain` is
-    /// unknown.
+    /// `domain` is `None` for direct TLS, where the handshake comes before the stream header. If
+    /// `domain` is `None` or unknown, the configuration for direct TLS is returned, which has no
+    /// domain to fall back on.
     pub(super) fn tls_config(&self, domain: Option<&str>) -> Arc<ServerConfig> {
         let starttls = domain.and_then(|domain| self.starttls.get(domain));
         Arc::clone(starttls.unwrap_or(&self.direct_tls))

@@ -16,8 +16,9 @@ impl S2sConnection<'_> {
     /// stream management. Does nothing if `id` is `None`, or if the peer has not authenticated by
     /// certificate.
     ///
-    /// Earlier streams between the same domains may have lost their connection and be waiting to be
-    /// resumed. This stream replaces them, so they are discarded.
+    /// This stream replaces earlier streams between the same domains that are waiting to be
+    /// resumed, so they are discarded. The link of such a stream may have kept this stream from
+    /// getting a link, so a failed `send_on_this_stream` is retried.
     pub(super) fn enable_stream_management(&mut self, id: Option<String>) {
         let (Some(id), Some(pair)) = (id, self.machine.certified_pair()) else {
             return;
@@ -63,8 +64,8 @@ impl S2sConnection<'_> {
         Ok(())
     }
 
-    /// Keeps the stream for resumption after its connection was lost, if resumption is enabled.
-    /// Returns whether the stream is kept.
+    /// Keeps the state of a stream that has lost its connection, so that the peer can resume the
+    /// stream. Returns `false`, and keeps nothing, if the stream is not resumable.
     pub(super) fn suspend(&mut self) -> bool {
         let (Some(entry), Some(handled)) = (self.resumption_entry.take(), self.machine.handled())
         else {
@@ -84,9 +85,9 @@ impl S2sConnection<'_> {
         true
     }
 
-    /// Starts to send this server's stanzas to the peer on this stream, unless this node already
-    /// has a link for the pair of domains. `stanza_bytes_max` is the size of the largest stanza
-    /// that the peer accepts.
+    /// Makes this stream the link for `pair`, so that it carries this server's stanzas to the peer.
+    /// `ReverseDirection::attach_link` lists the cases in which no link is added.
+    /// `stanza_bytes_max` is the size of the largest stanza that the peer accepts.
     pub(super) fn send_on_this_stream(&mut self, pair: &DomainPair, stanza_bytes_max: usize) {
         let properties = self.link_properties(pair, stanza_bytes_max);
         let is_used = self.reverse.attach_link(pair, properties);

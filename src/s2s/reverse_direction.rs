@@ -36,8 +36,8 @@ pub(super) struct ReverseDirection {
     links: Arc<S2sLinks<DeliveryToken>>,
     sender: S2sStreamSender<TransitToken<DeliveryToken>>,
     link: Option<Arc<S2sLink<TransitToken<DeliveryToken>>>>,
-    /// The pair of domains for which [`Self::attach_link`] has failed, and the largest stanza that
-    /// the peer accepts. Both are kept for a retry.
+    /// What is needed to retry a failed [`Self::attach_link`]: the pair of domains, and the size of
+    /// the largest stanza that the peer accepts.
     refused_pair: Option<(DomainPair, usize)>,
     /// Whether the link has stopped accepting new stanzas. Such a link ends once the peer has
     /// received all stanzas that were already sent.
@@ -148,8 +148,9 @@ impl ReverseDirection {
         }
     }
 
-    /// Shows operators, in the link's status, whether the rate limit has paused reading. Unlike
-    /// `note_reading_paused`, this does not affect the time limit for acknowledgements.
+    /// Records whether the rate limit has paused reading (`is_unread`), so that operators see it in
+    /// the link's status. Unlike `note_reading_paused`, this does not affect the time limit for
+    /// acknowledgements.
     pub(super) fn note_unread(&self, is_unread: bool) {
         if let Some(link) = &self.link {
             link.note_read_paused(is_unread);
@@ -232,7 +233,8 @@ impl ReverseDirection {
         self.sender.send_stanzas(stanzas);
     }
 
-    /// Closes the link's queue for new stanzas, and sends those that still wait in it.
+    /// Retires the link, and moves the stanzas that remain in its queue to the stream's outbox.
+    /// Does nothing if the link is already retired.
     pub(super) fn send_remaining(&mut self) {
         let Some(link) = self.link.as_ref().filter(|_| !self.is_retired) else { return };
         self.is_retired = true;
@@ -289,8 +291,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Stops sending stanzas from the link's queue. The stanzas stay in the queue until the stream
-    /// has ended, and are then rerouted.
+    /// Retires the link without sending the stanzas that remain in its queue. They stay there until
+    /// the stream has ended, and are then rerouted.
     pub(super) fn stop_sending(&mut self) {
         if let Some(link) = self.link.as_ref().filter(|_| !self.is_retired) {
             self.is_retired = true;

@@ -56,10 +56,10 @@ const DIALBACKS_MAX: usize = 64;
 /// without a pause.
 const FAILED_MAX: usize = 10_000;
 
-/// Factor that turns the limit for one queue (`queue_bytes_max`) into a limit for the whole node.
-/// This is an unmeasured default.
+/// Limit for the stanzas that wait on this node, as a multiple of the limit for one queue
+/// (`queue_bytes_max`). This is an unmeasured default.
 ///
-/// The resulting limit applies separately to:
+/// The limit applies separately to:
 /// - The queues of all links together. While they are at the limit, this node opens no new links.
 /// - All stanzas in `flow_queues` together.
 const FULL_QUEUES_MAX: usize = 256;
@@ -95,9 +95,9 @@ pub struct S2sLinks<T> {
 pub(super) struct S2sLinkTable<T> {
     pub(super) links: S2sLinkIndex<TransitToken<T>>,
     pub(super) failed: HashMap<DomainPair, FailedS2sLink>,
-    /// The links that are draining: they accept no new stanzas, but still send earlier ones. The
-    /// key is the link's number. The value lists the flows that wait for the link to end. A flow
-    /// consists of the stanzas from one address to another.
+    /// The links that are draining, by number: they accept no new stanzas, but still send earlier
+    /// ones. When such a link refuses a stanza, the stanza's flow (all stanzas between the same two
+    /// addresses) is added to the link's list. The flow then waits until the link has ended.
     pub(super) draining: HashMap<u64, Vec<Arc<FlowTransit>>>,
     pub(super) is_stopping: bool,
 }
@@ -281,11 +281,11 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
             .put_row(link.number, EphemeralRow::S2sLink(S2sLinkRow { ours, theirs, state }));
     }
 
-    /// Announces to all nodes that a link is open.
+    /// Announces to all nodes that `link` is open, unless this node has already given it up.
     ///
-    /// While the link was being opened, this node may have given it up in favour of another node's
-    /// link. Then nothing is announced. An announcement could make that node give up its link as
-    /// well, which would leave neither.
+    /// This node gives up a link that is still being opened if another node's link is preferred. If
+    /// it announced `link` anyway, the other node might give up its own link too, and neither would
+    /// remain.
     pub(super) fn publish_open(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
         // `close_if_redundant` decides under the same lock, and so either before this or after it
         let table = self.lock();
@@ -410,10 +410,10 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.lock().is_stopping
     }
 
-    /// A measure of the work that is left. A stopping node waits until this is 0.
+    /// A measure of the sending that is left to do. A stopping node waits until this is 0.
     ///
-    /// Each link that still has stanzas to send counts as one. All stanzas that wait in
-    /// `flow_queues` together count as one more.
+    /// Each link that is draining or has queued stanzas counts as one. One more is added if any
+    /// stanzas wait in `flow_queues`.
     pub fn busy_count(&self) -> usize {
         let table = self.lock();
         let links = table.links.iter().filter(|link| !link.outbox.is_empty()).count();
@@ -430,10 +430,12 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     }
 }
 
-/// Maximum number of times that a stanza for another server is forwarded between nodes. A stanza is
-/// forwarded to a node that has a connection to that server, and forwarded again if the connection
-/// has been lost. When the limit is reached, the node that holds the stanza opens its own
-/// connection. This is an unmeasured default.
+/// Maximum number of times that a stanza for another server is forwarded between nodes. At the
+/// limit, the node that holds the stanza uses or opens a link of its own. This is an unmeasured
+/// default.
+///
+/// A stanza is forwarded to a node that has a link to the server. One hop is not always enough,
+/// because that link may have ended by the time the stanza arrives.
 const HOPS_MAX: u8 = 4;
 
 // Chooses the route of a stanza to another server. A route is either a link (this node's

@@ -32,8 +32,8 @@ const NODES: usize = 3;
 const FLOWS: usize = 3;
 const HOPS_MAX: u8 = 4;
 
-/// Acknowledges an envelope when dropped. It holds the envelope's number, and the sending node's
-/// list of acknowledged envelopes, to which it adds the number.
+/// Acknowledges an envelope when dropped: adds the envelope's number (the first field) to the
+/// sending node's list of acknowledged envelopes (the second).
 #[derive(Debug)]
 struct FlowSimAck(u64, Arc<Mutex<Vec<u64>>>);
 

@@ -10,9 +10,10 @@ use crate::net::throttled_domains::ThrottledDomains;
 use crate::xml::limits::Limits;
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of channels that wait for `s2s/link_input` to accept them. Each new link hands
-/// over one channel. At the limit, further links wait before they read stanzas. This is an
-/// unmeasured default; `s2s/link_input` accepts each channel immediately.
+/// Maximum number of new channels that wait for `s2s/link_input` to take them over. Each
+/// bidirectional link creates one channel when it opens. At the limit, a new link waits before it
+/// sends or reads stanzas. This is an unmeasured default; `s2s/link_input` takes each channel
+/// immediately.
 pub const CHANNELS_MAX: usize = 64;
 
 /// Capacity of one link's channel to the router, in stanzas. While the channel is full, reading

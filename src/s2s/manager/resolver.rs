@@ -36,8 +36,8 @@ const ENDPOINTS_MAX: usize = 16;
 /// unmeasured default, chosen to be more than any host needs.
 const ADDRESSES_MAX: usize = 8;
 
-/// This server does not connect to a lower port that DNS names, except to `HTTPS_PORT`. Lower ports
-/// belong to other services (RFC 6335 §6).
+/// The lowest port that this server accepts from DNS, apart from `HTTPS_PORT`. Lower ports belong
+/// to other services (RFC 6335 §6).
 const SYSTEM_PORTS: u16 = 1024;
 
 /// The only port below `SYSTEM_PORTS` that DNS may name: some XMPP servers use it to get through

@@ -31,8 +31,8 @@ pub struct S2sStreamSender<T> {
     /// Whether reading from the stream is paused. During a pause, the peer's acknowledgements are
     /// not seen.
     is_reading_paused: bool,
-    /// The size of `outbox` above which [`Self::send_element`] fails. That method sends elements
-    /// other than stanzas, such as acknowledgements.
+    /// Detects a peer that does not read: [`Self::send_element`] fails while `outbox` holds more
+    /// than this many bytes, stanzas included.
     elements_bytes_max: usize,
 }
 
@@ -60,12 +60,12 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Makes room for stanzas in the outbox. Call this before the stream carries a link's stanzas.
-    /// `queue_bytes_max` is the size limit of the link's queue.
+    /// Raises the outbox size at which `send_element` fails, to leave room for stanzas. Call this
+    /// before the stream carries a link's stanzas. `queue_bytes_max` is the size limit of the
+    /// link's queue.
     ///
-    /// Stanzas share the outbox with other elements, and `send_element` fails if the outbox is
-    /// above a limit. This method raises that limit, so that waiting stanzas do not cause the
-    /// failure.
+    /// Stanzas share the outbox with other elements. Without this call, a backlog of stanzas would
+    /// be mistaken for a peer that does not read.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back
@@ -171,7 +171,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
     }
 
     /// Adds data to the outbox, or drops it if the stream has ended. Dropping loses no stanza,
-    /// because each is also kept in the link's queue or among the unacknowledged stanzas.
+    /// because callers take none from the link's queue after the end, and `window` keeps the
+    /// unacknowledged ones.
     fn write(&self, bytes: Bytes, token: T) {
         let _ = self.outbox.push(bytes, token);
     }
@@ -189,9 +190,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         Ok(())
     }
 
-    /// Records whether reading from the stream is paused. When reading continues, the time limit
-    /// for the acknowledgement begins again, because the acknowledgement may have been waiting
-    /// unread.
+    /// Records whether reading from the stream is paused. The end of a pause restarts the time
+    /// limit for a pending acknowledgement, because the peer may have sent it during the pause.
     pub fn note_reading_paused(&mut self, is_paused: bool) {
         if self.is_reading_paused && !is_paused {
             self.ack_requested_at = self.ack_requested_at.map(|_| Instant::now());

@@ -18,16 +18,16 @@ use crate::s2s::manager::link_selection::FlowId;
 /// this node's own clients or another node. Stanzas with the same `SourceFlow` are kept in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceFlow {
-    /// The flow to which this `SourceFlow` belongs.
+    /// Identifies the flow by its sender and recipient.
     pub id: FlowId,
     /// The node that has forwarded the stanzas to this node; this node itself if they come from its
     /// own clients.
     pub source: NodeId,
     /// The number of times the stanzas have been forwarded between nodes.
     ///
-    /// A node may forward a stanza and later get it back from another node. The stanza then still
-    /// counts as in transit from its first visit. Its higher `hops` gives it a different
-    /// `SourceFlow`, so that it does not wait for itself.
+    /// This field keeps a stanza from waiting for itself. A stanza that this node has forwarded may
+    /// be forwarded back to it, while it still counts as in transit here. With its higher `hops`,
+    /// it then belongs to a different `SourceFlow`.
     pub hops: u8,
 }
 

@@ -22,9 +22,9 @@ use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy};
 use crate::xmpp::jid::Domain;
 
-/// The longest time for which a peer's certificate counts as valid. A stream is scheduled to end
-/// when the certificate expires, or after this time if that is sooner. This is an unmeasured
-/// default, longer than any stream lives.
+/// Upper limit for the remaining validity of a peer's certificate. A stream ends when the
+/// certificate expires, or after this time if that is sooner. This is an unmeasured default, longer
+/// than any stream lives.
 const VALIDITY_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// Returns whether this server serves a domain at the moment.

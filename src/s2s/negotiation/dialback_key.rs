@@ -51,9 +51,9 @@ impl fmt::Debug for DialbackSecrets {
     }
 }
 
-/// Computes the key that authenticates `originating` to `receiving` on the stream `id`
-/// (XEP-0185 §2). The three values are joined with spaces and hashed. This is unambiguous, because
-/// domains contain no spaces.
+/// Computes the key that authenticates the domain `originating` to the domain `receiving` on the
+/// stream `id` (XEP-0185 §2). The key is an HMAC of the three values, joined with spaces. The
+/// joined text is unambiguous, because domains contain no spaces.
 fn key(secret: &[u8; 32], receiving: &Domain, originating: &Domain, id: &str) -> String {
     hmac_hex(secret, &format!("{receiving} {originating} {id}"))
 }

@@ -44,8 +44,8 @@ pub enum IncomingS2sAction {
     /// Expect a new stream header.
     Restart,
     /// Verify a dialback key that the peer has sent, then pass in
-    /// [`IncomingS2sEvent::KeyVerified`]. The peer claims a domain ([`DialbackRequest::pair`]); ask
-    /// that domain's server whether it made the key.
+    /// [`IncomingS2sEvent::KeyVerified`]. To verify the key, ask the server of the peer's claimed
+    /// domain (in [`DialbackRequest::pair`]) whether it made the key.
     VerifyKey(DialbackRequest),
     /// The peer has proved that it serves this domain, by certificate or by dialback. Stanzas from
     /// the domain are accepted from now on.
@@ -177,9 +177,10 @@ impl IncomingS2sMachine {
     }
 
     /// Returns the bytes that end the stream with `error`. The caller uses this for errors that
-    /// arise outside the state machine, such as invalid XML or a timeout. If we have not sent our
-    /// stream header yet, the bytes begin with one (RFC 6120 §4.9.1.2). `from` is our domain for
-    /// that header.
+    /// arise outside the state machine, such as invalid XML or a timeout.
+    ///
+    /// If we have not sent our stream header yet, the bytes begin with one (RFC 6120 §4.9.1.2). The
+    /// parameter `from` is the local domain to name in that header.
     pub fn fail(&self, error: &StreamError, from: &str, environment: &dyn S2sEnvironment) -> Bytes {
         let header = match self.state {
             State::Open(_) | State::Over => Bytes::new(),

@@ -22,9 +22,11 @@ pub enum HeaderVersion {
     None,
 }
 
-/// Builds our stream header. `id` is `None` on outgoing streams, because the peer chooses the
-/// stream id. On those streams the header also omits `xml:lang`, which would otherwise become the
-/// default language of all stanzas that we send.
+/// Builds our stream header. `id` is the stream id for an incoming stream. It is `None` for an
+/// outgoing stream, whose id the peer chooses.
+///
+/// The header of an outgoing stream has no `xml:lang`, because that attribute would set the default
+/// language of all stanzas that we send.
 pub fn header(from: &str, to: Option<&str>, id: Option<&str>, version: HeaderVersion) -> Bytes {
     write_header(&[
         ("xmlns", Some(SERVER)),
@@ -98,8 +100,12 @@ pub fn verify_answer(
 }
 
 /// Parses the answer to a dialback request that we sent to the server of `pair.theirs`. `name` is
-/// the element name of the request, `result` or `verify`. Returns `None` if `raw` is not such an
-/// answer. Returns `Some(None)` if the answer is for a different pair of domains.
+/// the element name of the request, `result` or `verify`.
+///
+/// Returns:
+/// - `Some(Some(_))` with the verdict, if `raw` is an answer for `pair`.
+/// - `Some(None)` if `raw` is an answer for a different pair of domains.
+/// - `None` if `raw` is not an answer to a request of this kind.
 pub fn read_answer(raw: &Raw, name: &str, pair: &DomainPair) -> Option<Option<DialbackResult>> {
     let result_type = raw.attribute("type").filter(|_| raw.is(name, DIALBACK, SERVER))?;
     let is = |name: &str, expected: &Domain| domain_attribute(raw, name).as_ref() == Some(expected);

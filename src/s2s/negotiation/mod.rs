@@ -21,10 +21,11 @@ use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
 pub struct S2sPolicy {
     /// TLS is required.
     pub require_tls: bool,
-    /// Whether the server needs a certificate that is valid for its domain. The field `dialback`
-    /// can allow authentication by dialback as an exception.
+    /// Whether the other server needs a certificate that is valid for its domain. The field
+    /// `dialback` can make an exception.
     pub require_valid_certificate: bool,
-    /// With TLS, dialback is accepted instead of a valid certificate.
+    /// Whether a server that uses TLS may authenticate by dialback even if
+    /// `require_valid_certificate` is set.
     pub dialback: bool,
     /// Bidirectional streams are allowed (XEP-0288).
     pub bidirectional: bool,
@@ -89,7 +90,7 @@ impl S2sProof {
 }
 
 impl S2sPolicy {
-    /// Whether dialback alone is sufficient on this channel.
+    /// Whether a server without a valid certificate may authenticate by dialback on this channel.
     pub fn accepts_dialback(&self, channel: S2sChannel) -> bool {
         match channel {
             S2sChannel::Tls => self.dialback || !self.require_valid_certificate,

@@ -18,9 +18,11 @@ pub(super) enum CheckedS2sStanza {
     Invalid(Option<Stanza>),
 }
 
-/// Parses a stanza and checks its addresses (RFC 6120 §8.1.1.2, §8.1.2.2). `ours` is our domain in
-/// the stream header. `may_send(from, domain)` tells whether the peer may send stanzas from the
-/// address `from` to our domain `domain`.
+/// Parses a stanza and checks its addresses (RFC 6120 §8.1.1.2, §8.1.2.2).
+///
+/// `ours` is our domain in the stream header. It stands in for the recipient's domain if the stanza
+/// is invalid. `may_send(sender, domain)` tells whether the peer has authenticated for stanzas from
+/// the address `sender` to our `domain`.
 ///
 /// # Errors
 /// The error with which the stream has to be closed.

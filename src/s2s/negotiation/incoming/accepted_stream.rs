@@ -220,7 +220,8 @@ impl AcceptedS2sStream {
         }
     }
 
-    /// Whether the peer may send stanzas from this address to this domain of ours.
+    /// Whether the peer has authenticated for stanzas with the sender `from` and a recipient at the
+    /// local domain `ours`.
     fn may_send(&self, from: &Jid, ours: &Domain) -> bool {
         let domain = from.domain();
         if self.certified.as_ref().is_some_and(|theirs| theirs.as_str() == domain) {

@@ -172,9 +172,8 @@ impl AcceptedS2sStream {
 
     /// Handles the result of verifying a dialback key.
     ///
-    /// The peer may have restarted the stream since it sent the key, and sent a new key for the
-    /// same domains. The result for the old key must not count for the new one, so results from
-    /// before a restart are ignored.
+    /// The result is ignored if the stream has restarted since the peer sent the key. The peer may
+    /// have sent a new key for the same domains by then, and the old result must not count for it.
     pub(super) fn handle_key_result(
         mut self,
         request: &DialbackRequest,
