@@ -48,12 +48,13 @@ pub struct ExtensionInfo {
     pub host_features: &'static [&'static str],
     /// An additional identity of the server in disco#info, if there is one: category and type.
     pub host_identity: Option<(&'static str, &'static str)>,
-    /// A subdomain at which the extension also answers. Some clients look for a service only at a
-    /// subdomain. With `None`, the extension answers only at the server's own domains.
+    /// A subdomain at which the extension also answers, as a label and a display name. Some clients
+    /// look for a service only at a subdomain. With `None`, the extension answers only at the
+    /// server's own domains.
     ///
-    /// The first string is the label that is put before each domain: `upload` turns `example.org`
-    /// into `upload.example.org`. The second string is the display name in disco#items. A subdomain
-    /// that is listed in [`Modules::reserved_domains`] is not used.
+    /// The label is put before each of these domains: `upload` turns `example.org` into
+    /// `upload.example.org`. The display name is shown in disco#items. A subdomain that is listed
+    /// in [`Modules::reserved_domains`] is not used.
     pub subdomain: Option<(&'static str, &'static str)>,
     /// Features that disco#info lists for an account.
     pub account_features: &'static [&'static str],
@@ -201,14 +202,13 @@ pub type IqResult = Result<IqReply, StanzaError>;
 
 /// The future that computes the answer to a request.
 ///
-/// Extensions return this type by hand, because the `async_trait` macro would slow down
-/// compilation. The macro adds lifetime bounds to each function. For every extension, the compiler
-/// would then check all types reachable from [`Modules`] again. That would take a third of this
-/// crate's compile time.
+/// Extensions box this future themselves instead of using the macro `async_trait`, which would take
+/// a third of this crate's compile time. The macro adds lifetime bounds to each function, so the
+/// compiler would check all types reachable from [`Modules`] again for every extension.
 pub type Answer<'a> = Pin<Box<dyn Future<Output = IqResult> + Send + 'a>>;
 
 /// The future that waits for the answer to a request that this server has sent (see
-/// [`RouterHandle::send_request`]). Yields `None` if the stanza was not a request.
+/// [`RouterHandle::send_request`]). Yields `None` if the request has no `to`.
 pub type RequestAnswer<'a> = Pin<Box<dyn Future<Output = Option<Stanza>> + Send + 'a>>;
 
 /// A job for an account queue, which runs the jobs of one account one after the other.
@@ -243,18 +243,18 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// permission.
     fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>);
 
-    /// Sends a session's current presence to new viewers. `viewers` are accounts that have just
-    /// been allowed to see the presence of `session`. Those that have already received `presence`
-    /// are skipped. The caller must hold the lock of [`BoundSession::sent_presence`].
+    /// Sends `presence`, the current presence of `session`, to accounts that have just been allowed
+    /// to see it. Accounts in `viewers` that have already received it are skipped. The caller must
+    /// hold the lock of [`BoundSession::sent_presence`].
     fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>);
 
     /// Adds a job to the account queue of an account, where it runs after all earlier ones. Returns
     /// `false` if the queue is full: the job is then dropped.
     fn run_in_account_queue(&self, account: &str, job: AccountJob) -> bool;
 
-    /// Sends a request in the name of one of this server's domains, and returns the answer. If no
-    /// answer arrives within a minute, returns an error stanza. Returns `None` if the stanza is not
-    /// a request.
+    /// Sends a request in the name of one of this server's domains, and returns the answer.
+    /// `request` must be an IQ of type `get` or `set`. If no answer arrives within a minute,
+    /// returns an error stanza. Returns `None` if `request` has no `to`.
     fn send_request(&self, request: Stanza) -> RequestAnswer<'_>;
 }
 
@@ -536,13 +536,11 @@ pub trait OfflineClientHooks {
         false
     }
 
-    /// Tells the extension that the client with this resource has just been active. Called when the
-    /// client:
-    /// - fetches its offline messages,
-    /// - resumes its session, or
-    /// - loses its connection, which means that it was connected until now.
-    ///
-    /// Runs on the node of the client's session and on the home node of its account.
+    /// Tells the extension that the client with this resource is connected, or was until a moment
+    /// ago. It is called:
+    /// - on the account's home node, when the client fetches its offline messages,
+    /// - on the node of the former session, when the client resumes that session,
+    /// - on the node of the session, when the client loses its connection.
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
         let _ = (modules, account, resource);
     }
@@ -564,10 +562,10 @@ pub trait PresenceHooks {
     }
 
     /// Called when a session of this node has broadcast presence. `was_available` says whether the
-    /// session was available before.
+    /// session was available before. If it was not, [`Self::accounts_visible`] is called next.
     ///
-    /// If the session has just become available, [`Self::accounts_visible`] is called next. That
-    /// call is left out for a session that has resumed an earlier one.
+    /// Also called when a session takes over the presence of a session that it resumes.
+    /// `was_available` is then `false`, but `accounts_visible` is not called.
     fn presence_sent(
         &self,
         router: &Arc<dyn RouterHandle>,

@@ -168,8 +168,9 @@ impl Router {
 
     /// Delivers carbon copies of a message (XEP-0280) to their sessions.
     ///
-    /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The id of
-    /// the copies is derived from it, so that duplicates of the copies can be recognised too.
+    /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies
+    /// get an id that is derived from it. So if the original is sent again, no session gets its
+    /// copy twice.
     pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
         for copy in copies {
             match copy {
@@ -237,9 +238,9 @@ impl Router {
         }
     }
 
-    /// Tells the extensions that the client of a session of this node has just been active. It is
-    /// either connected, or has only just lost its connection. The push extension then resets its
-    /// state for the client, so that the next waiting message causes a notification at once.
+    /// Tells the extensions that the client of a session of this node is connected, or was until a
+    /// moment ago. The push extension then resets its state for the client, so that the next
+    /// waiting message causes a notification at once.
     pub(super) fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());

@@ -87,9 +87,9 @@ impl Router {
         self.services().find(|service| service.has_command(command))
     }
 
-    /// Handles a command that needs no delivery token, because it is acknowledged as soon as this
-    /// function returns. Such a command either asks this node to do something, such as closing
-    /// sessions, or carries a stanza for many recipients.
+    /// Handles a command whose outcome no delivery token tracks. The envelope is acknowledged as
+    /// soon as this function returns. Such a command either asks this node to do something, such as
+    /// closing sessions, or carries a stanza for many recipients.
     fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {
             EnvelopeCommand::Presence(accounts) => {

@@ -35,9 +35,9 @@ type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 /// node is added. The limit equals the maximum size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
-/// How long the last changes of a lost node may take to reach this node's disk. Once this time has
-/// passed since the loss, `wait_for_lost_node_changes` returns without waiting for the disk. This
-/// is an unmeasured default, chosen to be longer than a change may wait for its home node.
+/// How long after the loss of a node its last changes may still be on their way to this node's
+/// disk. During this time, `wait_for_lost_node_changes` waits for the disk. This is an unmeasured
+/// default, chosen to be longer than a change may wait for its home node.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {
@@ -197,10 +197,9 @@ impl Router {
         }
     }
 
-    /// Does the home node's work for accounts whose sessions were lost with another node. Accounts
-    /// with a different home node are skipped. For each account, this informs contacts on other
-    /// servers, records when the account was last online, and tells a remaining session to fetch
-    /// the undelivered messages.
+    /// Does the home node's work for the accounts in `lost` whose home node is this one. For each
+    /// account, it sends unavailable presence to contacts on other servers, records when the
+    /// account was last online, and tells a remaining session to fetch the undelivered messages.
     fn handle_lost_accounts(&self, lost: &SessionsOfLostNode) {
         let members = self.modules.cluster.members();
         for_each_caught(lost, |(account, sessions)| {

@@ -30,16 +30,17 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Limit on the acknowledgements that this node owes to other nodes, above which it makes more
-/// offline copies.
+/// Number of acknowledgements that this node may owe to other nodes before it also makes offline
+/// copies of their messages.
 ///
-/// Normally, a message from another node is not copied, and that node waits for its acknowledgement
-/// until the client has the message. Above this limit, such messages are copied too, and can be
-/// acknowledged as soon as the copy is stored.
+/// Normally, a message from another node is not copied, and its envelope is acknowledged only when
+/// the client has the message. With a copy, the envelope is acknowledged as soon as the copy is
+/// stored.
 ///
-/// The reason is that an acknowledgement between nodes can skip only a limited number of unfinished
-/// messages (`cluster/inbound`). With more of them, later messages cannot be acknowledged. This
-/// value is a quarter of that number.
+/// The limit keeps slow clients from blocking other acknowledgements. An acknowledgement between
+/// nodes can skip only a limited number of unfinished envelopes (`UNPROCESSED_MAX` in
+/// `cluster/inbound`). With more of them, later envelopes cannot be acknowledged. This value is a
+/// quarter of that number.
 const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
@@ -112,9 +113,9 @@ impl Router {
 
     /// Asks the account's home node to store offline copies of messages, in their order.
     ///
-    /// `holder` is the session that is still trying to deliver the original messages. As long as it
-    /// is connected, the copies are kept from all other sessions. If `holder` is `None`, any
-    /// session of the account may get the copies.
+    /// `holder` is the session that is still trying to deliver the original messages. While it is
+    /// connected, no other session gets the copies. If `holder` is `None`, any session of the
+    /// account may get them.
     pub(super) fn store_offline_copies(
         &self,
         account: BareJid,

@@ -39,9 +39,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Tells new or changed sessions on other nodes to fetch their stored messages. This applies
-    /// only to accounts whose home node is this node. It ensures that messages stored during a
-    /// network split are delivered when the split ends.
+    /// Tells sessions on other nodes to fetch their stored messages when their rows are added or
+    /// changed. Does so only for accounts whose home node is this one. In this way, messages that
+    /// were stored during a network split are delivered when the split ends.
     pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()
@@ -237,9 +237,9 @@ impl Router {
         row.is_some_and(|row| row.priority.is_some_and(|p| p >= 0) && row.flags & DISCONNECTED == 0)
     }
 
-    /// Returns the stanzas in `items` that the caller must route again. `items` are the stanzas
-    /// that a session has not written to its client. Messages that are still in the offline store
-    /// are not returned: they stay there for the account's next session.
+    /// Sorts the stanzas that a session has not written to its client, and returns those that the
+    /// caller must route again. The others are messages that the offline store still has. They stay
+    /// there, for the account's next session to fetch.
     pub(super) fn leave_in_offline_store(
         &self,
         items: Vec<OutboxItem<DeliveryToken>>,

@@ -54,9 +54,11 @@ impl Drop for UnstoredGuard<'_> {
 }
 
 impl Router {
-    /// Handles a stanza for which the recipient's home node has found no session. A message is
-    /// queued for storage if the rules for offline messages allow it. Most other stanzas are
-    /// returned to their senders.
+    /// Handles a stanza that cannot be delivered to a session: the recipient's home node has found
+    /// none, or the stanza has reached the hop limit.
+    ///
+    /// A message is queued for storage, returned to its sender or dropped, as the rules for offline
+    /// messages decide. Any other stanza is returned to its sender, if the protocol allows that.
     pub(super) fn store_or_return(&self, stanza: Stanza, context: RouteContext) {
         let Kind::Message(_) = stanza.kind else {
             return self.return_to_sender(

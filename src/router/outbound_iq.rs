@@ -32,8 +32,8 @@ pub(super) type OutboundIqs = DashMap<u64, (Jid, oneshot::Sender<Stanza>)>;
 
 impl Router {
     /// Sends an IQ request in the name of an account or domain of this server, and returns the
-    /// answer. If no answer arrives within [`ANSWER_TIME_MAX`], returns an error stanza. Returns
-    /// `None` if `request` has no `to`, or is not a request.
+    /// answer. `request` must be of type `get` or `set`. If no answer arrives within
+    /// [`ANSWER_TIME_MAX`], returns an error stanza. Returns `None` if `request` has no `to`.
     pub(crate) async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
         if self.outbound_iqs.len() >= REQUESTS_MAX {
             return request.error(StanzaCondition::ResourceConstraint.into());

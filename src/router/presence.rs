@@ -95,8 +95,8 @@ impl Router {
     /// Sends unavailable presence for a session of this node that has been removed from the session
     /// table. Each address that received presence from the session gets one stanza.
     ///
-    /// There is one exception: another session may have taken over the same full JID. Then only the
-    /// recipients of directed presence get the stanza.
+    /// If another available session has taken over the same full JID, nothing is broadcast. The
+    /// stanza then goes only to recipients of directed presence that a broadcast would not reach.
     pub fn send_unavailable_presence(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(

@@ -103,9 +103,9 @@ impl Router {
         }
     }
 
-    /// Remembers which sessions get the presence that the session `number` is about to send to
-    /// `accounts`. These are the accounts' sessions on other nodes, as far as this node knows them
-    /// now. Must be called before the presence is sent.
+    /// Records that the new session `number` sends its presence to `accounts`. The recorded
+    /// recipients are those sessions of the accounts on other nodes that this node knows at this
+    /// moment. Must be called before the presence is sent.
     pub(super) fn note_presence_sent_to_accounts(
         &self,
         number: SessionNumber,

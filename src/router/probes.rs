@@ -88,9 +88,10 @@ impl Router {
 
     /// Sends the presence of all sessions of `account` to `viewer`.
     ///
-    /// If `viewer` is a bare JID of this server, the presence takes a detour. This node contacts
-    /// each node on which the viewer has sessions, and that node then probes `account`. As a
-    /// result, the presence cannot overtake stanzas that this node has just sent to the viewer.
+    /// If `viewer` is a bare JID of this server, the presence must not overtake stanzas that this
+    /// node has just sent to the viewer. So this node does not probe `account` directly. It asks
+    /// each node on which the viewer has sessions to do so, and this request arrives after those
+    /// stanzas.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -191,10 +192,10 @@ impl Router {
         });
     }
 
-    /// Sends presence again to members of shared roster groups on the node `to`, which has just
+    /// Sends presence again to members of shared groups on the node `to`, which has just
     /// reconnected. Each session of this node sends its presence to those members of its groups who
-    /// are online on `to`. Sessions that came online after the reconnection are skipped, because
-    /// they have already exchanged presence.
+    /// are online on that node. Sessions that came online after the reconnection are skipped,
+    /// because they have already exchanged presence.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();
@@ -227,8 +228,9 @@ impl Router {
         let _ = tokio::task::spawn_blocking(send).await;
     }
 
-    /// Records who has sent directed presence to a session of this node, so that the session can be
-    /// told if the sender's node is lost.
+    /// Records who has sent directed presence to a session of this node. If the sender's node is
+    /// lost later, the session is then told that the sender is offline. `bytes` is the presence
+    /// stanza that is about to be written to the session.
     pub(super) fn note_presence_sender(&self, session_ref: SessionRef, bytes: &Bytes) {
         let Some(session) = self.modules.sessions.local(session_ref.number) else { return };
         let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return };

@@ -157,9 +157,9 @@ pub(super) fn full_roster_error() -> StanzaError {
     StanzaError::from(StanzaCondition::ResourceConstraint).with_text("the roster is full")
 }
 
-/// Returns the parts of a roster item that differ from what a shared group defines. When a client
-/// edits a contact from a shared group, the account stores only these parts. Returns `None` if
-/// nothing has to be stored.
+/// Returns what an account must store when its client edits a contact from a shared group: the
+/// parts of the roster item that differ from the group's definition. Returns `None` if nothing has
+/// to be stored.
 ///
 /// - `shared` is the item as the shared group defines it.
 /// - `wanted` is the item that the client has sent.

@@ -134,9 +134,9 @@ fn push_account_contacts(router: &dyn RouterHandle, account: &BareJid, update: &
 
 /// Sends a session the roster pushes for a change of shared groups.
 ///
-/// `changed` lists the contacts that the change affects. `own` lists the contacts that the account
-/// has added itself. A roster item combines the data from both. A contact gets no push if its
-/// combined item looks the same as before.
+/// `changed` lists the affected contacts as the groups define them, before and after the change.
+/// `own` lists the contacts that the account has stored itself. The client sees both merged into
+/// one roster item. A contact gets no push if that item stays the same.
 fn push_changed_contacts(
     router: &dyn RouterHandle,
     session: &BoundSession,
@@ -201,7 +201,9 @@ fn send_presence(router: &dyn RouterHandle, update: &GroupUpdate) {
 /// the contacts that the change affects. Those that may now see the session get its presence. Those
 /// that may no longer see it get unavailable presence.
 ///
-/// Returns the number of these contacts. Fewer may actually have been sent a stanza.
+/// Returns the number of contacts of both kinds, which the caller uses to limit the rate of
+/// presence. The number includes new viewers that were skipped because they already had the
+/// presence.
 fn send_presence_of_session(
     router: &dyn RouterHandle,
     session: &BoundSession,

@@ -48,7 +48,8 @@ pub enum SubscriptionAttempt {
 /// request and notify the account's clients.
 ///
 /// # Errors
-/// If the store fails. Then nothing has changed.
+/// If the store fails. The subscription is then unchanged, unless the failure came after the change
+/// was saved, while the roster push was built.
 pub async fn send_request(
     modules: &Modules,
     stanza: &Stanza,
@@ -120,7 +121,8 @@ pub async fn send_request(
 /// answer it if necessary, and notify the account's clients.
 ///
 /// # Errors
-/// If the store fails. Then nothing has changed.
+/// If the store fails. The subscription is then unchanged, unless the failure came after the change
+/// was saved, while the roster push was built.
 pub async fn receive_request(
     modules: &Modules,
     config: &Config,
