@@ -37,8 +37,8 @@ pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join 
 const PASSWORD: &[u8] = b"password";
 const BAN: &[u8] = b"ban";
 const REMOVAL: &[u8] = b"leaving";
-/// Name of the field that preserves unknown bytes when a row is merged. A newer version of this
-/// server may have appended such bytes to the row.
+/// Name of the field for the bytes that a newer version of this server has appended to a row. This
+/// version cannot decode them, but must keep them when it merges the row.
 const NEWER_FIELDS: &[u8] = b"more";
 
 /// Maximum number of rows that [`AccountStore::list`] and similar methods read for one page.
@@ -72,9 +72,9 @@ pub(super) struct AccountRow {
     status: AccountStatus,
 }
 
-/// The part of an account's row that says whether the account is banned or being removed. It
-/// follows the credentials, and is missing in rows from the first version of this server. New
-/// fields may only be appended.
+/// The part of an account's row that says whether the account is banned or being removed. It is
+/// encoded after the credentials. Rows that the first version of this server has written lack it.
+/// New fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AccountStatus {
     ban: Option<AccountBan>,
@@ -366,10 +366,8 @@ impl AccountStore {
     }
 
     /// Returns a page of removed accounts, starting at the address `from`. Callers use it to find
-    /// data that these accounts have left behind.
-    ///
-    /// Deleting an account's row leaves a marker, called a tombstone. An account is listed only as
-    /// long as its tombstone exists.
+    /// data that these accounts have left behind. An account is listed only as long as the
+    /// tombstone of its row exists.
     pub fn removed(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
         let (keys, next) =
             self.durable.tombstone_keys(Table::Accounts, from.as_bytes(), LIST_ROWS)?;

@@ -69,9 +69,9 @@ struct StanzaCounts {
     safe_out_of_order: BTreeSet<u64>,
     /// All stanzas up to this number have been acknowledged.
     acknowledged: u64,
-    /// Whether the server owes the client a further acknowledgement. That is the case if some
-    /// stanzas were not yet safe at the client's last request. As soon as all stanzas are safe, the
-    /// server acknowledges them without waiting for a new request.
+    /// Whether the server must send an acknowledgement as soon as all stanzas are safe, without
+    /// waiting for a new request. Set if some stanzas were not yet safe at the client's last
+    /// request, even if that request was answered.
     is_requested: bool,
     /// Whether the client has requested an acknowledgement and is still waiting for it.
     is_unanswered: bool,
@@ -85,7 +85,8 @@ pub struct ClientToken {
     client_tokens: Arc<ClientTokens>,
     number: u64,
     message: Bytes,
-    /// When the server received the message. `None` if the client gets no acknowledgements.
+    /// When the server received the message, for the metric `delivery_time`. `None` marks a message
+    /// from a client without stream management, which gets no acknowledgements.
     since: Option<Instant>,
     tries: u8,
     is_done: bool,
@@ -178,9 +179,9 @@ impl ClientTokens {
         self.lock().is_unanswered
     }
 
-    /// Returns the count to send for a request whose acknowledgement has been delayed for too long.
-    /// The count covers all stanzas before the first one that is not safe. Returns `None` if no
-    /// request is waiting for an answer.
+    /// Ends the delay of an acknowledgement, after the timeout. Returns the number of stanzas to
+    /// acknowledge: all those before the first one that is not safe. Returns `None` if no request
+    /// is waiting for an answer.
     pub fn overdue_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_unanswered.then(|| count.acknowledge())

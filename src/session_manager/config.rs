@@ -15,8 +15,8 @@ pub struct Config {
     /// this limit, the oldest session is closed.
     pub sessions_per_user_max: usize,
     /// Maximum number of messages stored for one account while it is offline. At this limit,
-    /// further messages are returned with `resource-constraint`. A single sender's messages are
-    /// returned earlier, once that sender has used a large part of the account's space.
+    /// further messages are returned with `resource-constraint`. A sender that has filled a large
+    /// part of the account's space gets this error before the limit is reached.
     pub offline_messages_max: usize,
     /// Maximum total size of the messages stored for one account while it is offline.
     pub offline_bytes_max: Size,

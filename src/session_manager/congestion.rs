@@ -78,9 +78,9 @@ const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// slowed down: with so many senders, each one can have sent only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// Limits how much of a crowded outbox the senders may fill before they must wait. Together they
-/// get 1 / `SHARE` of the free space, in equal parts. The rest stays free for stanzas that are
-/// already on their way from other nodes. This is an unmeasured default.
+/// Determines a sender's share of a crowded outbox: how many bytes it may add before it must wait.
+/// 1 / `SHARE` of the free space is divided equally among the senders. The rest stays free for
+/// stanzas that are already on their way from other nodes. This is an unmeasured default.
 const SHARE: usize = 4;
 
 /// Number of bytes that each sender may add to a crowded outbox without having to wait, however
@@ -92,9 +92,9 @@ const FREE_BYTES: usize = 64 << 10;
 pub struct Congestion {
     /// Sends requests to the other nodes.
     pub cluster: Arc<Cluster>,
-    /// The local domains, including those of chat rooms. If a sender is in one of these domains,
-    /// only that client is slowed. If a sender is in another domain, all traffic from that domain
-    /// is slowed.
+    /// The domains of this server's accounts and chat rooms. A client in these domains is slowed
+    /// individually, and a chat room is never slowed. A sender in any other domain is slowed
+    /// together with its whole domain.
     own_domains: BTreeSet<Box<str>>,
     /// For each crowded outbox, the senders that are filling it. The key is the number of the
     /// session or server link that owns the outbox. Sessions and links never share a number.
@@ -105,14 +105,12 @@ pub struct Congestion {
     throttled_count: AtomicUsize,
     /// Servers and components that are read slowly.
     pub throttled_domains: Arc<ThrottledDomains>,
-    /// Lock that keeps notices in order. It is held from the decision to slow or release a sender
-    /// until that notice is sent.
+    /// Keeps notices in order. If a notice to wait arrived after its release, the sender would
+    /// needlessly wait for [`WAIT_TIME_MAX`]. The lock is held from the decision to slow or
+    /// release a sender until the notice is sent.
     ///
-    /// Without the lock, a notice to wait could arrive after the release that should end it. The
-    /// sender would then needlessly wait for [`WAIT_TIME_MAX`].
-    ///
-    /// A repeated notice is sent without the lock. It comes from the task that also releases the
-    /// senders, so the two cannot be reordered.
+    /// The periodic repetitions of a notice need no lock. They are sent by the task that also
+    /// releases the senders, so they cannot be reordered with a release.
     notice_order: Mutex<()>,
 }
 
@@ -137,9 +135,10 @@ enum StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether this outbox has stopped slowing down senders. That happens in two cases:
-    /// - The recipient has read nothing for `STALL_TIME_MAX`.
-    /// - The outbox is no longer crowded.
+    /// While this is set, the outbox makes no sender wait. It is set in two cases:
+    /// - The recipient has read nothing for `STALL_TIME_MAX`. It is cleared if reading resumes.
+    /// - The outbox is no longer crowded. Callers that still hold this `OutboxSenders` must not
+    ///   slow a sender, because no release would follow.
     is_stalled: AtomicBool,
 }
 
@@ -428,8 +427,8 @@ impl Congestion {
         }
     }
 
-    /// Slows down or releases a domain. Returns whether this has changed how fast the domain is
-    /// read.
+    /// Slows down or releases a domain on this node. Returns whether this has started, extended or
+    /// ended the slowing. If so, a notice that comes from this node must go to the other nodes too.
     fn apply_domain_notice(
         &self,
         DomainThrottleNotice { domain, waits }: &DomainThrottleNotice,

@@ -37,8 +37,8 @@ use crate::xmpp::jid::BareJid;
 /// account's address followed by this suffix.
 const KEY_SUFFIX: &[u8] = b"directory";
 
-/// The time to refuse a login is rounded up to a multiple of this step, by delaying the response.
-/// So the response time does not reveal whether the account exists. The step is an unmeasured
+/// Keeps the response time of a refused login from revealing whether the account exists. The
+/// refusal is delayed until the login has taken a multiple of this time. This is an unmeasured
 /// default, chosen to be longer than a directory needs to answer.
 const REFUSAL_TIME_STEP: Duration = Duration::from_millis(250);
 
@@ -50,17 +50,18 @@ const UNKNOWN_TIME: Duration = Duration::from_secs(60);
 /// full, it is cleared.
 const UNKNOWN_MAX: usize = 10_000;
 
-/// Maximum number of concurrent lookups that check whether the recipient of a stanza exists.
-/// Further lookups wait, so that they do not delay logins. This is an unmeasured default.
+/// Maximum number of concurrent lookups that ask a service whether the recipient of a stanza
+/// exists. Further lookups wait, so that the service's connections stay available for logins. This
+/// is an unmeasured default.
 const LOOKUPS_MAX: usize = 2;
 
 /// How long the lookup of a recipient may wait for its turn when `LOOKUPS_MAX` lookups are already
 /// running. After this time, the lookup fails. This is an unmeasured default.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Minimum number of seconds between two writes for logins with the same password. An account's
-/// cache row records when the service last accepted the password. That time is not updated while it
-/// is more recent than this. This is an unmeasured default.
+/// Limits how often logins with the same password rewrite an account's cache row. The row is not
+/// rewritten until `ExternalAccountRow::accepted` is this many seconds old. This is an unmeasured
+/// default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
 /// Minimum number of seconds between checks that a logged-in account still exists in its external
@@ -348,8 +349,11 @@ impl AccountStore {
     }
 
     /// Whether the account has disappeared from its external service. Called for accounts with open
-    /// sessions. Returns `false` if the answer cannot be determined. The service is not asked if it
-    /// has confirmed the account within the last `SESSION_CHECK_INTERVAL`.
+    /// sessions.
+    ///
+    /// Returns `false` without asking the service if it has confirmed the account within the last
+    /// `SESSION_CHECK_INTERVAL`, or if its clients log in with signed tokens. Also returns `false`
+    /// if the answer cannot be determined.
     pub async fn has_gone(&self, account: &BareJid) -> bool {
         let Some(service) = self.auth_service(account) else { return false };
         let Ok(row) = self.external_row(account) else { return false };

@@ -35,26 +35,26 @@ const PREFIX: &[u8] = b"token ";
 /// Number of random bytes in a token.
 const TOKEN_BYTES: usize = 24;
 
-/// How long a login waits for a new token to be written to disk. After that, the login continues
-/// without a new token. This is an unmeasured default.
+/// How long a login waits for a write that it can do without, such as that of a new token. After
+/// this time, the login continues without the result. This is an unmeasured default.
 const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of devices per account that can hold a token. When one more device gets a token,
-/// the token that expires first is revoked, and its device must log in with the password. This is
-/// an unmeasured default.
+/// the device whose tokens expire first loses them, and must log in with the password. This is an
+/// unmeasured default.
 const DEVICES_MAX: usize = 64;
 
-/// Determines when a token is due for renewal: once 1 / `RENEWED_AFTER` of its lifetime has passed.
-/// The next login then replaces the token. So a device in regular use always has a token that is
-/// far from expiring.
+/// A token is due for renewal once 1 / `RENEWED_AFTER` of its lifetime has passed. The next login
+/// with that token gets a new one. So a device in regular use always has a token that is far from
+/// expiring.
 const RENEWED_AFTER: u32 = 8;
 
 /// The tokens of one device (XEP-0484 §5.1). New fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeviceTokens {
-    /// A token that has been issued but not used yet. The client may never have received it, so the
-    /// previous token in `current` stays valid too. When the client first uses the new token, it
-    /// replaces the one in `current`.
+    /// A token that has been issued but not used yet. It replaces `current` when the client first
+    /// uses it. Until then `current` stays valid too, because the client may never have received
+    /// the new token.
     new: Option<LoginToken>,
     /// The token with which the client last logged in. `None` if it has not used any.
     current: Option<LoginToken>,
@@ -68,8 +68,8 @@ struct LoginToken {
     /// When the token was issued, in seconds since 1970. The field `expires` has the same unit.
     issued: u64,
     expires: u64,
-    /// Fingerprint of the credentials that the account had when the token was issued. With other
-    /// credentials, the token is invalid.
+    /// Makes a password change invalidate the token. Holds the fingerprint of the credentials that
+    /// the account had when the token was issued.
     password: Vec<u8>,
     /// The highest login counter (`count` in XEP-0484) that the client has sent with this token.
     /// `None` if it has sent none. A proof with the same or a lower counter is refused, because it

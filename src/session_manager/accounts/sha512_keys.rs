@@ -108,9 +108,9 @@ impl AccountStore {
 /// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// For a new account, create the account first and apply this change afterwards. The store assigns
-/// each row to the account that exists at the time of writing. A row that is written too early
-/// would not belong to the new account, even though the name is the same.
+/// Do not apply this change before the change that creates the account. The store assigns each row
+/// to the incarnation of the account that exists when the row is written. So the new account would
+/// not see a row that was written earlier.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
@@ -119,8 +119,8 @@ pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Optio
 /// Builds the row change that stores SCRAM-SHA-512 keys obtained during a login. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// The change writes to the row at [`login_key`]. It does not touch the row that is written when a
-/// password is set.
+/// The change writes to the row at [`login_key`], so it cannot overwrite the keys that a concurrent
+/// password change has stored.
 fn login_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     let key = login_key(account, credentials);

@@ -23,8 +23,8 @@ pub struct Config {
     /// How long this server keeps accepting a password without asking the service again. The time
     /// counts from when the service last accepted the password.
     pub cache_time: Span,
-    /// How long an accepted password remains usable during an outage of the service. The time
-    /// counts from when the service last accepted the password.
+    /// Like `cache_time`, but applies while the service does not answer. A value below `cache_time`
+    /// counts as `cache_time`.
     pub outage_time: Span,
     /// How long the service may take to answer a request.
     pub timeout: Span,

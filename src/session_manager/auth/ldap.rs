@@ -69,11 +69,10 @@ struct LdapConnection {
     ldap: ldap3::Ldap,
     /// The index in `[auth.ldap] servers` of the server to which this connection leads.
     server_index: usize,
-    /// Whether the connection is logged in (bound) for searching. Searches run as `bind_dn`, or
-    /// anonymously if `bind_dn` is empty.
+    /// Whether the connection has the identity that searches need: `bind_dn`, or anonymous if
+    /// `bind_dn` is empty. If not, the next request binds it first.
     ///
-    /// A new connection is anonymous, so it starts with `false` unless `bind_dn` is empty. Checking
-    /// a user's password binds the connection as that user, which resets this to `false`.
+    /// A new connection is anonymous. A password check leaves the connection bound as the user.
     is_bound_as_service: bool,
 }
 

@@ -45,8 +45,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Minimum interval between two log lines about the same outage of a service.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum time between the last log line about a failure and the log line for a new outage.
-/// Without it, a service that keeps failing and recovering would fill the log.
+/// Minimum interval between a log line about one outage and the first log line about the next
+/// outage. Without it, a service that keeps failing and recovering would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The time limit for a directory search is the configured `timeout` multiplied by this factor,
@@ -186,8 +186,8 @@ pub struct AuthService {
     /// How long a password is cached after the service has accepted it. During this time, logins
     /// with the password succeed without a request to the service.
     pub cache_time: Duration,
-    /// How long a cached password remains valid for logins while the service does not answer. The
-    /// time starts when the service accepts the password. It is never less than `cache_time`.
+    /// Like `cache_time`, but applies while the service does not answer. Never less than
+    /// `cache_time`.
     pub outage_time: Duration,
     own_accounts: BTreeSet<String>,
     health: Mutex<ServiceHealth>,
@@ -197,7 +197,8 @@ pub struct AuthService {
 /// logged.
 #[derive(Debug, Default)]
 struct ServiceHealth {
-    /// Number of failed requests since the last answer.
+    /// Number of consecutive failed requests; `FAILURES_MAX` of them pause the requests. A failed
+    /// request does not count if the service has answered another one in the meantime.
     failures: u32,
     last_answer: Option<Instant>,
     /// Start of the current outage: the time of the first failure since the service last answered.

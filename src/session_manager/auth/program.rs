@@ -24,8 +24,8 @@ use crate::xmpp::jid::BareJid;
 /// How long a new process may take to start and answer its first question. This is an unmeasured
 /// default.
 ///
-/// The login that has asked the question still fails after the configured timeout. But the process
-/// is kept, and has until this limit to finish starting.
+/// A login does not wait this long: it fails after `[[auth]] timeout`. But the process is not
+/// killed before this limit, so a program that starts slowly can serve later logins.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
