@@ -26,9 +26,9 @@ use crate::xmpp::error::{StreamCondition, StreamError};
 /// Type code of the request that asks another node for the address at which clients can reach it.
 pub const TOPIC: u8 = 15;
 
-/// The body of a [`TOPIC`] request for a node's WebSocket URL. To ask for the address that other
-/// clients use, the body is left empty. Nodes of older versions ignore the body, and never answer
-/// with the URL.
+/// The body of a [`TOPIC`] request for a node's WebSocket URL. A request with an empty body asks
+/// for the address at which non-WebSocket clients connect. Nodes of older versions ignore the body,
+/// and always answer with that address.
 pub(super) const WEBSOCKET: &[u8] = b"websocket";
 
 /// How long a node still accepts new clients after it has started to drain. This gives a load
@@ -214,8 +214,9 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Waits until this node counts as slow to join the cluster. That is `JOIN_WAIT_MAX` after it
-    /// sees that another node serves. If this node joins sooner, the caller drops the future.
+    /// Returns when this node counts as slow to join the cluster: `JOIN_WAIT_MAX` after it first
+    /// sees another node that serves. This function does not check whether this node has joined
+    /// meanwhile. In that case, the caller must drop the future.
     ///
     /// Returns whether new clients can be redirected, which requires the address of another node.
     /// If they cannot, the caller should close the client port: a client that cannot connect tries
@@ -239,8 +240,8 @@ impl NodeDrain {
     }
 
     /// Keeps the client addresses of the other nodes up to date, until this node has joined. Asking
-    /// once is not enough: a node that restarts gets a new id, and its address is stored under the
-    /// old one.
+    /// once is not enough, because the addresses are stored by node id, and a node that restarts
+    /// gets a new id.
     async fn refresh_until_joined(self: Arc<Self>) {
         while self.is_joining() {
             sleep(REFRESH_INTERVAL).await;

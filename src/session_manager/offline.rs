@@ -53,9 +53,9 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// this time apart. This is an unmeasured default.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// How old a repeated message may be and still be sorted in by its sending time, in microseconds.
-/// Its age is measured back from the time of the latest stored message. A message of this age or
-/// more is stored after all others.
+/// Limits how late a repeated message may arrive and still be ordered by its sending time, in
+/// microseconds. If the latest stored message is newer by this time or more, the repeated message
+/// is stored after all others.
 ///
 /// If a home node does not answer, a message may need 10 seconds to reach the new home node
 /// (`CoreSettings::unreachable_max`). The value is above that.
@@ -68,12 +68,12 @@ const RETURN_TIME_MAX: u64 = 15_000_000;
 /// repeated messages, and no message is repeated after [`RETURN_TIME_MAX`].
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
-/// The home node sometimes puts another time than the sending time into a message's key (see
-/// `time_for`). This type remembers those times, so that the row can be found if the message is
-/// repeated.
+/// Finds the row of a repeated message whose key does not contain its sending time. The home node
+/// assigns another time to some messages (see `time_for`), and this type remembers those times.
 ///
-/// Both maps lead from the key with the sending time to the time that was used instead. New entries
-/// go into `recent`. When `recent` is full, it replaces `older`.
+/// In both maps, the key is the row key that the message would have with its sending time, and the
+/// value is the assigned time. New entries go into `recent`. When `recent` is full, it replaces
+/// `older`.
 #[derive(Debug, Default)]
 struct ReassignedTimes {
     recent: HashMap<Vec<u8>, u64>,
@@ -119,7 +119,7 @@ pub struct OfflineStore {
 pub struct OfflineMessage {
     /// The serialised stanza.
     pub message: Bytes,
-    /// The sender, or group of senders, whose quota the message uses.
+    /// The sender, or group of senders, whose quota the message counts against.
     pub quota_owner: QuotaOwner,
     /// The message's deduplication id. If it is 0, the offline store chooses a new one.
     pub dedup_id: DedupId,
@@ -201,7 +201,7 @@ impl OfflineStore {
         offline
     }
 
-    /// Passes abandoned messages to the router, which routes them again.
+    /// The channel that passes abandoned messages to the router, which routes them again.
     pub fn recovery(&self) -> &RecoverySender {
         &self.recovery
     }
@@ -210,8 +210,8 @@ impl OfflineStore {
     /// quota are refused. A message with `is_repeated` is skipped if it was stored before, even if
     /// it has been delivered and removed since.
     ///
-    /// If `holder` is given, the messages are reserved for that session as long as it exists.
-    /// Otherwise any session of the account may receive them.
+    /// If `holder` is given, the messages are reserved for that session as long as its client is
+    /// connected. Otherwise any session of the account may receive them.
     pub async fn store(
         &self,
         account: &BareJid,
@@ -394,7 +394,7 @@ impl OfflineStore {
     }
 
     /// Number of messages that are being delivered to sessions of this node, or were delivered and
-    /// are not removed yet.
+    /// are not removed yet. This includes messages whose delivery has failed too often.
     pub fn delivering_count(&self) -> usize {
         self.delivering.len()
     }
@@ -439,9 +439,9 @@ impl OfflineStore {
         Ok(keys.len())
     }
 
-    /// Deletes messages of an account that were stored before the time `before`, given in
-    /// microseconds since 1970. Each call deletes at most `BATCH_MESSAGES_MAX` messages, the oldest
-    /// first. Returns the number of deleted messages, which is 0 once no such message is left.
+    /// Deletes old messages of an account: those whose time is less than `before`, in microseconds
+    /// since 1970. Each call deletes at most `BATCH_MESSAGES_MAX` messages, the oldest first.
+    /// Returns the number of deleted messages, which is 0 once no old message is left.
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
@@ -490,8 +490,8 @@ impl OfflineStore {
     }
 }
 
-/// Finds out which quota a sender's messages use in the offline store of one account, and remembers
-/// the result for each sender.
+/// Finds out which quota a sender's messages count against in the offline store of one account, and
+/// remembers the result for each sender.
 #[derive(Debug)]
 pub struct SenderQuotas<'a> {
     account: &'a BareJid,

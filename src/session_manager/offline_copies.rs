@@ -78,8 +78,8 @@ pub enum CopyStage {
 pub struct OfflineCopyRequest {
     /// The account that the messages are for.
     pub account: Box<str>,
-    /// The session that the messages were written to. While that session exists, no other session
-    /// gets the copies. If `None`, any session of the account may get them.
+    /// The session that the messages were written to. While its client is connected, no other
+    /// session gets the copies. If `None`, any session of the account may get them.
     pub holder: Option<SessionRef>,
     /// The messages to copy.
     pub messages: Vec<MessageToCopy>,
@@ -222,9 +222,9 @@ impl OfflineCopy {
         self.lock().stage = stage;
     }
 
-    /// Returns whether the message's delivery token passes `check`. The token is checked only while
-    /// it is unknown whether the copy was stored (`CopyStage::Unknown`). In any other stage, or if
-    /// the token is gone, the result is `false`.
+    /// Calls `check` on the message's delivery token, but only while it is unknown whether the copy
+    /// was stored (`CopyStage::Unknown`). Returns the result of `check`, or `false` in any other
+    /// stage or if the token is gone.
     pub(super) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
@@ -239,8 +239,9 @@ impl OfflineCopy {
         });
     }
 
-    /// Acknowledges the message to the node from which this node has received it, if that node
-    /// still waits for the acknowledgement.
+    /// If another node has sent the message and still waits for the acknowledgement, ends the
+    /// delivery token without waiting for the copy or the client. That node then need not keep the
+    /// message.
     pub fn acknowledge_sender(&self) {
         let token = {
             let mut state = self.lock();
@@ -283,8 +284,8 @@ impl OfflineCopy {
     /// Stops tracking the copy, and returns three things for the caller to clean up:
     /// - The message's rows that the home node has handed out to this node.
     /// - The message's delivery token.
-    /// - The key under which the copy may be stored. It is `None` if the list of rows is not empty,
-    ///   if the copy was refused, or if the key is not known.
+    /// - The key under which the copy may be stored. It is `None` if the copy is among those rows,
+    ///   if it was refused, or if its key is not known.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;

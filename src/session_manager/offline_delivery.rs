@@ -152,9 +152,9 @@ impl OfflineDelivery {
 }
 
 impl OfflineStore {
-    /// Requests the stored messages that come after the key `after`, for one session. The request
-    /// goes to the node `home` or, if that is `None`, to the account's current home node. Returns
-    /// `None` if the node does not answer.
+    /// Requests one page of stored messages for a session. The page has only messages whose keys
+    /// are greater than `after`. The request goes to the node `home` or, if that is `None`, to the
+    /// account's current home node. Returns `None` if the node does not answer.
     pub async fn request_page(
         &self,
         account: &BareJid,
@@ -211,7 +211,10 @@ impl OfflineStore {
     }
 
     /// Answers a request from another node about stored messages (see [`topic`]). Returns `request`
-    /// unanswered if it is about something else. `exists` tells whether a session still exists.
+    /// unanswered if it is about something else.
+    ///
+    /// `exists` tells whether a session still exists and its client is connected. If not, the
+    /// messages that were handed out to that session may be handed out to another one.
     pub fn answer(
         self: &Arc<Self>,
         request: NodeRequest,

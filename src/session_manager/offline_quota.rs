@@ -36,8 +36,8 @@ pub enum QuotaOwner {
 }
 
 impl QuotaOwner {
-    /// The owner of the quota that messages from `sender` use. `is_contact` says whether `sender`
-    /// is a contact of the recipient.
+    /// The owner of the quota that messages from `sender` count against. `is_contact` says whether
+    /// `sender` is a contact of the recipient.
     pub fn of(sender: &Jid, is_contact: bool) -> Self {
         match is_contact {
             true => Self::Contact(sender.bare_str().into()),
@@ -82,9 +82,9 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The latest time in the keys of the stored messages, in microseconds since 1970.
     pub latest: u64,
-    /// The latest time that the home node has chosen itself for a message's key, in microseconds
-    /// since 1970. Normally a key contains the time at which the message was sent. Messages that
-    /// are stored from now on must get a later time than this one.
+    /// Keeps new messages from overtaking one whose key does not contain its sending time. This is
+    /// the latest time that the home node has assigned in place of a sending time, in microseconds
+    /// since 1970. Messages that are stored from now on must get a later time.
     pub latest_assigned: u64,
     counted: Instant,
 }

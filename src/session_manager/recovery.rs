@@ -151,8 +151,8 @@ impl RecoverySender {
     /// Sends an abandoned message or request to the router, and counts it in the metrics under
     /// `kind`. `make` creates the item to send.
     ///
-    /// Does nothing if the router has stopped because the process is ending. The message is not
-    /// lost in that case: it was never acknowledged, so its sender still has it.
+    /// Does nothing if the router has stopped because the process is ending. A message that was
+    /// never acknowledged is not lost in that case, because its sender still has it.
     pub(super) fn send(&self, kind: &'static str, make: impl FnOnce() -> RecoveryItem) {
         if !self.0.is_closed() {
             metrics::count(metrics::DELIVERIES_ABANDONED, kind);

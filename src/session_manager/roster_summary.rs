@@ -110,11 +110,12 @@ impl RosterSummaries {
         self.0.insert(account.into(), (counters, summary));
     }
 
-    /// Updates the cached summary after one contact has changed from `before` to `after`. `from`
-    /// and `to` are the account's change counters before and after that change.
+    /// Updates the cached summary for a change of one contact. `before` is the old contact, and
+    /// `after` is the new one. `from` holds the account's old change counters, and `to` its new
+    /// ones.
     ///
-    /// Does nothing unless the cached summary has the counters `from`. Other counters mean that
-    /// another task or node has changed the roster too.
+    /// Does nothing if the cached summary does not have the old counters. In that case, another
+    /// task or node has changed the roster too.
     pub(super) fn change(
         &self,
         account: &str,

@@ -27,7 +27,8 @@ pub struct AccountRowCache<T> {
 #[derive(Debug)]
 struct CachedRows<T> {
     rows: Arc<[T]>,
-    /// The account's change counter before the rows were read.
+    /// Detects that `rows` are outdated: they are valid only while the account's change counter has
+    /// this value.
     changes: u64,
     /// Whether the rows were used since they were read, or since the last call of
     /// [`AccountRowCache::evict`].
@@ -79,11 +80,11 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// Applies one change to the account's cached rows, so that they need not be read again. The
-    /// change has raised the account's change counter from `from` to `to`.
+    /// Applies one change to the account's cached rows, so that they need not be read again. `from`
+    /// is the old value of the account's change counter, and `to` is the new one.
     ///
-    /// Does nothing unless the cached rows have the counter `from`. Another value means that
-    /// another node or task has changed the rows too.
+    /// Does nothing if the cached rows do not have the old value. In that case, another node or
+    /// task has changed the rows too.
     pub fn change(
         &self,
         account: &str,

@@ -50,9 +50,9 @@ pub const DISCONNECTED: u8 = 8;
 /// be higher than the number of chat rooms that a user joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
-/// How long a client's queries go to its account's home node after the client has changed the
-/// account's data. The home node makes all changes to the account, so it has the new data at once.
-/// The client's own node may get it later.
+/// After a client has changed its account's data, its queries go to the account's home node for
+/// this long. The home node makes all changes to the account, so it has the new data at once. The
+/// client's own node may get the data later.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
@@ -83,8 +83,8 @@ pub struct BoundSession {
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,
     sent_presence: Mutex<SentPresence>,
-    /// Sessions of this server's domains that have sent directed presence to this session. No other
-    /// lock is taken while this one is held.
+    /// Sessions of this server's domains that have sent directed presence to this session. While
+    /// this lock is held, callers lock `lost_sessions` and write to the session.
     directed_from: Mutex<BTreeSet<FullJid>>,
     /// Other sessions that were reported to this client as unavailable because their node was lost,
     /// and that have not come back since. No other lock is taken while this one is held.

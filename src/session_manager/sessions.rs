@@ -294,7 +294,7 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Checks for conflicts after other nodes have added or updated sessions in `changes`. A
+    /// Checks for conflicts with the sessions of other nodes that `changes` adds or updates. A
     /// session of this node is closed if a newer session has the same full JID, or if its account
     /// has too many sessions.
     pub fn check_changes(&self, changes: &[RowChange]) {

@@ -89,8 +89,8 @@ impl Sha1Accounts {
         Ok(false)
     }
 
-    /// Periodically stops tracking accounts that have a new password or no longer exist. It does so
-    /// by removing the rows that [`Self::mark_change`] created for them. Never returns.
+    /// Periodically removes the marks (see [`Self::mark_change`]) of accounts that have a new
+    /// password or no longer exist. Never returns.
     pub async fn run_cleanup(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -100,11 +100,9 @@ impl Sha1Accounts {
         }
     }
 
-    /// Stops tracking accounts that now have SCRAM-SHA-256 keys or no longer exist. It does so by
-    /// removing the rows that [`Self::mark_change`] created for them.
+    /// Removes the marks of accounts that have got SCRAM-SHA-256 keys or no longer exist.
     ///
-    /// Each account has one home node, which makes all changes to it. Only that node removes the
-    /// account's row, so no two nodes remove the same row.
+    /// Only an account's home node removes its mark, so no two nodes remove the same row.
     async fn remove_renewed(&self) -> Result<(), ChangeError> {
         let cluster = self.durable.cluster();
         let mut from = Vec::new();
