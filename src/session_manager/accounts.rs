@@ -273,8 +273,8 @@ impl AccountStore {
         Ok(confirmation)
     }
 
-    /// Builds the database change that creates an account, without applying it. The caller applies
-    /// it together with the changes to the account's other rows.
+    /// Builds the database change that creates an account, without applying it. The caller must
+    /// apply it before the changes to the account's other rows.
     pub fn creation_change(&self, account: &BareJid, credentials: Credentials) -> DurableChange {
         let row = AccountRow { credentials, status: AccountStatus::default() };
         DurableChange::put(Table::Accounts, key(account), row.encode())

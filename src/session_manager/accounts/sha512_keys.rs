@@ -108,9 +108,9 @@ impl AccountStore {
 /// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// Do not apply this change before the change that creates the account. The store assigns each row
-/// to the incarnation of the account that exists when the row is written. So the new account would
-/// not see a row that was written earlier.
+/// For a new account, apply this change only after the account has been created, in a later
+/// transaction. The store assigns each row to the incarnation of the account that already exists,
+/// so the new account would not see a row that was written too early.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
