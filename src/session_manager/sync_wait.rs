@@ -38,9 +38,8 @@ pub(super) type UnsyncedNodes = BTreeMap<NodeId, u64>;
 /// Tracks how long this node has been waiting for the rows of each other node.
 #[derive(Debug, Default)]
 pub(super) struct SyncWait {
-    /// The nodes whose rows are missing. The first value is the node's `ClusterMember::arrival`, a
-    /// number that changes when the node rejoins the cluster. The second is the time at which the
-    /// wait for the node began.
+    /// When the wait began for each node whose rows are missing. The time is paired with the node's
+    /// `ClusterMember::arrival`, so that the wait begins anew if the node rejoins the cluster.
     since: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 

@@ -11,9 +11,9 @@ pub enum SessionWriteOutcome {
     /// The stanza is queued for the client. Presence and chat states may be held back from an
     /// inactive client (XEP-0352).
     Written,
-    /// The stanza is a message, and the client has lost its connection. The message is queued until
-    /// the client resumes the session. Contains a copy of the message, so that the caller can
-    /// report it as unread.
+    /// The stanza is a message, and is queued until the disconnected client resumes its session.
+    /// Contains a copy of the message, which the caller reports to extensions such as push
+    /// notifications.
     AwaitsResumption(Bytes),
     /// The session has received this message before. The new copy was dropped.
     Duplicate,
@@ -30,11 +30,11 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds the unwritten stanza `item` to this error, so that the caller gets it back.
+    /// Adds `item`, a new stanza that was not written, to this error, so that the caller gets it
+    /// back.
     ///
-    /// A session may hold back stanzas from an inactive client (XEP-0352). It writes them before it
-    /// writes a new stanza. If writing them fails, the new stanza is not written either. `item` is
-    /// that new stanza.
+    /// Before a session writes a new stanza, it writes the stanzas that it has held back from an
+    /// inactive client (XEP-0352). `self` is the error from writing the held-back stanzas.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

@@ -202,18 +202,18 @@ impl DurableCore {
     }
 
     /// Returns how up to date this node's rows are. Two nodes compare their results to find out
-    /// whether one of them was away for longer than removed rows are remembered.
+    /// whether one of them was away for longer than tombstones are kept.
     ///
-    /// The current time is taken from the node whose clock is furthest ahead, so that this node's
-    /// absence is never underestimated.
+    /// The length of this node's absence must never be underestimated. So it is measured by the
+    /// clock that is furthest ahead (`ClusterClock::latest`).
     fn freshness(&mut self, at: ClockReading) -> NodeFreshness {
         let (now, tombstones_kept) = (self.clock.latest(at), self.settings.tombstones_kept);
         self.history.judge_downtime(now.saturating_sub(at.steady), tombstones_kept);
         self.history.freshness(&self.name, now, tombstones_kept)
     }
 
-    /// Called when the commit thread has written a page of fetched rows, or has failed to write it.
-    /// Continues the comparison that has fetched the page, unless it has ended.
+    /// Handles the result of writing a page of fetched rows to the disk. Continues the comparison
+    /// that fetched the page, if that comparison is still running.
     pub(super) fn handle_page_written(
         &mut self,
         at: ClockReading,

@@ -133,9 +133,8 @@ pub struct BackupRow {
     pub(super) value: Bytes,
     /// When the row was written, in milliseconds since 1970.
     ///
-    /// A row that seems older than its account would be mistaken for a leftover from a removed
-    /// account of the same name. So for an account's rows, this time is never earlier than the
-    /// account's creation.
+    /// If the row belongs to an account, this time is never earlier than the account's creation.
+    /// Otherwise a restore would mistake the row for one of a removed account of the same name.
     pub(super) time: u64,
 }
 
@@ -316,9 +315,8 @@ fn write_backup(
 /// Whether a row is a login token or the stored answer of an authentication service. Backups leave
 /// such rows out.
 ///
-/// Login rows are in `Table::Last`. That table also has three kinds of rows that are backed up: an
-/// account's last activity, the addresses that the account has sent messages to, and its
-/// credentials for SCRAM-SHA-512.
+/// They are recognised by exclusion: every row of `Table::Last` is such a row, except an account's
+/// last activity, the addresses that it has written to, and its credentials for SCRAM-SHA-512.
 fn is_login_row(table: Table, key: &[u8]) -> bool {
     let rest = key.get(owner_of(key).len() + 1..);
     let is_kept = |rest: &[u8]| rest.starts_with(CONTACTED_PREFIX) || rest.starts_with(SHA512_KEYS);

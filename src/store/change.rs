@@ -32,7 +32,8 @@ pub enum Precondition {
 pub struct ChangeConfirmation {
     /// How many nodes have the changed rows on their disks.
     pub nodes: u32,
-    /// How many nodes did not acknowledge in time; they get the rows later.
+    /// How many nodes had not stored the rows when the change was confirmed, as far as the
+    /// confirming node knew. They get the rows later.
     pub late: u32,
 }
 
@@ -71,8 +72,7 @@ pub struct DurableChange {
     /// The value that the caller read before it computed the new one. Only the fields that differ
     /// between the two values are changed.
     ///
-    /// This is `None` unless [`Self::based_on`] was called. It is `None` again after
-    /// [`Self::record_changed_fields`] has found the differing fields.
+    /// [`Self::based_on`] sets it, and [`Self::record_changed_fields`] consumes it.
     #[serde(skip)]
     pub(super) base_value: Option<Bytes>,
     /// Whether the change fails if another node changes the row at the same time

@@ -49,14 +49,14 @@ pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
 }
 
 impl ChangeReplication {
-    /// Whether the changes can be answered to their callers.
+    /// Whether the callers of the changes can get their answers. Two conditions must hold.
     ///
     /// First, the write to the local disk must have finished, because the next change to a row
-    /// reads the row from that disk. If this node's store is failing (`has_lost_home_role`), it is
-    /// enough that another node has stored the rows.
+    /// reads the row from that disk. If this node has stopped being a home node
+    /// (`has_lost_home_role`), it is enough that another node has stored the rows.
     ///
-    /// Second, all other nodes must have answered. Once enough disks have the rows, a missing
-    /// answer is ignored in these cases:
+    /// Second, all other nodes must have answered. But once enough disks have the rows, a node's
+    /// answer is not awaited in any of these cases:
     ///
     /// - `ACKNOWLEDGE_TIME_MAX` has passed.
     /// - The node was recently late (`slow_nodes`).
@@ -82,7 +82,8 @@ impl ChangeReplication {
             || self.confirmation.nodes >= self.disks_min() && !is_waited_for
     }
 
-    /// Whether `node` was joining the cluster, or had a failing disk, when the rows were sent.
+    /// Whether `node` was in the state `Joining` when the rows were sent. A node with a failing
+    /// disk reports that state too.
     pub(super) fn is_joining(&self, node: NodeId) -> bool {
         self.members.get(node).is_some_and(|member| member.state == NodeState::Joining)
     }
@@ -90,8 +91,8 @@ impl ChangeReplication {
     /// How many disks must have the rows before the change is confirmed. This is `DISKS_MIN`, or
     /// the number of working disks if that is lower.
     ///
-    /// A node with a failing disk reports the state `Joining`. So the disks of other nodes in that
-    /// state are not counted as working.
+    /// The local disk always counts as working. The disk of another node counts unless that node is
+    /// in the state `Joining`, which is also what a node with a failing disk reports.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();

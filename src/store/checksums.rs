@@ -69,10 +69,11 @@ impl JournalExtent {
         (0..=u8::MAX).min_by_key(|group| self.first_commit_after(*group)).unwrap_or(0)
     }
 
-    /// Updates this record after the checksums of `group` have been saved. `as_of` is the first
+    /// Records that the checksums of `group` have been saved. `as_of` is the number of the first
     /// commit that the saved checksums do not include.
     ///
-    /// Returns the numbers of the journal entries that are no longer needed.
+    /// Returns the numbers of the journal entries that can be deleted, because the saved checksums
+    /// of all groups include them.
     pub fn record_group_written(&mut self, group: u8, as_of: u64) -> Range<u64> {
         if let Some(first_commit) = self.groups.get_mut(usize::from(group)) {
             *first_commit = as_of;
@@ -158,11 +159,12 @@ impl BucketChecksums {
     }
 
     /// Returns two writes that save the checksums of `group` and the total number of rows. The
-    /// writes become part of the commit that is being planned.
+    /// writes become part of the commit that is being planned, so the saved values include that
+    /// commit.
     ///
-    /// - `self` must hold the checksums from before that commit.
-    /// - `last` is how that commit changes them. The saved values are `self` plus `last`.
-    /// - `as_of` is the number of the next commit, the first that the saved values do not include.
+    /// - `self` must hold the checksums from before the planned commit.
+    /// - `last` is how the planned commit changes the checksums.
+    /// - `as_of` is the number of the commit after the planned one.
     pub fn encode_group(&self, group: u8, last: &ChecksumDelta, as_of: u64) -> [StoreWrite; 2] {
         let added = |bucket| last.buckets.get(&bucket).copied().unwrap_or(0);
         let buckets = (u16::from(group) << 8..=u16::MAX).zip(self.group(group));

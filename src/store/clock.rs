@@ -16,12 +16,12 @@ use crate::store::row::hlc_from_millis;
 /// because later changes could not replace them.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How far in the future a refused row's timestamp must be before it is replaced. This is an
-/// unmeasured default.
+/// How far in the future a refused row's timestamp must be for the row to get a new timestamp. This
+/// is an unmeasured default.
 ///
-/// Nodes refuse rows whose timestamps are too far in the future. If a refused row is further ahead
-/// than this, the node that sent it gives it a new timestamp. Otherwise the row keeps its
-/// timestamp, and is accepted once enough time has passed.
+/// Nodes refuse rows that are more than `AHEAD_MAX` in the future. If a refused row is also beyond
+/// `RESTAMP_AHEAD_MIN`, its sender gives it a new timestamp. Otherwise the row keeps its timestamp,
+/// and is accepted once enough time has passed.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
 /// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the
@@ -118,12 +118,12 @@ impl ClusterClock {
         offsets.filter(|(_, offset)| is_deviating(*offset)).collect()
     }
 
-    /// Returns the clocks that count for cluster time, as offsets in ascending order. An offset is
-    /// how many milliseconds a clock is ahead of the local clock.
+    /// Returns the clocks from which cluster time is computed, as offsets in ascending order. An
+    /// offset is how many milliseconds a clock is ahead of the local clock.
     ///
-    /// Two clocks agree if they differ by at most `deviation_millis_max`. The clocks that agree
-    /// with the median count, provided that they are a majority. Without such a majority, the
-    /// clocks that agree with the local clock count.
+    /// Two clocks agree if they differ by at most `deviation_millis_max`. If a majority of all
+    /// clocks agree with the median, that majority is returned. Otherwise the result is the clocks
+    /// that agree with the local clock.
     fn agreeing_offsets(&self) -> Vec<i64> {
         let mut all: Vec<i64> = self.offsets_millis.values().copied().chain([0]).collect();
         all.sort_unstable();

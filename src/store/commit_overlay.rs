@@ -17,8 +17,8 @@ pub struct CommitOverlay<'a> {
     store: &'a dyn StoreReader,
     writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     delta: ChecksumDelta,
-    /// The last range of keys that [`Self::is_absent`] found to be empty in the store. The start is
-    /// inclusive, and the end is exclusive. `None` if no such range is known.
+    /// Lets [`Self::is_absent`] skip reads of the store. Holds the last range of keys that was
+    /// found to be empty there. The start is inclusive, and the end is exclusive.
     gap: Option<(Vec<u8>, Vec<u8>)>,
     /// Buckets in which a damaged row was replaced. Their checksums must be recomputed from
     /// scratch, because the damaged row's original hash is unknown and cannot be subtracted.

@@ -34,10 +34,10 @@ use crate::store::{Table, owner_of};
 /// 1,024 journal entries.
 const COMMITS_PER_GROUP: u64 = 4;
 
-/// Size limit for the rows in an answer to another node, in bytes.
+/// Size limit in bytes for the newer rows that this node sends back to a node that has sent
+/// outdated versions of them.
 ///
-/// When another node sends outdated rows, this node answers with its newer versions. Rows beyond
-/// the limit are listed by key only. The first row is always sent in full.
+/// Rows beyond the limit are listed by key only. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
 /// Minimum number of rows in a received batch for which the planner uses range scans to find out
@@ -56,12 +56,12 @@ pub struct CommitPlanner {
     /// Whether the next commit must write the layout version, because the store is empty or has an
     /// older version.
     has_old_layout: bool,
-    /// The latest timestamp among the changed rows that were sent to other nodes. Rows are sent
-    /// before they are written to the local disk. If that write fails, new timestamps must be later
-    /// than this one ([`Self::record_unwritten`]).
+    /// The latest timestamp of any changed row that this node has sent to other nodes. Rows are
+    /// sent before they are written to the local disk. If that write fails,
+    /// [`Self::record_unwritten`] raises `time_min` above this timestamp.
     sent_time_max: u64,
-    /// Lower bound for the timestamps that this node assigns. It is later than the timestamp of any
-    /// row that this node has sent to other nodes but failed to write to its own disk.
+    /// Lower bound for the timestamps that this node assigns. It prevents the reuse of a timestamp
+    /// whose row was sent to other nodes, but could not be written to the local disk.
     time_min: u64,
 }
 
@@ -82,8 +82,8 @@ pub struct CommitPlan {
 
 impl CommitPlan {
     /// Takes the changed rows out of the plan, so that they can be sent to other nodes. `numbers`
-    /// holds the number of each planned intent, in order. The result has one entry for each intent
-    /// that changed rows: the intent's number and its rows.
+    /// identifies the planned intents, in the order in which they were planned. The result has one
+    /// entry for each intent that changed rows: the intent's number and its rows.
     pub fn take_changed_rows(&mut self, numbers: &[u64]) -> Vec<(u64, StoredRows)> {
         let outcomes = numbers.iter().zip(&mut self.outcomes);
         let made = outcomes.filter_map(|(number, outcome)| match outcome {

@@ -42,19 +42,19 @@ const BATCH_INTENTS_MAX: usize = 2_048;
 
 /// Approximate maximum size of the rows in one commit, in bytes.
 ///
-/// The limit is high for the sake of a joining node, which writes many rows. Each commit rewrites
-/// disk pages all over the index of rows by bucket (`layout`). With fewer, larger commits, the same
-/// disk pages are rewritten less often.
+/// The limit is high so that a joining node, which writes many rows, needs few commits. Each commit
+/// rewrites disk pages all over the index of rows by bucket (`layout`), so fewer commits rewrite
+/// the same pages less often.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// Minimum pause between two attempts to use a failing store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Scales the pause between attempts to recover a failing store. The pause is at least the duration
-/// of the last attempt, multiplied by this factor.
+/// The pause between attempts to recover a failing store is at least this many times as long as the
+/// last attempt took.
 ///
-/// An attempt on a large store takes seconds. Meanwhile, the thread cannot handle changes from
-/// other nodes.
+/// An attempt on a large store takes seconds, in which the thread cannot handle changes from other
+/// nodes. The pause leaves most of the thread's time for those changes.
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
 /// The size in bytes of a test write that must succeed before a store that failed is used again.
@@ -258,10 +258,10 @@ impl CommitThread {
         }
     }
 
-    /// Executes changes while the local store is failing. The changed rows are sent to the other
-    /// nodes to be stored there, and nothing is written locally. This is needed because other nodes
-    /// may send changes to this node before they learn of the failure. Changes with preconditions
-    /// are refused, because this node cannot check the preconditions.
+    /// Executes changes while the local store is failing: sends the changed rows to the other
+    /// nodes, and writes nothing locally. Changes still arrive from nodes that have not learned of
+    /// the failure yet. A change with a precondition is refused, because this node cannot check the
+    /// precondition.
     fn replicate_only(
         &mut self,
         numbers: &[u64],

@@ -20,8 +20,8 @@ const REQUESTED_BUCKETS_MAX: usize = 1_024;
 pub(super) struct Comparison {
     pub(super) node: NodeId,
     pub(super) serial: u64,
-    /// Whether this node may still lack rows after this comparison has succeeded. That is the case
-    /// if it misses rows while the comparison is running, for example because a write fails.
+    /// Whether this node has missed rows while this comparison was running, because a write to its
+    /// disk failed. If so, the node may still lack rows after the comparison has succeeded.
     pub(super) has_missed_rows: bool,
     pub(super) step: ComparisonStep,
     pub(super) peer_freshness: Option<NodeFreshness>,

@@ -15,11 +15,9 @@ use crate::store::table_copy::TableCopy;
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// Maximum pause between comparisons while there are refused rows, in milliseconds. This is an
-/// unmeasured default.
-///
-/// This node refuses rows whose timestamps are in the future. Such rows may soon become acceptable,
-/// so the pause is short.
+/// Maximum pause between comparisons after this node has refused rows with timestamps in the
+/// future, in milliseconds. The pause is short because such rows may soon become acceptable. This
+/// is an unmeasured default.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
 /// The times of the next comparisons with all other nodes, and the running comparison.
@@ -37,14 +35,15 @@ pub(super) struct ComparisonSchedule {
     /// when it leaves the cluster. If this node finds that it has missed rows, the whole set is
     /// cleared.
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// The other members of the cluster. The value is [`ClusterMember::arrival`], a number that
-    /// changes when the member leaves the cluster and returns.
+    /// Detects that another member has left the cluster and returned, so that a new comparison is
+    /// due. Holds each member's last known [`ClusterMember::arrival`], which changes on a return.
     arrivals: BTreeMap<NodeId, u64>,
     /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
     /// more often, because the rows become acceptable as time passes. Becomes `false` again when
     /// the cluster membership changes.
     pub(super) has_refused: bool,
-    /// Whether this node has had the same rows as the other nodes at least once since it started.
+    /// Whether this node has been in sync with the other nodes at least once since it started.
+    /// Ensures that `DurableLogMessage::InSync` is logged only once.
     pub(super) has_been_in_sync: bool,
     pub(super) copy: TableCopy,
 }

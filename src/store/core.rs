@@ -50,8 +50,8 @@ pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Determines how far a node's clock may be from cluster time.
 ///
-/// The limit is `tombstones_kept` (how long removed rows are remembered) divided by this number,
-/// but at least `AHEAD_MAX`. With the default settings, it is 42 hours. A node beyond the limit
+/// The allowed difference is the setting `tombstones_kept` divided by this number, but at least
+/// `AHEAD_MAX`. With the default settings, that is 42 hours. A node whose clock differs by more
 /// exchanges no rows with other nodes, because removed rows could be mistaken for new ones.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 
@@ -63,11 +63,12 @@ const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 /// The timeout can be long, because these requests do not hold up any comparison.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of retries for a change to one row.
+/// Maximum number of retries for a change that has a single row. `tries_max` allows more retries
+/// for more rows.
 ///
 /// A change is retried if the home node does not answer, or if another node has a newer version of
-/// the row. The last attempt is not forwarded to the home node, but made locally. The change fails
-/// if that attempt also meets a newer version.
+/// the row. This node makes the last attempt itself, without the home node. If another node has a
+/// newer version even then, the change fails.
 const TRIES_MAX: u32 = 5;
 
 /// What one node knows about the replication of its durable tables: other nodes, their clocks, and
@@ -277,13 +278,12 @@ impl DurableCore {
         }
     }
 
-    /// Returns the node that makes changes to `owner`'s rows. It is the first of these that
-    /// applies:
+    /// Returns the node that makes changes to `owner`'s rows. This is normally the owner's home
+    /// node.
     ///
-    /// 1. The owner's home node, if its clock is close enough to cluster time. Otherwise, other
-    ///    nodes would refuse its rows.
-    /// 2. The owner's backup node (the stand-in for the home node), if its clock is close enough.
-    /// 3. This node.
+    /// If the home node's clock is too far from cluster time, other nodes would refuse its rows.
+    /// The owner's backup node then makes the changes. If there is no backup node, or its clock is
+    /// too far off as well, this node makes them.
     fn home_node(&self, owner: &[u8]) -> NodeId {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
@@ -292,8 +292,9 @@ impl DurableCore {
         if is_in_sync(&home) { home } else { backup().unwrap_or(self.me) }
     }
 
-    /// Whether this node has announced that it cannot be the home node of any account, because its
-    /// store accepts no changes.
+    /// Whether this node has told the cluster that it cannot be a home node. It does so while one
+    /// of its stores fails or hangs, or while its clock is too far from cluster time
+    /// (`store_health`).
     pub(super) fn has_lost_home_role(&self) -> bool {
         let state = self.members.get(self.me).map(|me| me.state).unwrap_or_default();
         self.members.announced_state() != state
@@ -509,9 +510,8 @@ impl DurableCore {
 /// Returns the maximum number of retries for a change: [`TRIES_MAX`], plus one for each row after
 /// the first.
 ///
-/// A change is retried when another node answers with a newer version of one of its rows. An answer
-/// has a size limit, and may hold only one row. So getting the newer versions of all rows may take
-/// one attempt for each row.
+/// A change is retried when another node answers with newer versions of its rows. Answers have a
+/// size limit, so in the worst case each attempt brings the newer version of only one row.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
     TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))

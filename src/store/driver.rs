@@ -33,7 +33,7 @@ const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Maximum pause after reading a page of rows for another node. This is an unmeasured default.
 ///
 /// To limit its load, this node pauses after each read for as long as the read took. Without a
-/// maximum, one slow read could delay the next page until the request for it times out.
+/// maximum, the pause after one slow read could make the request for the next page time out.
 const PAGE_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 impl DurableTables {

@@ -144,10 +144,11 @@ struct WriteOverlay {
     /// divided by that size.
     blocks: BTreeMap<u64, Vec<u8>>,
     len: u64,
-    /// How many bytes at the start of the real file may still be read.
+    /// Simulates a truncation of the real file, which must not be changed. Only this many bytes at
+    /// its start are read from it.
     ///
-    /// [`WriteOverlay::set_len`] cannot truncate the real file, so it lowers this number. If the
-    /// length grows again, the bytes that were cut off read as zeros.
+    /// [`WriteOverlay::set_len`] lowers this number and never raises it. So if the length grows
+    /// again, the bytes that were cut off read as zeros.
     valid_len: u64,
 }
 
