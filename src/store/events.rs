@@ -50,8 +50,8 @@ pub enum DurableEvent {
     Change {
         /// Identifies the change in [`DurableAction::FinishChange`].
         number: u64,
-        /// An id that is stored in each row that the change writes. It stays the same when the
-        /// change is retried.
+        /// Identifies the change in the rows that it writes. It stays the same when the change is
+        /// retried.
         change_id: u64,
         /// The rows to write or remove. They must all belong to the same owner, such as an account,
         /// so that one node can make the whole change.
@@ -98,8 +98,8 @@ pub enum DurableEvent {
     },
 }
 
-/// Whether the rest of the server is notified when this row arrives from another node
-/// ([`DurableAction::AnnounceNewRows`]). That is the case for two kinds of rows:
+/// Whether the rest of the server is notified when the row with the key `stored_key` arrives from
+/// another node ([`DurableAction::AnnounceNewRows`]). That is the case for two kinds of rows:
 ///
 /// - Offline messages, which the server then delivers to clients.
 /// - Archived messages. If one arrives late, the server moves it to the end of its archive.
@@ -190,8 +190,8 @@ pub enum DurableLogMessage {
     Restamped {
         /// The node that refused the rows.
         by: NodeId,
-        /// How many rows this node will try to give a new timestamp. The number includes rows that
-        /// will be skipped because they have changed since the refusal.
+        /// How many rows are to get a new timestamp. The number includes rows that will be skipped
+        /// because they have changed since the refusal.
         rows: usize,
     },
     /// A damaged row was found and requested from the other nodes.

@@ -24,8 +24,8 @@ const READ_ROWS: usize = 256;
 /// number of discarded rows.
 ///
 /// `received_keys` lists the bucket and key of each row that the other node has in `range`. A local
-/// row is discarded if it is missing from that list and is older than `range.horizon`. The other
-/// node may have removed such an old row without still having its tombstone.
+/// row is discarded if it is missing from that list and is older than `range.horizon`. Such a row
+/// is old enough for its tombstone to have expired at the other node, so it counts as removed.
 pub(super) fn discard_stale_rows(
     overlay: &mut CommitOverlay<'_>,
     received_keys: &BTreeSet<(u16, Vec<u8>)>,

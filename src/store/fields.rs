@@ -40,11 +40,11 @@ use crate::store::incarnation::{change_id_tag, incarnation_tag};
 use crate::store::row::DurableRow;
 
 /// Minimum period for which a row keeps a separate time for each changed field. The actual period
-/// is `tombstones_kept` (how long removed rows are remembered), if that is longer.
+/// is the setting `tombstones_kept`, if that is longer.
 ///
 /// Fields whose last change is older than the period share one time: the latest of their times. So
-/// an old value can look newer than it is. This matters when a node returns after being away for
-/// longer than the period. In the merge, the old value may win over a later change from that node.
+/// an old value can look newer than it is. If a node returns after being away for longer than the
+/// period, such a value may win over a later change that was made on that node.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
 /// Maximum number of fields in a row that each keep their own time.
@@ -94,17 +94,18 @@ pub(super) struct FieldTimes {
     /// When the row was created; 0 if a version of the program without field times created it.
     pub(super) incarnation: u64,
     /// Identifies the removed rows that had the same key, such as former accounts of the same name.
-    /// Each entry is a hash ([`incarnation_tag`]) of the time when such a row was created.
+    /// Each entry is the tag ([`incarnation_tag`]) of one such row: a hash of its creation time.
     pub(super) former_tags: BTreeSet<u32>,
     /// The time that applies to every field without an entry in `fields`. It is the latest time at
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// The time of a pending change, or 0 if there is none. It is always 0 in a stored row. The
-    /// change applies to those fields whose time in `fields` equals this time.
+    /// Marks a value as a change to individual fields that has not been applied yet. The changed
+    /// fields are those whose time in `fields` equals `edit_time`. It is 0 in all other values,
+    /// including every stored row.
     pub(super) edit_time: u64,
-    /// A time at which this row is known to have existed. In a merge, a removal from before this
-    /// time does not remove this row, because it must refer to an earlier row with the same key.
+    /// A time at which this row is known to have existed. It protects the row in a merge with an
+    /// older tombstone: a removal before this time must refer to a former row with the same key.
     pub(super) existed_at: u64,
 }
 
@@ -123,10 +124,10 @@ pub fn without_field_times(value: &[u8]) -> &[u8] {
     split_field_times(value).0
 }
 
-/// Appends the field times of the value `stored` to `content`, a value without field times.
+/// Returns `content`, a value without field times, followed by the field times of `stored`.
 ///
-/// Use this if you have kept a value without its field times, and want to pass it to
-/// [`based_on`](super::change::DurableChange::based_on), which needs them.
+/// [`based_on`](super::change::DurableChange::based_on) needs a value with field times. Use this
+/// function if you have kept only the content. `stored` is the row's current value.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()
@@ -238,8 +239,8 @@ impl LiveRow {
 
     /// Merges two versions of a row by taking the newer value of each field. If the row was removed
     /// and created again between the two versions, all fields come from the later incarnation. The
-    /// result keeps at most [`TIMES_MAX`] individual field times, even if the two versions have
-    /// more between them.
+    /// result keeps at most [`TIMES_MAX`] individual field times, even if the two versions together
+    /// have more.
     pub(super) fn merged(&self, other: &Self) -> Self {
         let (one, other) = (self.with_incarnation_of(other), other.with_incarnation_of(self));
         match one.times.incarnation.cmp(&other.times.incarnation) {
@@ -266,12 +267,11 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row, and fills in its incarnation if an older server version wrote
-    /// it.
+    /// Returns a copy of this row, with the incarnation of `other` if this row is an update of
+    /// `other` by an older server version. Any other row is copied unchanged.
     ///
-    /// Older versions write no field times, and so no incarnation. If such a row was written after
-    /// `other` was created, it is treated as an update of `other`, and gets the incarnation of
-    /// `other`. Any other row is copied unchanged.
+    /// Older versions write no field times, and so no incarnation. A row without field times counts
+    /// as an update of `other` if it was written after `other` was created.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

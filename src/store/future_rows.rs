@@ -75,8 +75,9 @@ impl DurableCore {
         );
     }
 
-    /// Handles a report that the node `by` has refused rows from this node, because their
-    /// timestamps are in the future. `wall` is the time on that node's clock.
+    /// Handles another node's report that it has refused `rows` from this node, because their
+    /// timestamps are in the future. `by` is the refusing node, and `wall` is the time on its
+    /// clock.
     ///
     /// Rows that are more than [`RESTAMP_AHEAD_MIN`] in the future get new timestamps. The
     /// remaining rows are left unchanged, and will be accepted once enough time has passed.

@@ -12,11 +12,10 @@
 use crate::cluster::hash::stable_hash;
 use crate::store::row::{hlc_from_millis, millis_from_hlc};
 
-/// Number of low bits in a change id that are random. They distinguish two changes to the same row.
-/// The bits above them hold the tag.
+/// Number of bits below the tag in a change id. They distinguish two changes to the same row.
 ///
-/// The highest of these bits is an exception: it is always 0. So the rows of one change can get
-/// consecutive ids without overflowing into the tag.
+/// The highest of these bits starts as 0, and the others are random. So the rows of one change can
+/// get consecutive ids without overflowing into the tag.
 const RANDOM_BITS: u32 = 40;
 
 /// Width of the checksum in a **removal id**, in bits. A removal id is the id of a change that
@@ -25,8 +24,8 @@ const RANDOM_BITS: u32 = 40;
 const CHECK_BITS: u32 = 16;
 
 /// The latest creation time that a removal id can contain, in milliseconds since 1970 (in the year
-/// 2109). Older versions choose random ids, which must not be mistaken for removal ids. Only one
-/// random id in 4 million has both a time within this limit and a valid checksum.
+/// 2109). The limit helps to tell removal ids from the random ids that older versions choose: only
+/// one random id in 4 million has both a time within the limit and a valid checksum.
 const CREATED_MILLIS_MAX: u64 = (1 << 42) - 1;
 
 /// Returns the tag of an incarnation: a hash of the time when the account was created. The id of

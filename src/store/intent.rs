@@ -15,8 +15,9 @@ use crate::store::sync_history::SyncHistory;
 pub enum Intent {
     /// A change made at this node.
     Change {
-        /// The id of the change, which is stored in each row that it writes. If a row already has
-        /// this id, it was written by an earlier attempt at the same change.
+        /// Lets a retry recognise the rows that an earlier attempt at the same change has written.
+        /// The first row of `changes` is stored with this id, and each further row with the next
+        /// higher one.
         change_id: u64,
         /// Lower bound for the timestamps of the written rows, in the format of
         /// [`RowTimestamp::time`]. It is the time at which the change was requested or last
@@ -118,8 +119,8 @@ pub struct MergeOutcome {
     /// the store, and the timestamps.
     pub future_rows: Vec<(Vec<u8>, RowTimestamp)>,
     /// Rows to send back to the other node, because it lacks these versions. Either this node's
-    /// version was newer, or the two versions were merged. The list has a size limit. Rows beyond
-    /// it are listed by key only, with empty data.
+    /// version was newer, or the two versions were merged. Once the list reaches a size limit,
+    /// further entries have only a key and an empty row.
     pub later_rows: StoredRows,
     /// How many rows of this node were discarded, because other nodes had removed them while this
     /// node was away.

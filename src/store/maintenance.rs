@@ -28,8 +28,8 @@ const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Maximum interval between [`DurableEvent::Tick`]s while no change and no write is in progress.
 ///
-/// A change that begins between two ticks must not time out before the second one. So this interval
-/// equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`).
+/// It equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`). So if a change
+/// begins in an idle period, the next tick comes no later than the end of that wait.
 ///
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);

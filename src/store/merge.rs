@@ -110,10 +110,11 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Builds a fake node id that stores `time`, the original time of a removal.
+/// Builds a fake node id that preserves `time`, the original time of a removal, when a merge gives
+/// the tombstone a later timestamp.
 ///
-/// A row's timestamp consists of a time and a node id. When a merge gives a tombstone a later time,
-/// it uses this fake id as the node id. `removed_at` can then recover the original time.
+/// A timestamp consists of a time and a node id. The merged tombstone's timestamp gets this fake
+/// id, from which `removed_at` recovers the original time.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
@@ -156,15 +157,15 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
 
 /// Maximum number of existing field times that are sent to the home node with a change.
 ///
-/// If a row has more, only the times of the changed fields are sent, to keep the change small. The
-/// omitted times matter only if the home node runs the first release of this server. That release
-/// stores the received value unmodified.
+/// If a row has more, only the times of the changed fields are sent, to keep the change small. A
+/// home node normally takes the other times from its stored row. Only the first release of this
+/// server loses them, because it stores the received value unmodified.
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
-/// that the caller has read. `new` is the value that it wants. The result contains `new`, and
-/// marks the fields in which the two values differ. Returns `None` if either value cannot be
-/// parsed.
+/// that the caller has read, and `new` is the value to write. The result is `new`, followed by
+/// field times that mark the fields in which the two values differ (`FieldTimes::edit_time`).
+/// Returns `None` if either value cannot be parsed.
 pub(super) fn encode_edit(
     codec: &FieldCodec,
     base_value: &[u8],

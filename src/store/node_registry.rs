@@ -25,8 +25,8 @@ use crate::store::{DurableTables, Table};
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::unix_time::now_millis;
 
-/// After a commit to the durable tables, this node waits for this long before it checks whether
-/// nodes were removed. In this way, several commits in a row cause only one check.
+/// Pause between a commit to the durable tables and the check whether nodes were removed. It lets
+/// several commits in a row share one check.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
 /// Interval at which this node checks whether its own address has changed. The node also checks

@@ -25,8 +25,8 @@ pub(super) struct CallerChange {
     pub(super) change_id: u64,
     pub(super) changes: Vec<DurableChange>,
     pub(super) tries: u32,
-    /// The home node that did not answer the last attempt to make this change. `None` if there was
-    /// no such failure. If that node is still the home node, this node makes the change itself.
+    /// The home node that did not answer the previous attempt at this change, if any. If that node
+    /// is still the home node, this node makes the change itself.
     pub(super) silent_home: Option<NodeId>,
     /// Lower bound for the timestamps of the changed rows: the time when the change was requested
     /// or last retried. Has the format of [`RowTimestamp::time`](super::row::RowTimestamp::time).
@@ -83,11 +83,11 @@ pub(super) enum PendingIntent {
         request: u64,
         from: NodeId,
     },
-    /// Stores newer versions of rows that this node has just changed. A node that receives changed
-    /// rows answers with its own version of a row if that version is newer.
+    /// Stores newer versions of rows that this node has just changed. Other nodes have sent these
+    /// versions in their answers to the changed rows.
     ///
-    /// The list says who requested each of the affected changes. Once the newer rows are stored,
-    /// each change is retried or fails.
+    /// Contains the origin of each change that was superseded. Once the newer versions are stored,
+    /// each such change is retried or fails.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

@@ -203,7 +203,8 @@ impl DurableTables {
     }
 
     /// Returns the time when the row with this key was removed, in milliseconds since 1970. Returns
-    /// `None` if the key has no tombstone.
+    /// `None` if the key has no tombstone. If the tombstone is the result of merging two versions,
+    /// the time may be later than the actual removal.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -260,7 +261,7 @@ impl DurableTables {
     }
 }
 
-/// Removes the first `first` bytes of a key.
+/// Removes a prefix from `key`. `first` is the length of the prefix in bytes.
 fn without_first_bytes(mut key: Vec<u8>, first: usize) -> Vec<u8> {
     key.drain(..first.min(key.len()));
     key

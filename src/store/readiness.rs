@@ -34,9 +34,9 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// This is an unmeasured default: a million rows take a few seconds to transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits for members that it does not see yet. It knows of them because
-/// other nodes report being connected to them. If it served without them, it would assume that
-/// their sessions are lost.
+/// How long a starting node waits for members that other nodes are connected to, but that it does
+/// not see yet itself. If it served clients without seeing such a member, it would assume that the
+/// member's sessions are lost.
 ///
 /// This is an unmeasured default, far longer than a node needs to connect to the whole cluster.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
@@ -189,8 +189,8 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
     may_serve
 }
 
-/// Checks whether this new node may form a cluster, given the `survey` of its seeds. Returns `None`
-/// if it may, and otherwise a message for the operator.
+/// Returns why this new node may not form a cluster, as a message for the operator. Returns `None`
+/// if the `survey` of its seeds allows it to form one.
 ///
 /// `others` is the number of other new nodes that this node has found. If there are any, they may
 /// form a cluster together, unless a seed has refused this node. Such a seed may belong to an
@@ -208,7 +208,8 @@ fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     })
 }
 
-/// Waits until this node serves clients, or leaves the cluster before it has served any.
+/// Waits until this node is no longer in the state `Joining`. It then either serves clients, or is
+/// leaving the cluster without having served any.
 pub async fn wait_until_joined(cluster: &Cluster) {
     let me = cluster.me().id;
     let is_in = |members: &Arc<ClusterMembers>| {

@@ -54,9 +54,8 @@ const SECOND_DISK_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// still slow. This is an unmeasured default.
 const SLOW_MILLIS: u64 = 10_000;
 
-/// A node that has missed rows is asked to compare its rows with this node's. The request is
-/// repeated at this interval, in milliseconds, until the node answers. This is an unmeasured
-/// default.
+/// Interval in milliseconds at which a node that may have missed rows is asked to compare its rows
+/// with this node's, until it answers. This is an unmeasured default.
 const WAKE_INTERVAL_MILLIS: u64 = 1_000;
 
 /// Changed rows that are sent to the other nodes in one request.
@@ -65,8 +64,8 @@ struct ReplicationBatch {
     origins: Vec<(ChangeOrigin, StoredRows)>,
     rows: StoredRows,
     bytes: usize,
-    /// Identifies one of the intents that write this batch to the local disk. It can stand for all
-    /// of them, because they are in the same commit.
+    /// The number of the intent whose result tells whether the local disk has written this batch.
+    /// One intent can stand for all intents of the batch, because they are in the same commit.
     intent_number: u64,
 }
 
@@ -226,9 +225,9 @@ impl DurableCore {
         }
     }
 
-    /// Asks the nodes that did not acknowledge rows to compare their rows with this node's, so that
-    /// they fetch what they missed. The request is repeated until they answer. It is needed because
-    /// these nodes never left the cluster, so nothing else would make them compare soon.
+    /// Asks the nodes that may have missed rows (`nodes_behind`) to compare their rows with this
+    /// node's. The request is repeated until they answer. Without it, a node that has stayed in the
+    /// cluster would fetch the missed rows only in its next regular comparison.
     pub(super) fn notify_nodes_behind(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let due = self.nodes_behind.iter_mut().filter(|(_, due)| **due <= at.steady);
         let due: Vec<NodeId> = due

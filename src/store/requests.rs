@@ -51,14 +51,15 @@ pub mod topic {
 /// sent to the owner's home node, which makes all changes of the owner's rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeRequest {
-    /// The id of the change, which is stored in the rows that it writes. It stays the same when the
-    /// change is retried.
+    /// Identifies the change in the rows that it writes. It stays the same when the change is
+    /// retried.
     pub change_id: u64,
     /// When the change was requested, in the format of [`RowTimestamp::time`]. The timestamps of
-    /// the new rows are based on this time.
+    /// the new rows are based on this time, not on the time at which the home node makes the
+    /// change.
     ///
-    /// This matters if the home node is suspended and makes the change much later. The rows then
-    /// still get old timestamps, so they do not overwrite what other nodes have written meanwhile.
+    /// A suspended home node may make the change much later. The old timestamps then keep the
+    /// change from overwriting what other nodes have written meanwhile.
     pub requested_at: u64,
     /// The rows to write or remove. They are changed atomically.
     pub changes: Vec<DurableChange>,

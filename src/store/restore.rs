@@ -49,12 +49,12 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Decides whether a default restore leaves out the rows of `table`. If so, returns their label for
-/// [`RestoreSummary::left_out`]. Returns `None` if the rows are restored.
+/// Returns the label for [`RestoreSummary::left_out`] if a default restore leaves out the rows of
+/// `table`. Returns `None` if it restores them.
 ///
-/// Rows are left out if they could bring back what users have since read or deleted, such as
-/// offline messages or blocked addresses. But if the cluster has lost its data since the backup
-/// (`missing_were_removed` is `false`), only offline messages are left out.
+/// A restore normally leaves out rows that users may have read or deleted since the backup, such as
+/// offline messages or blocked addresses. `missing_were_removed` is `false` if missing rows count
+/// as lost, because the cluster has lost its data. Then only offline messages are left out.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
