@@ -42,9 +42,9 @@ pub struct DurableRow {
 }
 
 impl RowTimestamp {
-    /// Returns the timestamp for a row that `node` writes. The result is later than `last`, the
-    /// timestamp of the row that is replaced. It is also not earlier than `clock`, which has the
-    /// format of [`RowTimestamp::time`].
+    /// Returns the timestamp for a row that `node` writes. Its time is `clock`, the current time in
+    /// the format of [`RowTimestamp::time`]. If necessary, the time is raised so that it is later
+    /// than `last`, the timestamp of the row that is replaced.
     pub fn after(last: Option<RowTimestamp>, clock: u64, node: NodeId) -> Self {
         let next = last.map_or(0, |last| last.time.saturating_add(1));
         Self { time: clock.max(next), node }

@@ -43,9 +43,9 @@ pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
     split_field_times(&DurableRow::decode(&stored?)?.value?).1
 }
 
-/// Helps to check which account a row belongs to. The check needs the times when the fields of the
-/// account were last written (see `fields`). This cache holds those times for the account that was
-/// looked up last. One entry is enough, because an account's rows are read consecutively.
+/// Checks which account a row belongs to, without reading the account again for each row. It caches
+/// the field times (see `fields`) of the account that was looked up last, because they include the
+/// account's incarnation. One entry is enough, because an account's rows are read consecutively.
 #[derive(Debug, Default)]
 pub(super) struct RowOwnerCache {
     last_account: Option<(Vec<u8>, Option<FieldTimes>)>,
@@ -53,8 +53,8 @@ pub(super) struct RowOwnerCache {
 
 impl RowOwnerCache {
     /// Whether a row belongs to the current account and not to a removed account of the same name.
-    /// `stored_key` is the row's key in the store. Always true in tables whose rows are not owned
-    /// by accounts.
+    /// `stored_key` is the row's key in the store. Also returns `true` if the table's rows are not
+    /// owned by accounts, or if the account does not exist or has no field times.
     pub(super) fn is_owned(
         &mut self,
         reader: &dyn StoreReader,
@@ -103,9 +103,10 @@ impl DurableTables {
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
     ///
-    /// One part of the id is a hash of the time when the rows' owner (an account or a chat room)
-    /// was created. This keeps a later owner of the same name from seeing these rows. The other
-    /// part is random, unless the change removes the owner itself.
+    /// The id identifies the incarnation of the rows' owner (an account or a chat room), so that a
+    /// later owner of the same name does not see these rows. Normally it consists of a hash of the
+    /// owner's creation time, and random bits. A change that only removes the owner gets a removal
+    /// id instead (see `incarnation`). If no owner is found, the whole id is random.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };

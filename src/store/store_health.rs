@@ -36,8 +36,8 @@ struct State {
     commit_started: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
-    /// The time at which the store recovered from a failure. After a recovery, the store must work
-    /// for a while before this node can be a home node again. The field is `None` outside that
+    /// Keeps this node from being a home node for a while after its store has recovered from a
+    /// failure or from a hanging commit. Holds the time of the recovery, and is `None` outside this
     /// waiting period.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
@@ -72,8 +72,7 @@ impl State {
 
 impl StoreHealth {
     /// Creates the health record of a store that works at the moment. `report` is called with
-    /// `false` when the store fails, and with `true` when this node can be the home node of
-    /// accounts again.
+    /// `false` when this node can no longer be a home node, and with `true` when it can again.
     pub fn new(report: impl Fn(bool) + Send + Sync + 'static) -> Self {
         Self { state: Mutex::default(), report: Box::new(report) }
     }

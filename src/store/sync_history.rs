@@ -24,8 +24,8 @@ const KNOWN_MAX: usize = 1_024;
 /// remove the same tombstones.
 const EXPIRY_STEPS: u64 = 168;
 
-/// A node that is cut off from all other nodes keeps its tombstones beyond the retention period,
-/// but for at most about this many retention periods. This is an unmeasured default.
+/// Limits how long a node that is cut off from all other nodes keeps its tombstones: about this
+/// many retention periods. This is an unmeasured default.
 const ISOLATED_KEPT_FACTOR: u64 = 10;
 
 /// The on-disk record of when this node last ran, and when it was last in sync with other nodes.
@@ -36,15 +36,16 @@ pub struct SyncHistory {
     pub last_running: u64,
     /// When this node was last in sync with other nodes, or `None` if it has always been alone.
     pub last_in_sync: Option<u64>,
-    /// The last period in which this node was stopped for longer than the retention period. It
-    /// marks this node's rows as possibly outdated. It is cleared when this node has either:
+    /// Marks this node's rows as possibly outdated. Holds the last period in which this node was
+    /// stopped for longer than the retention period. The mark is cleared when this node has either:
     /// - synchronised its rows with a more up-to-date node, or
     /// - been running for a full retention period.
     pub downtime: Option<Downtime>,
     /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
-    /// When this node last ran before the current process started. [`Self::judge_downtime`] needs
-    /// this time to compute `downtime`, which it does repeatedly. `None` once that result is final.
+    /// Lets [`Self::judge_downtime`] compute `downtime` again after a correction of the clock.
+    /// Holds the value that `last_running` had on the disk when this process started. `None` if
+    /// `downtime` is not to be computed again.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
 }

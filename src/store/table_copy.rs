@@ -4,7 +4,8 @@
 //! in key order, so both disks access adjacent rows.
 //!
 //! After the copy, the node compares its rows with those of another node, and fetches what has
-//! changed in the meantime. So the copy can be interrupted and continued with another node.
+//! changed in the meantime. That comparison finds every row that the copy has missed, so an
+//! interrupted copy can safely continue from a different node.
 
 use crate::store::Table;
 use crate::store::layout::BUCKETS;

@@ -59,9 +59,9 @@ impl<K: Eq + Hash, R> Default for FlowOrder<K, R> {
 }
 
 impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
-    /// Chooses the route for a stanza that is sent at once, and marks the stanza as in transit. If
-    /// earlier stanzas of the flow are still in transit, returns their route, so that the stanza
-    /// cannot overtake them. Otherwise returns `route`.
+    /// Chooses the route for a stanza that does not wait, and marks the stanza as in transit.
+    /// Normally returns the requested `route`. If earlier stanzas of the flow are still in transit,
+    /// returns their route instead, so that the new stanza cannot overtake them.
     pub fn follow(self: &Arc<Self>, key: &K, route: R) -> (R, FlowGuard<K, R>) {
         let mut flow = self.lock(key, route);
         let route = if flow.is_free_for(route) { route } else { flow.route };

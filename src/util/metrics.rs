@@ -16,9 +16,9 @@ pub const MESH_REFUSED: &str = "jabiru_cluster_mesh_refused_total";
 pub const GOSSIP_BYTES: &str = "jabiru_cluster_gossip_bytes_total";
 /// Bytes that were written to connections between nodes, before TLS.
 pub const MESH_BYTES: &str = "jabiru_cluster_mesh_bytes_total";
-/// Number of other nodes that are not acknowledging this node's messages. This node keeps a queue
-/// of messages for each other node. A queue counts as blocked when its oldest message has waited
-/// for at least `blocked_after` (see `cluster::core_settings`).
+/// Number of other nodes that are not acknowledging this node's envelopes. A node is counted when
+/// the oldest envelope in the queue for it has waited for at least `blocked_after` (see
+/// `cluster::core_settings`).
 pub const QUEUES_BLOCKED: &str = "jabiru_cluster_queues_blocked";
 /// Messages to other nodes of the cluster that were not sent, because they exceed the maximum size
 /// of such a message.
@@ -53,8 +53,8 @@ pub const AUTHENTICATION_FAILED: &str = "jabiru_c2s_authentication_failed_total"
 /// Answers of the authentication services configured in `[[auth]]`, labelled by the kind of answer.
 /// The label value `cached` counts answers that came from this node's cache instead of the service.
 pub const AUTH_ANSWERS: &str = "jabiru_auth_answers_total";
-/// Number of routes to the components that are connected to this node. A route is a pair of a
-/// component's connection and one of the domains that it serves.
+/// Number of routes to the components that are connected to this node. Each connection of a
+/// component has one route for each domain that it serves.
 pub const COMPONENTS: &str = "jabiru_component_routes";
 /// Stanzas that this node has received from components.
 pub const COMPONENT_STANZAS_IN: &str = "jabiru_component_stanzas_in_total";
@@ -380,8 +380,8 @@ pub fn describe() {
     }
 }
 
-/// Definition of a metric. The metric is a counter if its name ends in `_total`, and otherwise a
-/// gauge.
+/// Definition of a metric. The metric is a counter if its name ends in `_total`, a histogram if
+/// `HISTOGRAMS` lists it, and otherwise a gauge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metric {
     /// The name that Prometheus gets.

@@ -21,9 +21,9 @@ static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
 
 /// Reports the panic of a critical task or thread. Contains the task's name.
 ///
-/// The task owns this guard, and the guard reports if it is dropped during a panic. It does not
-/// report if it is dropped because the task is cancelled. Cancellation is normal when the runtime
-/// or the parent task ends.
+/// The task owns this guard. Dropping the guard during a panic makes the report. A cancelled task
+/// drops it without a report, because cancellation is normal when the runtime or the parent task
+/// ends.
 struct CriticalTaskGuard(&'static str);
 
 impl Drop for CriticalTaskGuard {

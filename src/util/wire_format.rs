@@ -53,8 +53,8 @@ impl WireFormatTest {
         self.check_encoding(name, &encode(value));
     }
 
-    /// Checks that the test vector `name` decodes to `value`, without checking the reverse
-    /// direction. Use this for encodings that only older versions write. `encode` is needed only to
+    /// Checks that the test vector `name` decodes to `value`, but not that `value` is encoded as
+    /// this vector. Use this for encodings that only older versions write. `encode` helps to
     /// compare the decoded value with `value`.
     pub(crate) fn check_decoding<T: Debug>(
         &mut self,

@@ -13,11 +13,12 @@ use crate::xml::limits::Limits;
 use crate::xml::namespaces::Scope;
 use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
-/// Limits the cost of detecting duplicate attributes. Two attributes such as `a:x` and `b:x` are
-/// duplicates if their prefixes have the same namespace, so the namespaces must be compared. With
-/// long namespaces in every tag, that could take seconds for one stanza.
+/// Maximum length in bytes of a namespace that is compared to detect duplicate attributes. Two
+/// attributes with the same local name, such as `a:x` and `b:x`, are duplicates if their prefixes
+/// have the same namespace. Comparing long namespaces in every tag could take seconds for one
+/// stanza. So if either namespace is longer, the attributes count as duplicates, and the tag is
+/// rejected.
 ///
-/// If either namespace is longer than this many bytes, the tag is rejected without a comparison.
 /// This is an unmeasured default, well above the length of any known namespace.
 const COMPARED_NS_BYTES_MAX: usize = 256;
 
@@ -32,8 +33,8 @@ pub(super) struct Assembly {
     end: EndOfTag,
     head: Option<Head>,
     elements: u32,
-    /// A prefix that the element uses, but that is declared only in the stream header. If this is
-    /// set, [`Self::inherit`] copies the declaration into the element.
+    /// Tells [`Self::inherit`] that the last error can be repaired. Holds a prefix that the element
+    /// uses, but that only the stream header declares.
     inherited: Option<Box<str>>,
 }
 
@@ -270,9 +271,10 @@ impl Assembly {
 
     /// Resolves the namespace of an element's name.
     ///
-    /// A prefix that only the stream header declares normally causes an error. [`Self::inherit`]
-    /// then recovers by copying the declaration into the first-level element. The stream and
-    /// dialback prefixes are an exception: they are accepted in the name of a first-level element.
+    /// A prefix must be declared within the first-level element. If only the stream header declares
+    /// it, this function fails, and [`Self::inherit`] then copies the declaration into that
+    /// element. As an exception, the name of the first-level element itself may use the header's
+    /// stream or dialback prefix.
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();
@@ -283,12 +285,12 @@ impl Assembly {
         ns.ok_or(XmlError::NotWellFormed)
     }
 
-    /// Copies the stream header's namespace declarations into the first-level element, if needed.
-    /// They are needed if the element uses a prefix that only the header declares. With the
-    /// declarations, the element has the same meaning on any other stream.
+    /// Repairs a first-level element on which `step` has failed because it uses a prefix that only
+    /// the stream header declares. Copies the header's namespace declarations into the element's
+    /// start tag, so that the element has the same meaning on any other stream.
     ///
-    /// Returns `true` if they were copied. The element is then read again from its beginning.
-    /// Otherwise returns `false` and changes nothing.
+    /// Returns `true` if the element was repaired. It is then read again from its beginning. After
+    /// any other error, returns `false` and changes nothing.
     pub(super) fn inherit(&mut self, buffer: &mut BytesMut, root: &Root) -> bool {
         let Some(used) = self.inherited.take() else { return false };
         let mut reader = Reader::new(buffer, 0);

@@ -2,8 +2,8 @@
 //! server, presence.
 //!
 //! The tree is parsed by quick-xml, which does not limit size or depth. The XML must therefore
-//! first pass the framer, the validating stream parser in `framer`, which does. Forwarded XML is
-//! never parsed into a tree.
+//! first pass the validating stream parser (`framer`), which limits both. Forwarded XML is never
+//! parsed into a tree.
 
 use quick_xml::NsReader;
 use quick_xml::events::{BytesStart, Event};
@@ -54,7 +54,8 @@ impl Element {
     /// Parses an element. `default_ns` is the default namespace that applies around the element.
     ///
     /// # Errors
-    /// [`NotAnElement`]; never for an element that the framer has accepted.
+    /// [`NotAnElement`]. An element that the framer has accepted fails only if the prefix of its
+    /// name is declared in the stream header alone, as in `stream:features`.
     pub fn parse(bytes: &[u8], default_ns: &str) -> Result<Self, NotAnElement> {
         Self::parse_all(bytes, default_ns)?.into_iter().next().ok_or(NotAnElement)
     }

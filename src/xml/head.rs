@@ -46,7 +46,7 @@ impl Span {
 pub enum Ns {
     /// The stream's default namespace, because the element declares none.
     Inherited,
-    /// The namespace is declared in the element itself. The span locates the value of the
+    /// The namespace is declared within the first-level element. The span locates the value of the
     /// declaration, in which references are not resolved yet.
     Declared(Span),
     /// The stream namespace, `http://etherx.jabber.org/streams`. The element has a prefix, usually
@@ -103,7 +103,8 @@ pub struct Raw {
     pub head: Head,
 }
 
-/// The stream header: name, namespaces and attributes of the stream's root tag.
+/// The stream header: name, namespaces and attributes of the stream's root tag. References such as
+/// `&amp;` are resolved in all values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Header {
     /// Local name of the root; must be `stream`.
@@ -112,7 +113,7 @@ pub struct Header {
     pub ns: String,
     /// The default namespace for stanzas.
     pub default_ns: String,
-    /// The attribute `to`. References such as `&amp;` are resolved in all attributes of the header.
+    /// The attribute `to`.
     pub to: Option<String>,
     /// The attribute `from`.
     pub from: Option<String>,
