@@ -39,12 +39,13 @@ pub struct Root {
     declared: Box<[(Box<str>, Box<str>)]>,
 }
 
-/// Result of reading what precedes the root tag.
+/// Result of reading the byte order mark and the XML declaration, which may precede the root tag.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Prolog {
     /// More bytes are needed.
     Cut,
-    /// Everything before the root tag has arrived, and has this length in bytes.
+    /// The byte order mark and the XML declaration together have this length in bytes; 0 if the
+    /// stream has neither.
     Ends(usize),
 }
 
@@ -73,10 +74,11 @@ impl Root {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }
 
-    /// Builds the `xmlns:` attributes that an element inherits from the header. `used` is a prefix
-    /// that the element uses without declaring it. The result always declares `used`.
+    /// Builds the `xmlns:` attributes that an element inherits from the header. The result always
+    /// declares the prefix `used`, which the element uses without declaring it.
     ///
-    /// The element may use more of the header's prefixes, so the result declares those too, except:
+    /// The element may use more of the header's prefixes, so the result declares all the others
+    /// too, except:
     /// - the prefixes in `own`, which the element declares itself,
     /// - the stream prefix and the dialback prefix.
     pub(super) fn declarations(&self, used: &str, own: &[&str]) -> String {

@@ -35,12 +35,12 @@ impl Limits {
         }
     }
 
-    /// Limits for XML that is checked again later. Input from WebSocket and BOSH clients is parsed
-    /// twice: first with these limits, then with the configured ones.
+    /// Limits for the first parsing of input from WebSocket and BOSH clients. That input is parsed
+    /// again later, with the configured limits.
     ///
-    /// A tag may have at most 256 attributes and 256 namespace declarations, because the time to
-    /// parse it grows with the cube of their number. These clients cannot exceed 256 even if the
-    /// configured limits are higher. Nothing else is limited here.
+    /// Only the attributes and the namespace declarations of a tag are limited, to 256 each,
+    /// because the time to parse a tag grows with the cube of their number. WebSocket and BOSH
+    /// clients therefore cannot exceed 256, even if the configured limits are higher.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

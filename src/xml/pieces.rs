@@ -9,11 +9,11 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// Limits the cost of copying a parent's namespace declarations into its child elements. Each child
-/// that gets the declarations grows by up to 1 KiB, and causes one copy of the payload.
+/// Maximum number of children that can inherit the namespace declarations of their parent. If the
+/// parent has more children, [`children`] copies no declarations, and fails if a child needs one.
 ///
-/// If a parent has more children than this, [`children`] copies no declarations, and fails if a
-/// child needs one. This is an unmeasured default: stanzas have few children.
+/// Copying is costly: each child that gets the declarations grows by up to 1 KiB, and causes one
+/// copy of the payload. This is an unmeasured default: stanzas have few children.
 const INHERITING_MAX: u32 = 16;
 
 /// Splits a payload into its elements, and leaves out the white space between them. The payload

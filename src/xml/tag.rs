@@ -41,7 +41,8 @@ pub struct EndOfTag {
     searched: usize,
 }
 
-/// Whether a tag can begin with `<` and this byte.
+/// Whether `byte` may follow the `<` of a start or end tag. All non-ASCII bytes pass, because the
+/// name is validated later.
 pub fn may_follow(byte: u8) -> bool {
     byte == b'/' || !byte.is_ascii() || is_name_start(char::from(byte))
 }

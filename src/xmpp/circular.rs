@@ -8,7 +8,8 @@ use crate::xmpp::stanza::{Stanza, attribute};
 /// Length of ` to=''` without the address.
 const TO_BYTES: usize = 6;
 
-/// A serialised stanza without `to`.
+/// A stanza that is serialised once for many recipients. It is kept in two parts, and the `to`
+/// attribute of each recipient is inserted between them.
 #[derive(Debug)]
 pub struct Circular {
     before: Vec<u8>,

@@ -23,9 +23,9 @@ pub enum Depth {
     /// stanzas from components, because the namespace of a component's stream must never reach a
     /// recipient.
     All,
-    /// Replaces declarations only in the stanza's own elements. Such an element and all its
-    /// ancestors are in the stream's content namespace. For example, a stanza inside `<forwarded/>`
-    /// keeps its declaration, because `<forwarded/>` has another namespace (XEP-0297 §3.2).
+    /// Replaces the declarations in an element only if the element and all its ancestors are in the
+    /// stream's content namespace. For example, a stanza inside `<forwarded/>` keeps its
+    /// declaration, because `<forwarded/>` has another namespace (XEP-0297 §3.2).
     Content,
 }
 
@@ -48,8 +48,9 @@ pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
 /// Replaces declarations of the namespace `from` with declarations of `to`. `depth` selects which
 /// ones are replaced.
 ///
-/// A declaration that would be redundant is removed: its element inherits `to` from the stream.
-/// Incomplete XML is returned unchanged (the stream parser never lets it through).
+/// A declaration of the default namespace is removed instead if its element can inherit the new
+/// namespace from the stream. Incomplete XML is returned unchanged (the stream parser never lets it
+/// through).
 pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
     if memchr::memmem::find(bytes, from.as_bytes()).is_none() {
         return bytes.clone();

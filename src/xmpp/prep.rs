@@ -51,12 +51,13 @@ pub fn local(text: &str) -> Result<Cow<'_, str>, JidError> {
         .and_then(|done| if done.chars().all(allowed) { Ok(done) } else { Err(JidError::Local) })
 }
 
-/// Normalises the resource, the part after the `/`. If Stringprep rejects the text, it is accepted
-/// unchanged. The reason is that Stringprep only knows Unicode 3.2, and users of other servers have
-/// resources with newer characters.
+/// Normalises the resource, the part after the `/`, with Stringprep. Stringprep only knows Unicode
+/// 3.2, but users of other servers have resources with newer characters. So a text that Stringprep
+/// rejects is returned unchanged, unless it has one of the errors below.
 ///
 /// # Errors
-/// [`JidError::Resource`] if the resource is empty, too long, or has control characters.
+/// [`JidError::Resource`] if the resource is empty or too long, or has control characters or
+/// characters that XML forbids.
 pub fn resource(text: &str) -> Result<Cow<'_, str>, JidError> {
     let prepared = if text.is_ascii() {
         if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
@@ -100,7 +101,7 @@ pub fn chosen_resource(text: &str) -> Result<Cow<'_, str>, JidError> {
 /// is removed (RFC 7622 §3.2).
 ///
 /// # Errors
-/// [`JidError::Domain`] for anything else.
+/// [`JidError::Domain`] if the text is not a valid name or IP address.
 pub fn domain(text: &str) -> Result<Cow<'_, str>, JidError> {
     let text = text.strip_suffix('.').unwrap_or(text);
     if let Some(address) = text.strip_prefix('[') {

@@ -155,10 +155,10 @@ impl Stanza {
         })
     }
 
-    /// Reads what [`Stanza::write`] has written on this or another node.
+    /// Parses a stanza that [`Stanza::write`] has serialised on this or another node.
     ///
     /// # Errors
-    /// [`XmlError::NotWellFormed`] for anything else.
+    /// `XmlError` if `bytes` are not exactly one valid stanza.
     pub fn parse_bytes(bytes: Bytes) -> Result<Self, XmlError> {
         let mut framer = Framer::inside(Limits::passed());
         let mut buffer = BytesMut::from(bytes);
@@ -337,7 +337,8 @@ impl<'a> Tag<'a> {
 
 /// Returns the XML between the start and end tags of a stanza. If the start tag declares prefixes,
 /// the declarations are copied into the child elements that use them, so that each child keeps its
-/// meaning outside the stanza.
+/// meaning outside the stanza. If `children` cannot do that, for example because there are too many
+/// child elements, the XML is returned unchanged.
 fn payload(raw: &Raw, declares_prefix: bool) -> Bytes {
     match declares_prefix.then(|| children(raw)) {
         Some(Ok(parts)) => parts.iter().flat_map(|part| part.bytes.iter().copied()).collect(),
@@ -354,8 +355,9 @@ pub(super) fn attribute(opening: &str, value: Option<&str>, out: &mut Vec<u8>) {
     out.push(b'\'');
 }
 
-/// Whether the XML in `piece` is a stanza, judging by its name. `piece` must be a direct child of a
-/// stream's root, and its name must have no prefix.
+/// Whether the XML in `piece` is a stanza. Only the beginning of the element's name is checked. So
+/// the caller must pass a direct child of a stream's root, and a stanza whose name has a prefix is
+/// not recognised.
 pub fn is_stanza(piece: &[u8]) -> bool {
     [&b"<message"[..], b"<presence", b"<iq"].iter().any(|name| piece.starts_with(name))
 }
