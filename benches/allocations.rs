@@ -12,7 +12,7 @@ use jabiru::xmpp::namespaces::CLIENT;
 use jabiru::xmpp::stanza::Stanza;
 
 #[global_allocator]
-static COUNTED: dhat::Alloc = dhat::Alloc;
+static ALLOCATOR: dhat::Alloc = dhat::Alloc;
 
 /// A chat message as current clients send it.
 const MESSAGE: &str = "<message xmlns='jabber:client' to='juliet@example.org/balcony' \
@@ -22,23 +22,23 @@ const MESSAGE: &str = "<message xmlns='jabber:client' to='juliet@example.org/bal
     <markable xmlns='urn:x:m'/></message>";
 
 /// How often each step is repeated.
-const COUNT: u64 = 1_000;
+const REPETITIONS: u64 = 1_000;
 
 /// Repeats a step, and prints the allocations of one run.
-fn step<T>(name: &str, mut what: impl FnMut() -> T) -> T {
-    let mut last = what();
+fn measure<T>(name: &str, mut step: impl FnMut() -> T) -> T {
+    let mut last = step();
     let before = dhat::HeapStats::get();
-    for _ in 0..COUNT {
-        last = black_box(what());
+    for _ in 0..REPETITIONS {
+        last = black_box(step());
     }
     let after = dhat::HeapStats::get();
-    let blocks = (after.total_blocks - before.total_blocks) as f64 / COUNT as f64;
-    let bytes = (after.total_bytes - before.total_bytes) / COUNT;
+    let blocks = (after.total_blocks - before.total_blocks) as f64 / REPETITIONS as f64;
+    let bytes = (after.total_bytes - before.total_bytes) / REPETITIONS;
     println!("| {name} | {blocks:.1} | {bytes} |");
     last
 }
 
-fn cut(framer: &mut Framer) -> Raw {
+fn frame_message(framer: &mut Framer) -> Raw {
     let mut buffer = BytesMut::from(MESSAGE);
     match framer.next(&mut buffer) {
         Ok(Some(Frame::Element(raw))) => raw,
@@ -50,15 +50,15 @@ fn main() {
     let _profiler = dhat::Profiler::builder().testing().build();
     println!("| a message of {} bytes | allocations | bytes |\n|---|---|---|", MESSAGE.len());
     let mut framer = Framer::inside(Limits::client());
-    step("a read buffer with it", || BytesMut::from(MESSAGE));
-    let raw = step("read, split and validated", || cut(&mut framer));
-    let stanza = step("parsed", || Stanza::read(&raw, CLIENT).expect("a stanza"));
-    let bytes: Bytes = step("written again", || stanza.write());
+    measure("a read buffer with it", || BytesMut::from(MESSAGE));
+    let raw = measure("read, split and validated", || frame_message(&mut framer));
+    let stanza = measure("parsed", || Stanza::read(&raw, CLIENT).expect("a stanza"));
+    let bytes: Bytes = measure("written again", || stanza.write());
     let session_refs = [SessionRef { owner: Default::default(), number: 1 }];
     let header = EnvelopeHeader {
         command: EnvelopeCommand::Sessions(session_refs.into_iter().collect()),
         hops: 1,
         dedup_id: 1,
     };
-    step("packed for another node", || header.pack(&bytes));
+    measure("packed for another node", || header.pack(&bytes));
 }

@@ -8,16 +8,16 @@ use jabiru::component::balance::{Balance, BalanceKey, BalancePolicy, InstanceCan
 use jabiru::session_manager::session::SessionRef;
 use jabiru::xmpp::jid::Jid;
 
-const ME: NodeId = NodeId { generation: 1, random: 0 };
+const LOCAL_NODE: NodeId = NodeId { generation: 1, random: 0 };
 
 fn candidates(count: u64) -> Vec<InstanceCandidate> {
-    let one = |number: u64| InstanceCandidate {
+    let candidate = |number: u64| InstanceCandidate {
         instance_ref: SessionRef { owner: NodeId::new(1 + number % 3, 0), number },
         name: format!("node{}#{number}", number % 3).into(),
         weight: 1,
         is_draining: false,
     };
-    (0..count).map(one).collect()
+    (0..count).map(candidate).collect()
 }
 
 fn policy(by: BalanceKey, component_number: Option<u16>) -> BalancePolicy {
@@ -40,7 +40,7 @@ fn choose(criterion: &mut Criterion) {
             bencher.iter(|| {
                 random = random.wrapping_add(0x9e37_79b9_7f4a_7c15);
                 let ends = (Some(black_box(&from)), Some(black_box(&to)));
-                black_box(balance.choose(ends, &[], ME, random).is_some())
+                black_box(balance.choose(ends, &[], LOCAL_NODE, random).is_some())
             });
         });
     }

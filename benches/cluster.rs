@@ -3,7 +3,7 @@
 //! `benches/README.md`.
 //!
 //! `cargo bench --bench cluster` runs all of it; `-- memory`, `-- routable`, `-- kill` or
-//! `-- join` one part. It wants 30,000 open files (`ulimit -n`).
+//! `-- join` one part. It needs 30,000 open files (`ulimit -n`).
 
 #[path = "cluster/cpu_time.rs"]
 mod cpu_time;
@@ -35,25 +35,25 @@ use support::raw::Raw;
 const SESSIONS: usize = 10_000;
 
 /// Sessions of each account.
-const PER_USER: usize = 1_000;
+const SESSIONS_PER_ACCOUNT: usize = 1_000;
 
 fn main() {
-    let asked: Vec<String> = std::env::args().skip(1).filter(|one| !one.starts_with('-')).collect();
-    let wanted = |name: &str| asked.is_empty() || asked.iter().any(|one| one == name);
-    rlimit::increase_nofile_limit(65_536).expect("open files");
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
+    rlimit::increase_nofile_limit(65_536).expect("the limit of open files can be raised");
     if wanted("routable") {
-        routable();
+        measure_routable();
     }
     if wanted("kill") {
-        kill(3);
-        kill(2);
+        measure_kill(3);
+        measure_kill(2);
     }
     if wanted("join") {
         join::join();
     }
     if wanted("memory") {
-        memory("TLS", true);
-        memory("plain", false);
+        measure_memory("TLS", true);
+        measure_memory("plain", false);
     }
 }
 
@@ -76,24 +76,25 @@ fn quantile(times: &[Duration], share: f64) -> Duration {
 
 struct Member {
     cluster: Arc<Cluster>,
-    running: ClusterThread,
+    cluster_thread: ClusterThread,
     events: std::thread::JoinHandle<()>,
 }
 
 /// Starts a node in this process. It joins the cluster of `seeds`.
-fn member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>) -> Member {
+fn start_member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>) -> Member {
     let config =
         Config { listen: "127.0.0.1:0".parse().expect("an address"), seeds, ..Config::default() };
     let generation =
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
     let id = NodeId::new(generation.as_millis() as u64, rand::random());
     let node = ClusterNode { id, name: name.parse().expect("a name") };
-    let (cluster, events, running) = driver::start(config, cookie, node).expect("it starts");
-    let events = std::thread::spawn(move || fetch(events));
-    Member { cluster, running, events }
+    let (cluster, events, cluster_thread) =
+        driver::start(config, cookie, node).expect("the node starts");
+    let events = std::thread::spawn(move || acknowledge_deliveries(events));
+    Member { cluster, cluster_thread, events }
 }
 
-fn fetch(mut events: ClusterEvents) {
+fn acknowledge_deliveries(mut events: ClusterEvents) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async move {
         while let Some(event) = events.next().await {
@@ -104,18 +105,18 @@ fn fetch(mut events: ClusterEvents) {
     });
 }
 
-fn wait_for_count(cluster: &Cluster, count: usize) {
+fn wait_for_member_count(cluster: &Cluster, count: usize) {
     support::wait_for("all nodes", || cluster.members().count() == count);
 }
 
 /// Measures the time from binding a session on one node until both others find its row.
-fn routable() {
+fn measure_routable() {
     let cookie = Keyring::of(&Cookie::generate().expect("random bytes"));
-    let first = member("a", Vec::new(), &cookie);
+    let first = start_member("a", Vec::new(), &cookie);
     let seeds = vec![first.cluster.address().to_string()];
-    let others = [member("b", seeds.clone(), &cookie), member("c", seeds, &cookie)];
-    wait_for_count(&first.cluster, 3);
-    others.iter().for_each(|other| wait_for_count(&other.cluster, 3));
+    let others = [start_member("b", seeds.clone(), &cookie), start_member("c", seeds, &cookie)];
+    wait_for_member_count(&first.cluster, 3);
+    others.iter().for_each(|other| wait_for_member_count(&other.cluster, 3));
     let mut times = Vec::new();
     for number in 1..=5_000u64 {
         let user = format!("user{number}@example.org");
@@ -132,25 +133,25 @@ fn routable() {
         times.push(begin.elapsed());
     }
     print_result("a session is routable on both other nodes", times);
-    drop((first.running, first.events));
+    drop((first.cluster_thread, first.events));
 }
 
 /// Measures the time from `kill -9` of one of `count` nodes until another one has removed it.
-fn kill(count: usize) {
+fn measure_kill(count: usize) {
     let mut nodes = Nodes::prepare(count - 1, "");
     let cookie = fs::read_to_string(nodes.folder.path().join("cookie")).expect("a cookie");
     let cookie = Keyring::new(&cookie).expect("a cookie");
     let seeds = nodes.list.iter().map(|node| format!("127.0.0.1:{}", node.ports.mesh)).collect();
-    let watcher = member("watcher", seeds, &cookie);
-    let (victim, others) = nodes.list.split_last_mut().expect("one at least");
+    let watcher = start_member("watcher", seeds, &cookie);
+    let (victim, others) = nodes.list.split_last_mut().expect("at least one node");
     others.iter_mut().for_each(support::Node::start);
     let mut times = Vec::new();
     for _ in 0..100 {
         victim.start();
-        wait_for_count(&watcher.cluster, count);
-        support::wait_for("the mesh is whole", || {
-            let whole = |peer: &&PeerView| peer.in_gossip && peer.path == PeerPath::Direct;
-            watcher.cluster.peers().iter().filter(whole).count() == count - 1
+        wait_for_member_count(&watcher.cluster, count);
+        support::wait_for("all peers are connected directly", || {
+            let is_direct = |peer: &&PeerView| peer.in_gossip && peer.path == PeerPath::Direct;
+            watcher.cluster.peers().iter().filter(is_direct).count() == count - 1
         });
         let begin = Instant::now();
         victim.kill();
@@ -160,50 +161,55 @@ fn kill(count: usize) {
         times.push(begin.elapsed());
     }
     print_result(&format!("a killed node of {count} is gone"), times);
-    drop((watcher.running, watcher.events));
+    drop((watcher.cluster_thread, watcher.events));
 }
 
-fn resident(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it lives");
+fn resident_kib(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a size");
     line.split_whitespace().nth(1).and_then(|size| size.parse().ok()).expect("a number")
 }
 
 /// Measures the memory of one idle, available session, in KiB.
-fn memory(name: &str, tls: bool) {
+fn measure_memory(name: &str, tls: bool) {
     let mut nodes = Nodes::prepare(1, "[session_manager]\nsessions_per_user_max = 1000");
     let node = &mut nodes.list[0];
     let path = node.folder.join("jabiru.toml");
     let config = fs::read_to_string(&path).expect("a config");
     fs::write(&path, config.replace("[c2s]", "[c2s]\nrequire_tls = false")).expect("writable");
     node.start();
-    for user in 0..=SESSIONS / PER_USER {
+    for user in 0..=SESSIONS / SESSIONS_PER_ACCOUNT {
         nodes.account(&format!("u{user}"), "secret");
     }
     let node = &nodes.list[0];
     let connect = |number: usize| {
         let mut raw = if tls { Raw::direct(node) } else { Raw::plain(node) };
-        raw.scram(&format!("u{}", number / PER_USER), "secret", &format!("r{number}"));
-        raw.say(b"<presence/>");
+        raw.scram(&format!("u{}", number / SESSIONS_PER_ACCOUNT), "secret", &format!("r{number}"));
+        raw.send(b"<presence/>");
         raw
     };
     // the first thousand also allocate what all sessions share
-    let _first: Vec<Raw> = (0..PER_USER).map(connect).collect();
-    support::wait_for("the first are there", || node.sessions().len() == PER_USER);
-    let before = settled(node.id());
-    let _others: Vec<Raw> = (PER_USER..PER_USER + SESSIONS).map(connect).collect();
-    support::wait_for("all are available", || node.sessions().len() == SESSIONS + PER_USER);
-    let after = settled(node.id());
+    let _first: Vec<Raw> = (0..SESSIONS_PER_ACCOUNT).map(connect).collect();
+    support::wait_for("the first sessions are bound", || {
+        node.sessions().len() == SESSIONS_PER_ACCOUNT
+    });
+    let before = wait_for_stable_memory(node.id());
+    let _others: Vec<Raw> =
+        (SESSIONS_PER_ACCOUNT..SESSIONS_PER_ACCOUNT + SESSIONS).map(connect).collect();
+    support::wait_for("all are available", || {
+        node.sessions().len() == SESSIONS + SESSIONS_PER_ACCOUNT
+    });
+    let after = wait_for_stable_memory(node.id());
     let each = (after - before) as f64 / SESSIONS as f64;
     println!("memory of an idle session, {name}: {each:.2} KiB ({SESSIONS} sessions)");
 }
 
 /// Waits until the resident memory of a process no longer changes, and returns it in KiB.
-fn settled(pid: u32) -> u64 {
-    let mut last = resident(pid);
+fn wait_for_stable_memory(pid: u32) -> u64 {
+    let mut last = resident_kib(pid);
     loop {
         std::thread::sleep(Duration::from_millis(500));
-        let now = resident(pid);
+        let now = resident_kib(pid);
         if now == last {
             return now;
         }

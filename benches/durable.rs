@@ -46,22 +46,22 @@ const PAGE_BYTES: u64 = 4_096;
 const ACCOUNT_BYTES: usize = 150;
 
 fn main() {
-    let asked: Vec<String> = std::env::args().skip(1).filter(|one| !one.starts_with('-')).collect();
-    let wanted = |name: &str| asked.is_empty() || asked.iter().any(|one| one == name);
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
     if wanted("changes") {
-        bare();
-        tokio::runtime::Runtime::new().expect("a runtime").block_on(changes());
-        bare();
+        measure_file_sync();
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(measure_changes());
+        measure_file_sync();
     }
     if wanted("paced") {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         for _ in 0..3 {
-            alone(500);
-            runtime.block_on(only_paced());
+            measure_syncs_only(500);
+            runtime.block_on(measure_rate_on_empty_stores());
         }
     }
     if wanted("open") {
-        open();
+        measure_startup();
     }
 }
 
@@ -73,7 +73,7 @@ fn print_result(what: &str, mut times: Vec<Duration>) {
 }
 
 /// Measures writes and syncs of a file, without a store.
-fn bare() {
+fn measure_file_sync() {
     let mut file = tempfile::tempfile().expect("a file");
     let write = |_| {
         let begin = Instant::now();
@@ -89,24 +89,24 @@ fn bare() {
 const COMMIT_PAGES: usize = 6;
 
 /// A write that waits for its sync; it is notified through this channel.
-type Alone = mpsc::Sender<()>;
+type SyncWaiter = mpsc::Sender<()>;
 
 /// Measures only the disk syncs of `rate` changes a second: the minimum time for a change on this
 /// disk. Each of three nodes has a file and a thread, which writes all waiting changes with one
 /// sync.
-fn alone(rate: u32) {
+fn measure_syncs_only(rate: u32) {
     let folder = tempfile::tempdir().expect("a folder");
-    let writers: Vec<mpsc::Sender<Alone>> = ["a", "b", "c"]
+    let writers: Vec<mpsc::Sender<SyncWaiter>> = ["a", "b", "c"]
         .iter()
         .map(|name| {
             let file = fs::File::create(folder.path().join(name)).expect("a file");
             file.write_all_at(&vec![7; FILE_BYTES as usize], 0).expect("written");
             file.sync_all().expect("synced");
-            let (sender, waiting) = mpsc::channel::<Alone>();
+            let (sender, waiting) = mpsc::channel::<SyncWaiter>();
             thread::spawn(move || {
                 while let Ok(first) = waiting.recv() {
-                    let mut all = vec![first];
-                    all.extend(waiting.try_iter());
+                    let mut batch = vec![first];
+                    batch.extend(waiting.try_iter());
                     for _ in 0..COMMIT_PAGES {
                         let page = rand::random_range(0..FILE_BYTES / PAGE_BYTES);
                         let page = file.write_all_at(&[8; PAGE_BYTES as usize], page * PAGE_BYTES);
@@ -114,8 +114,8 @@ fn alone(rate: u32) {
                     }
                     file.sync_data().expect("synced");
                     // the measurement may have ended
-                    for one in all {
-                        let _ = one.send(());
+                    for waiter in batch {
+                        let _ = waiter.send(());
                     }
                 }
             });
@@ -130,24 +130,26 @@ fn alone(rate: u32) {
             let writers = writers.clone();
             thread::spawn(move || {
                 let begin = Instant::now();
-                let (told, hears) = mpsc::channel();
-                writers.iter().for_each(|one| one.send(told.clone()).expect("it runs"));
-                hears.iter().take(writers.len()).for_each(drop);
+                let (sync_sender, sync_receiver) = mpsc::channel();
+                writers.iter().for_each(|writer| {
+                    writer.send(sync_sender.clone()).expect("the writer thread runs")
+                });
+                sync_receiver.iter().take(writers.len()).for_each(drop);
                 begin.elapsed()
             })
         })
         .collect();
-    let times = changes.into_iter().map(|change| change.join().expect("it ran")).collect();
+    let times = changes.into_iter().map(|change| change.join().expect("no panic")).collect();
     print_result(&format!("the syncs alone of {rate} changes a second"), times);
 }
 
 struct Member {
     durable: Arc<DurableTables>,
-    running: ClusterThread,
+    cluster_thread: ClusterThread,
 }
 
 /// Starts a node with its own store in this process. It joins the cluster of `seeds`.
-fn member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>, folder: &Path) -> Member {
+fn start_member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>, folder: &Path) -> Member {
     let config =
         Config { listen: "127.0.0.1:0".parse().expect("an address"), seeds, ..Config::default() };
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -155,7 +157,8 @@ fn member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>, folder: &Path) 
     let id = NodeId::new(generation, rand::random());
     let node = ClusterNode { id, name: name.parse().expect("a name") };
     let store = EmbeddedStore::open(&folder.join(name)).expect("a store");
-    let (cluster, mut events, running) = driver::start(config, cookie, node).expect("it starts");
+    let (cluster, mut events, cluster_thread) =
+        driver::start(config, cookie, node).expect("the node starts");
     let durable =
         DurableTables::new(cluster, Arc::new(store), DurableSettings::default()).expect("tables");
     let tables = Arc::clone(&durable);
@@ -167,40 +170,40 @@ fn member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>, folder: &Path) 
         }
     });
     tokio::spawn(Arc::clone(&durable).keep_in_sync());
-    Member { durable, running }
+    Member { durable, cluster_thread }
 }
 
-async fn changes() {
+async fn measure_changes() {
     let folder = tempfile::tempdir().expect("a folder");
-    let nodes = three(folder.path()).await;
+    let nodes = start_three_members(folder.path()).await;
     for callers in [1, 64, 1_024] {
-        many(&nodes, callers).await;
+        measure_callers(&nodes, callers).await;
     }
     for rate in [100, 500, 1_000] {
-        paced(&nodes, rate).await;
+        measure_rate(&nodes, rate).await;
     }
     for node in nodes {
-        node.running.leave(false).await;
+        node.cluster_thread.leave(false).await;
     }
 }
 
 /// Measures 500 changes a second, beginning with empty stores.
-async fn only_paced() {
+async fn measure_rate_on_empty_stores() {
     let folder = tempfile::tempdir().expect("a folder");
-    let nodes = three(folder.path()).await;
-    paced(&nodes, 500).await;
+    let nodes = start_three_members(folder.path()).await;
+    measure_rate(&nodes, 500).await;
     for node in nodes {
-        node.running.leave(false).await;
+        node.cluster_thread.leave(false).await;
     }
 }
 
-async fn three(folder: &Path) -> Vec<Member> {
+async fn start_three_members(folder: &Path) -> Vec<Member> {
     let cookie = Keyring::of(&Cookie::generate().expect("random bytes"));
-    let first = member("a", Vec::new(), &cookie, folder);
+    let first = start_member("a", Vec::new(), &cookie, folder);
     let seeds = vec![first.durable.cluster().address().to_string()];
     let mut nodes = vec![first];
-    nodes.push(member("b", seeds.clone(), &cookie, folder));
-    nodes.push(member("c", seeds, &cookie, folder));
+    nodes.push(start_member("b", seeds.clone(), &cookie, folder));
+    nodes.push(start_member("c", seeds, &cookie, folder));
     for node in &nodes {
         while node.durable.cluster().members().count() < 3 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -209,18 +212,19 @@ async fn three(folder: &Path) -> Vec<Member> {
     nodes
 }
 
-static NEXT: AtomicU64 = AtomicU64::new(0);
+static NEXT_CHANGE: AtomicU64 = AtomicU64::new(0);
 
 /// Stores an offline message for one of many users. The nodes take turns. Returns how long the
 /// change took, and its confirmation.
-async fn one(nodes: &[Arc<DurableTables>]) -> (Duration, ChangeConfirmation) {
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+async fn make_change(nodes: &[Arc<DurableTables>]) -> (Duration, ChangeConfirmation) {
+    let number = NEXT_CHANGE.fetch_add(1, Ordering::Relaxed);
     let owner = format!("user{}@example.org", number % 10_000);
     let key = key_of(&owner, format!("{number:016}").as_bytes());
     let durable = &nodes[(number % nodes.len() as u64) as usize];
     let begin = Instant::now();
-    let made = durable.change([DurableChange::put(Table::Offline, key, vec![b'x'; 200])]).await;
-    (begin.elapsed(), made.expect("made"))
+    let confirmation =
+        durable.change([DurableChange::put(Table::Offline, key, vec![b'x'; 200])]).await;
+    (begin.elapsed(), confirmation.expect("the change succeeds"))
 }
 
 fn tables(nodes: &[Member]) -> Arc<[Arc<DurableTables>]> {
@@ -229,7 +233,7 @@ fn tables(nodes: &[Member]) -> Arc<[Arc<DurableTables>]> {
 
 /// Measures changes by `callers` tasks at the same time. Each task waits for its change before it
 /// makes the next one.
-async fn many(nodes: &[Member], callers: usize) {
+async fn measure_callers(nodes: &[Member], callers: usize) {
     let begin = Instant::now();
     let end = begin + Duration::from_secs(10);
     let calls: Vec<_> = (0..callers)
@@ -239,9 +243,9 @@ async fn many(nodes: &[Member], callers: usize) {
                 let mut times = Vec::new();
                 let mut late = 0;
                 while Instant::now() < end {
-                    let (time, made) = one(&nodes).await;
+                    let (time, confirmation) = make_change(&nodes).await;
                     times.push(time);
-                    late += u32::from(made != ChangeConfirmation { nodes: 3, late: 0 });
+                    late += u32::from(confirmation != ChangeConfirmation { nodes: 3, late: 0 });
                 }
                 (times, late)
             })
@@ -249,9 +253,9 @@ async fn many(nodes: &[Member], callers: usize) {
         .collect();
     let (mut times, mut late) = (Vec::new(), 0);
     for call in calls {
-        let (some, few) = call.await.expect("it ran");
-        times.extend(some);
-        late += few;
+        let (caller_times, caller_late) = call.await.expect("no panic");
+        times.extend(caller_times);
+        late += caller_late;
     }
     let rate = times.len() as f64 / begin.elapsed().as_secs_f64();
     println!("{callers} callers: {rate:.0} changes a second on 3 nodes, {late} late");
@@ -259,28 +263,28 @@ async fn many(nodes: &[Member], callers: usize) {
 }
 
 /// Measures `rate` changes a second, regardless of how many are waiting.
-async fn paced(nodes: &[Member], rate: u32) {
+async fn measure_rate(nodes: &[Member], rate: u32) {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
     let mut calls = Vec::new();
     for _ in 0..rate * 10 {
         ticks.tick().await;
         let nodes = tables(nodes);
-        calls.push(tokio::spawn(async move { one(&nodes).await.0 }));
+        calls.push(tokio::spawn(async move { make_change(&nodes).await.0 }));
     }
     let mut times = Vec::new();
     for call in calls {
-        times.push(call.await.expect("it ran"));
+        times.push(call.await.expect("no panic"));
     }
     print_result(&format!("{rate} changes a second, each on 3 nodes"), times);
 }
 
 /// Measures how long a node with a million accounts takes to start, to list them and to back them
 /// up.
-fn open() {
+fn measure_startup() {
     let mut nodes = Nodes::prepare(1, "");
     let node = &mut nodes.list[0];
     let path = node.folder.join("data/store.redb");
-    fill(&path);
+    fill_store(&path);
     let size = fs::metadata(&path).expect("a file").len() >> 20;
     println!("{ACCOUNTS} accounts are {size} MiB on disk");
     for how in ["after a clean close", "after a clean stop", "after a kill"] {
@@ -288,16 +292,28 @@ fn open() {
         let _ = fs::write("/proc/sys/vm/drop_caches", "1");
         let begin = Instant::now();
         node.start();
-        println!("{how}: started in {:.2?}, {} MiB resident", begin.elapsed(), resident(node.id()));
-        let status = node.status().expect("it answers");
+        println!(
+            "{how}: started in {:.2?}, {} MiB resident",
+            begin.elapsed(),
+            resident_mib(node.id())
+        );
+        let status = node.status().expect("the node reports its status");
         assert!(status["nodes"][0]["durable_rows"].as_u64() >= Some(ACCOUNTS));
         let begin = Instant::now();
         assert_eq!(node.accounts().len() as u64, ACCOUNTS);
-        println!("  all listed in {:.2?}, {} MiB resident", begin.elapsed(), resident(node.id()));
+        println!(
+            "  all listed in {:.2?}, {} MiB resident",
+            begin.elapsed(),
+            resident_mib(node.id())
+        );
         let backup = node.folder.join("backup");
         let begin = Instant::now();
         node.jabiru(&["backup", backup.to_str().expect("text")], "");
-        println!("  backed up in {:.2?}, {} MiB resident", begin.elapsed(), resident(node.id()));
+        println!(
+            "  backed up in {:.2?}, {} MiB resident",
+            begin.elapsed(),
+            resident_mib(node.id())
+        );
         node.jabiru(&["user", "add", &format!("{}@localhost", how.replace(' ', "-"))], "secret");
         node.jabiru(&["user", "remove", &format!("{}@localhost", how.replace(' ', "-"))], "");
         match how {
@@ -307,10 +323,10 @@ fn open() {
     }
 }
 
-fn fill(path: &Path) {
+fn fill_store(path: &Path) {
     let store = EmbeddedStore::open(path).expect("a store");
-    let me = NodeId::new(1, 1);
-    let (mut planner, mut checksums) = CommitPlanner::read(me, &store).expect("empty");
+    let node_id = NodeId::new(1, 1);
+    let (mut planner, mut checksums) = CommitPlanner::read(node_id, &store).expect("empty");
     for batch in 0..ACCOUNTS / 10_000 {
         let intents = (0..10_000).map(|at| {
             let number = batch * 10_000 + at;
@@ -333,8 +349,8 @@ fn fill(path: &Path) {
 }
 
 /// The resident memory of a process, in MiB.
-fn resident(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it lives");
+fn resident_mib(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a size");
     let size: Option<u64> = line.split_whitespace().nth(1).and_then(|size| size.parse().ok());
     size.expect("a number") >> 10

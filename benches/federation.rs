@@ -12,7 +12,7 @@ mod support;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use servers::authority::Shown;
+use servers::authority::CertificateKind;
 use servers::person::Person;
 use servers::service::{Plan, Service, start};
 
@@ -20,44 +20,43 @@ use servers::service::{Plan, Service, start};
 const MESSAGES: usize = 200_000;
 
 /// Messages in transit at a time.
-const AT_A_TIME: usize = 1_000;
+const WINDOW: usize = 1_000;
 
 /// Number of domains that get a first message.
 const DOMAINS: usize = 1_000;
 
 /// Links that are opened before memory is measured: they also allocate what all links share.
-const BEFORE: usize = 200;
+const WARM_UP_LINKS: usize = 200;
 
 const A: &str = "a.example";
 const B: &str = "b.example";
 
 fn main() {
-    let only: Vec<String> =
-        std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|word| word == name);
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let is_wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
     if is_wanted("open") {
-        open();
+        measure_open_link();
     }
     if is_wanted("first") || is_wanted("idle") {
-        first_and_idle();
+        measure_first_and_idle();
     }
 }
 
-fn open() {
+fn measure_open_link() {
     let services = start(vec![Plan::new(A), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut nurse = Person::online(&services[0], 0, "nurse");
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let ids = [services[0].nodes.list[0].id(), services[1].nodes.list[0].id()];
     // opens the link, and fills caches
-    pass(&mut juliet, &mut nurse, AT_A_TIME);
-    pass(&mut juliet, &mut romeo, AT_A_TIME);
-    let before = cpu(ids[0]);
-    let local_time = pass(&mut juliet, &mut nurse, MESSAGES);
-    let local = cpu(ids[0]) - before;
-    let before = ids.map(cpu);
-    let time = pass(&mut juliet, &mut romeo, MESSAGES);
-    let [sending, receiving] = [cpu(ids[0]) - before[0], cpu(ids[1]) - before[1]];
+    send_messages(&mut juliet, &mut nurse, WINDOW);
+    send_messages(&mut juliet, &mut romeo, WINDOW);
+    let before = cpu_time(ids[0]);
+    let local_time = send_messages(&mut juliet, &mut nurse, MESSAGES);
+    let local = cpu_time(ids[0]) - before;
+    let before = ids.map(cpu_time);
+    let time = send_messages(&mut juliet, &mut romeo, MESSAGES);
+    let [sending, receiving] = [cpu_time(ids[0]) - before[0], cpu_time(ids[1]) - before[1]];
     let rate = |spent: Duration| MESSAGES as f64 / spent.as_secs_f64();
     println!(
         "chat between two clients of one node: {:.0} a CPU-second, {:.0} a second",
@@ -77,46 +76,48 @@ fn open() {
     println!("over the link: {:.0} a second", rate(time));
 }
 
-/// Sends `count` messages from one client to the other. Returns how long this took.
-fn pass(one: &mut Person, other: &mut Person, count: usize) -> Duration {
-    let begun = Instant::now();
-    let to = other.jid.clone();
+/// Sends `count` messages from `sender` to `receiver`. Returns how long this took.
+fn send_messages(sender: &mut Person, receiver: &mut Person, count: usize) -> Duration {
+    let begin = Instant::now();
+    let to = receiver.jid.clone();
     let mut batch = String::new();
     for number in 1..=count {
         batch += &format!(
             "<message to='{to}' type='chat' id='m{number}'><body>{:0>200}</body></message>",
             number
         );
-        if number % AT_A_TIME == 0 {
-            one.send(&batch);
+        if number % WINDOW == 0 {
+            sender.send(&batch);
             batch.clear();
-            other.hears(&format!("id='m{number}'"));
+            receiver.read_until(&format!("id='m{number}'"));
         }
     }
-    begun.elapsed()
+    begin.elapsed()
 }
 
-fn first_and_idle() {
-    let names: Vec<String> = (0..DOMAINS + BEFORE).map(|at| format!("d{at}.example")).collect();
-    let services = start(vec![Plan::new(A), Plan::new(B).shows(Shown::Names(names.clone()))]);
+fn measure_first_and_idle() {
+    let names: Vec<String> =
+        (0..DOMAINS + WARM_UP_LINKS).map(|at| format!("d{at}.example")).collect();
+    let services =
+        start(vec![Plan::new(A), Plan::new(B).certificate(CertificateKind::Names(names.clone()))]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut times = Vec::new();
-    let (mut grown, mut answered) = (memory(&services), 0);
+    let (mut baseline, mut answered) = (resident_kib(&services), 0);
     for name in &names {
-        let begun = Instant::now();
+        let begin = Instant::now();
         juliet
             .send(&format!("<iq type='get' id='p' to='{name}'><ping xmlns='urn:xmpp:ping'/></iq>"));
-        let heard = juliet.hears("id='p'");
-        assert!(heard.contains(&format!("from='{name}'")), "{heard}");
-        times.push(begun.elapsed());
-        juliet.hears("/>");
+        let response = juliet.read_until("id='p'");
+        assert!(response.contains(&format!("from='{name}'")), "{response}");
+        times.push(begin.elapsed());
+        juliet.read_until("/>");
         answered += 1;
-        if answered == BEFORE {
-            grown = memory(&services);
+        if answered == WARM_UP_LINKS {
+            baseline = resident_kib(&services);
             times.clear();
         }
     }
-    let after = memory(&services);
+    let after = resident_kib(&services);
     times.sort_unstable();
     let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize];
     println!(
@@ -125,17 +126,20 @@ fn first_and_idle() {
         at(0.99),
         at(1.0)
     );
-    for (who, before, after) in [("asks", grown[0], after[0]), ("answers", grown[1], after[1])] {
+    for (who, before, after) in
+        [("asks", baseline[0], after[0]), ("answers", baseline[1], after[1])]
+    {
         let each = (after - before) as f64 / DOMAINS as f64;
         println!("a peer of the one who {who}, a link and a stream that has come: {each:.1} KiB");
     }
 }
 
 /// Resident memory of both services, in KiB.
-fn memory(services: &[Service]) -> [i64; 2] {
+fn resident_kib(services: &[Service]) -> [i64; 2] {
     let of = |service: &Service| {
         let pid = service.nodes.list[0].id();
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it lives");
+        let status =
+            fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
         let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a size");
         line.split_whitespace().nth(1).expect("a number").parse().expect("a number")
     };
@@ -143,8 +147,8 @@ fn memory(services: &[Service]) -> [i64; 2] {
 }
 
 /// CPU time of a process.
-fn cpu(pid: u32) -> Duration {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives");
+fn cpu_time(pid: u32) -> Duration {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
     let after = stat.rsplit_once(") ").expect("a name").1;
     let ticks: u64 =
         after.split(' ').skip(11).take(2).map(|n| n.parse::<u64>().expect("ticks")).sum();

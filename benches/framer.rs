@@ -22,9 +22,9 @@ in?</body><active xmlns='http://jabber.org/protocol/chatstates'/>\
 <markable xmlns='urn:x:m'/></message>";
 
 /// Messages in the read buffer at a time, as on a busy connection.
-const TOGETHER: usize = 32;
+const MESSAGES_PER_BUFFER: usize = 32;
 
-fn opened() -> Framer {
+fn open_framer() -> Framer {
     let mut framer = Framer::new(Limits::client());
     let mut buffer = BytesMut::from(HEADER);
     let header = framer.next(&mut buffer);
@@ -33,11 +33,11 @@ fn opened() -> Framer {
 }
 
 fn framer(criterion: &mut Criterion) {
-    let messages = MESSAGE.repeat(TOGETHER);
+    let messages = MESSAGE.repeat(MESSAGES_PER_BUFFER);
     let mut group = criterion.benchmark_group(format!("message of {} bytes", MESSAGE.len()));
-    group.throughput(Throughput::Elements(TOGETHER as u64));
+    group.throughput(Throughput::Elements(MESSAGES_PER_BUFFER as u64));
     group.bench_function("cut and validated", |bencher| {
-        let mut framer = opened();
+        let mut framer = open_framer();
         bencher.iter_batched_ref(
             || BytesMut::from(messages.as_str()),
             |buffer| {
@@ -49,7 +49,7 @@ fn framer(criterion: &mut Criterion) {
         );
     });
     group.bench_function("cut, validated, read as a stanza and written", |bencher| {
-        let mut framer = opened();
+        let mut framer = open_framer();
         bencher.iter_batched_ref(
             || BytesMut::from(messages.as_str()),
             |buffer| {

@@ -44,14 +44,14 @@ use support::wire::{Wire, attribute, trust};
 use tokio::time::{interval, timeout};
 
 /// Time between two requests.
-const PACE: Duration = Duration::from_millis(5);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Time limit for noticing the loss, longer than any cluster needs: ejabberd waits for Erlang's
 /// `net_ticktime`, 45 to 75 seconds.
-const GONE_TIME_MAX: Duration = Duration::from_secs(120);
+const DETECTION_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// How long answers are still waited for after the first error.
-const LATE: Duration = Duration::from_secs(3);
+/// How long the requester still waits for answers after the first error.
+const LATE_ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Number of nodes of each cluster. The last one is killed or cut off.
 const NODES: usize = 3;
@@ -67,11 +67,11 @@ enum Fault {
     CutOff,
 }
 
-/// What the client has seen after one fault.
-struct Seen {
+/// What the requester observed after one fault.
+struct Observation {
     /// Time from the fault until the first error.
-    gone: Duration,
-    asked: usize,
+    detected_after: Duration,
+    requests: usize,
     vanished: usize,
 }
 
@@ -81,34 +81,37 @@ struct Cluster {
     network: TestNetwork,
 }
 
-const PEOPLE: [&str; 2] = ["asks", "answers"];
+const USERS: [&str; 2] = ["asks", "answers"];
 
-fn ours(count: usize) -> Cluster {
+fn start_jabiru(count: usize) -> Cluster {
     let network = TestNetwork::build(count);
-    let ours = Ours::start(network.places());
-    PEOPLE.iter().for_each(|name| ours.nodes.account(name, name));
+    let ours = Ours::start(network.placements());
+    USERS.iter().for_each(|name| ours.nodes.account(name, name));
     Cluster { service: Box::new(ours), network }
 }
 
-fn theirs(count: usize, folder: &Path) -> Cluster {
+fn start_ejabberd(count: usize, folder: &Path) -> Cluster {
     let network = TestNetwork::build(count);
-    let papers = folder.join("papers.pem");
+    let certificate_file = folder.join("papers.pem");
     let file = |name| fs::read_to_string(support::tls().join(name)).expect("readable");
-    fs::write(&papers, file("key.pem") + &file("cert.pem")).expect("writable");
-    let theirs = Ejabberd::start(network.places(), folder, &papers);
-    theirs.people(&PEOPLE);
-    Cluster { service: Box::new(theirs), network }
+    fs::write(&certificate_file, file("key.pem") + &file("cert.pem")).expect("writable");
+    let ejabberd = Ejabberd::start(network.placements(), folder, &certificate_file);
+    ejabberd.create_accounts(&USERS);
+    Cluster { service: Box::new(ejabberd), network }
 }
 
-async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
+async fn measure_fault(cluster: &mut Cluster, fault: Fault) -> Observation {
     let addresses = cluster.service.client_addresses(true);
-    let [near, far] = [addresses[0], addresses[NODES - 1]];
-    let mut asks = Wire::open(&trust(), near, PEOPLE[0], "r").await.expect("a login");
-    let mut answers = Wire::open(&trust(), far, PEOPLE[1], "r").await.expect("a login");
-    let [from, to] = PEOPLE.map(|name| format!("{name}@{DOMAIN}/r"));
+    let [first_node, last_node] = [addresses[0], addresses[NODES - 1]];
+    let mut requester = Wire::open(&trust(), first_node, USERS[0], "r").await.expect("a login");
+    let mut responder = Wire::open(&trust(), last_node, USERS[1], "r").await.expect("a login");
+    let [from, to] = USERS.map(|name| format!("{name}@{DOMAIN}/r"));
     // so that the other client may send it requests
-    answers.say(&format!("<presence/><presence to='{from}'/>")).await.expect("it is served");
-    let ask = |number: usize| {
+    responder
+        .send(&format!("<presence/><presence to='{from}'/>"))
+        .await
+        .expect("the connection is open");
+    let request = |number: usize| {
         format!("<iq type='get' id='{number}' to='{to}'><ping xmlns='urn:xmpp:ping'/></iq>")
     };
     // until the first node knows the other session
@@ -116,15 +119,16 @@ async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
     loop {
         number += 1;
         assert!(number < 100, "{}: the session is never found", cluster.service.name());
-        asks.say(&ask(number)).await.expect("it is served");
-        let come = async {
-            while !answers
+        requester.send(&request(number)).await.expect("the connection is open");
+        let request_arrives = async {
+            while !responder
                 .next()
                 .await
-                .is_ok_and(|one| one.is_some_and(|one| one.starts_with("<iq")))
-            {}
+                .is_ok_and(|next| next.is_some_and(|stanza| stanza.starts_with("<iq")))
+            {
+            }
         };
-        if timeout(Duration::from_millis(500), come).await.is_ok() {
+        if timeout(Duration::from_millis(500), request_arrives).await.is_ok() {
             break;
         }
     }
@@ -139,42 +143,52 @@ async fn see(cluster: &mut Cluster, fault: Fault) -> Seen {
     }
     let begin = Instant::now();
     let first = number + 1;
-    let mut open: BTreeMap<usize, Instant> = BTreeMap::new();
-    let mut pace = interval(PACE);
-    let mut gone = None;
+    let mut pending: BTreeMap<usize, Instant> = BTreeMap::new();
+    let mut ticks = interval(REQUEST_INTERVAL);
+    let mut detected_after = None;
     loop {
         tokio::select! {
-            _ = pace.tick(), if gone.is_none() => {
+            _ = ticks.tick(), if detected_after.is_none() => {
                 number += 1;
-                open.insert(number, Instant::now());
-                asks.say(&ask(number)).await.expect("it is served");
+                pending.insert(number, Instant::now());
+                requester.send(&request(number)).await.expect("the connection is open");
             }
-            heard = asks.next() => {
-                let heard = heard.expect("it is served").expect("it is served");
-                let Some(id) = attribute(&heard, "id").and_then(|id| id.parse().ok()) else { continue };
-                open.remove(&id);
-                if id >= first && attribute(&heard, "type") == Some("error") && gone.is_none() {
-                    gone = Some(begin.elapsed());
+            received = requester.next() => {
+                let received = received.expect("the connection is open").expect("the connection is open");
+                let Some(id) = attribute(&received, "id").and_then(|id| id.parse().ok()) else { continue };
+                pending.remove(&id);
+                if id >= first && attribute(&received, "type") == Some("error") && detected_after.is_none() {
+                    detected_after = Some(begin.elapsed());
                 }
             }
-            () = tokio::time::sleep(LATE), if gone.is_some() => break,
+            () = tokio::time::sleep(LATE_ANSWER_TIME_MAX), if detected_after.is_some() => break,
         }
-        assert!(begin.elapsed() < GONE_TIME_MAX, "{}: never known", cluster.service.name());
-        if gone.is_some() && open.is_empty() {
+        assert!(
+            begin.elapsed() < DETECTION_TIME_MAX,
+            "{}: the loss is never noticed",
+            cluster.service.name()
+        );
+        if detected_after.is_some() && pending.is_empty() {
             break;
         }
     }
-    (0..NODES).for_each(|at| cluster.network.mend(at));
-    Seen { gone: gone.unwrap_or_default(), asked: number - first + 1, vanished: open.len() }
+    (0..NODES).for_each(|at| cluster.network.heal(at));
+    Observation {
+        detected_after: detected_after.unwrap_or_default(),
+        requests: number - first + 1,
+        vanished: pending.len(),
+    }
 }
 
-fn print_result(name: &str, fault: Fault, seen: &[Seen]) {
-    let mut times: Vec<Duration> = seen.iter().map(|one| one.gone).collect();
+fn print_result(name: &str, fault: Fault, observations: &[Observation]) {
+    let mut times: Vec<Duration> =
+        observations.iter().map(|observation| observation.detected_after).collect();
     times.sort_unstable();
-    let (asked, vanished) =
-        seen.iter().fold((0, 0), |(a, v), one| (a + one.asked, v + one.vanished));
+    let (requests, vanished) = observations
+        .iter()
+        .fold((0, 0), |(a, v), observation| (a + observation.requests, v + observation.vanished));
     println!(
-        "{name}, {fault:?}: {} times, gone after {:.3?} ({:.3?} to {:.3?}); {asked} asked, {vanished} vanished",
+        "{name}, {fault:?}: {} times, gone after {:.3?} ({:.3?} to {:.3?}); {requests} asked, {vanished} vanished",
         times.len(),
         times[times.len() / 2],
         times[0],
@@ -183,8 +197,8 @@ fn print_result(name: &str, fault: Fault, seen: &[Seen]) {
 }
 
 fn main() {
-    let asked: Vec<String> = std::env::args().skip(1).filter(|one| !one.starts_with('-')).collect();
-    let wanted = |name: &str| asked.is_empty() || asked.iter().any(|one| one == name);
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
     let parts = ["idle", "killed", "cut"].map(wanted);
     if parts == [false; 3] || !net::is_allowed() {
         return;
@@ -197,29 +211,30 @@ fn main() {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let mut clusters = [ours(NODES), theirs(NODES, folder.path())];
+    let mut clusters = [start_jabiru(NODES), start_ejabberd(NODES, folder.path())];
     let faults = [(Fault::Killed, KILLS, "killed"), (Fault::CutOff, CUTS, "cut")];
     for (fault, times, name) in faults.into_iter().filter(|(.., name)| wanted(name)) {
-        let mut seen: [Vec<Seen>; 2] = Default::default();
+        let mut observations: [Vec<Observation>; 2] = Default::default();
         for round in 0..times {
-            for (cluster, seen) in clusters.iter_mut().zip(&mut seen) {
+            for (cluster, observations) in clusters.iter_mut().zip(&mut observations) {
                 if !cluster.service.heal() {
                     println!("{}: its nodes do not come together again", cluster.service.name());
                     continue;
                 }
-                let one = runtime.block_on(see(cluster, fault));
+                let observation = runtime.block_on(measure_fault(cluster, fault));
                 eprintln!(
                     "{} {name} {round}: {:.3?}, {} vanished",
                     cluster.service.name(),
-                    one.gone,
-                    one.vanished
+                    observation.detected_after,
+                    observation.vanished
                 );
-                seen.push(one);
+                observations.push(observation);
             }
         }
-        let told = clusters.iter().zip(&seen).filter(|(_, seen)| !seen.is_empty());
-        for (cluster, seen) in told {
-            print_result(cluster.service.name(), fault, seen);
+        let measured =
+            clusters.iter().zip(&observations).filter(|(_, observations)| !observations.is_empty());
+        for (cluster, observations) in measured {
+            print_result(cluster.service.name(), fault, observations);
         }
     }
 }

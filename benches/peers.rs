@@ -5,7 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
-//! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. The medians and ranges are
+//! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
@@ -47,13 +47,13 @@ use ejabberd::Ejabberd;
 use ours::Ours;
 use prosody::Prosody;
 use serde_json::Value;
-use server::{CORES, DOMAIN, Service, bound};
-use support::Place;
+use server::{CORES, DOMAIN, Service, pin_to_core};
+use support::Placement;
 use table::Table;
 use tempfile::TempDir;
 
 /// Number of accounts that exchange messages.
-const CHATTING: usize = 200;
+const CHAT_USERS: usize = 200;
 
 /// Address of the relay, a process that only copies bytes between clients. It shows how much the
 /// load generator can do at most.
@@ -61,15 +61,15 @@ const RELAY: &str = "127.0.0.1:5999";
 
 /// Number of idle sessions, and of sessions on each node in the part `storm`. Fewer are used if a
 /// process may not open as many files.
-const MANY: usize = 20_000;
+const MANY_SESSIONS: usize = 20_000;
 
 /// Number of files that a process may need in addition to the sockets of its sessions.
 const OTHER_FILES: usize = 1_000;
 
-/// Number of sessions of each account in measurements with [`MANY`] sessions.
+/// Number of sessions of each account in measurements with [`MANY_SESSIONS`] sessions.
 const RESOURCES: usize = 20;
 
-/// Number of loopback addresses from which the load generator opens [`MANY`] connections.
+/// Number of loopback addresses from which the load generator opens [`MANY_SESSIONS`] connections.
 const SOURCES: &str = "4";
 
 /// The settings of a measurement, and the files that it uses.
@@ -79,56 +79,64 @@ struct Setup {
     /// How often each measurement is repeated.
     runs: usize,
     /// Whether the servers and the load generator share both cores, instead of using one each.
-    is_free: bool,
+    shares_cores: bool,
     /// Whether the servers keep message archives.
     has_archives: bool,
 }
 
 impl Setup {
     fn new() -> Setup {
-        let here = std::env::current_exe().expect("ourselves");
-        let load = here.ancestors().nth(2).expect("a target").join("examples/jabiru-load");
+        let executable = std::env::current_exe().expect("the path of this program");
+        let load = executable
+            .ancestors()
+            .nth(2)
+            .expect("the target directory")
+            .join("examples/jabiru-load");
         assert!(load.exists(), "build it first: cargo build --release --example jabiru-load");
         let folder = tempfile::tempdir().expect("a folder");
-        Setup { folder, load, runs: table::runs(), is_free: false, has_archives: false }
+        Setup { folder, load, runs: table::runs(), shares_cores: false, has_archives: false }
     }
 
-    fn papers(&self) -> PathBuf {
-        let papers = self.folder.path().join("papers.pem");
+    fn write_certificate_file(&self) -> PathBuf {
+        let certificate_file = self.folder.path().join("papers.pem");
         let file = |name| fs::read_to_string(support::tls().join(name)).expect("readable");
-        fs::write(&papers, file("key.pem") + &file("cert.pem")).expect("writable");
-        papers
+        fs::write(&certificate_file, file("key.pem") + &file("cert.pem")).expect("writable");
+        certificate_file
     }
 
-    fn places(&self, count: usize) -> Vec<Place> {
-        vec![Place { wrap: self.wrap(), ..Place::default() }; count]
+    fn placements(&self, count: usize) -> Vec<Placement> {
+        vec![Placement { wrapper: self.wrapper(), ..Placement::default() }; count]
     }
 
     /// The start of the command line that runs a server on its core; empty if it may use both
     /// cores.
-    fn wrap(&self) -> Vec<String> {
-        if self.is_free { Vec::new() } else { bound(CORES[0]) }
+    fn wrapper(&self) -> Vec<String> {
+        if self.shares_cores { Vec::new() } else { pin_to_core(CORES[0]) }
     }
 
-    /// Returns `words`, which turn archives on in the configuration of a server, if the servers
-    /// keep archives; otherwise an empty text.
-    fn archives(&self, words: &'static str) -> &'static str {
-        if self.has_archives { words } else { "" }
+    /// Returns `config`, which turns archives on, if the servers keep archives; otherwise nothing.
+    fn archives(&self, config: &'static str) -> &'static str {
+        if self.has_archives { config } else { "" }
     }
 
     fn ours(&self, nodes: usize) -> Box<dyn Service> {
-        Box::new(Ours::start_with(self.places(nodes), self.archives(ours::ARCHIVES)))
+        Box::new(Ours::start_with(self.placements(nodes), self.archives(ours::ARCHIVES)))
     }
 
     /// The build that `JABIRU_BEFORE` names, if the variable is set.
-    fn before(&self, nodes: usize) -> Option<Box<dyn Service>> {
-        let before = Ours::start_before(self.places(nodes), self.archives(ours::ARCHIVES))?;
+    fn previous_build(&self, nodes: usize) -> Option<Box<dyn Service>> {
+        let before = Ours::start_before(self.placements(nodes), self.archives(ours::ARCHIVES))?;
         Some(Box::new(before))
     }
 
     fn ejabberd(&self, nodes: usize, folder: &Path) -> Box<dyn Service> {
         let extra = self.archives(ejabberd::ARCHIVES);
-        let ejabberd = Ejabberd::start_with(self.places(nodes), folder, &self.papers(), extra);
+        let ejabberd = Ejabberd::start_with(
+            self.placements(nodes),
+            folder,
+            &self.write_certificate_file(),
+            extra,
+        );
         if self.has_archives {
             ejabberd.speed_up_archives();
         }
@@ -137,7 +145,7 @@ impl Setup {
 
     /// Starts one node of each server. They run at the same time, because idle ones take hardly any
     /// CPU time.
-    fn single(&self) -> Vec<Box<dyn Service>> {
+    fn start_single_nodes(&self) -> Vec<Box<dyn Service>> {
         let tls = support::tls();
         let (chain, key) = (tls.join("cert.pem"), tls.join("key.pem"));
         let folder = self.folder.path();
@@ -145,26 +153,26 @@ impl Setup {
         let mut services = vec![
             self.ours(1),
             self.ejabberd(1, folder),
-            Box::new(Prosody::start(self.wrap(), folder, &chain, &key, extra)),
+            Box::new(Prosody::start(self.wrapper(), folder, &chain, &key, extra)),
         ];
-        services.extend(self.before(1));
+        services.extend(self.previous_build(1));
         services
     }
 
     /// Starts a cluster of `count` nodes of each server that supports clusters.
-    fn clusters(&self, count: usize) -> Vec<Box<dyn Service>> {
+    fn start_clusters(&self, count: usize) -> Vec<Box<dyn Service>> {
         // a node of ejabberd with the data of a former cluster would wait for the others
         let folder = tempfile::tempdir_in(self.folder.path()).expect("a folder").keep();
         let mut services = vec![self.ours(count), self.ejabberd(count, &folder)];
-        services.extend(self.before(count));
+        services.extend(self.previous_build(count));
         services
     }
 
-    /// Runs the command `what` of the load generator against a service, and returns the results.
-    /// `words`: further arguments.
-    fn load(&self, what: &str, service: &dyn Service, tls: bool, words: &[&str]) -> Value {
+    /// Runs `subcommand` of the load generator against a service, and returns the results.
+    /// `args`: further arguments.
+    fn load(&self, subcommand: &str, service: &dyn Service, tls: bool, args: &[&str]) -> Value {
         let mut load = self.command();
-        load.arg(what).args(["--json", "--domain", DOMAIN]);
+        load.arg(subcommand).args(["--json", "--domain", DOMAIN]);
         for address in service.client_addresses(tls) {
             load.args(["--server", &address.to_string()]);
         }
@@ -174,20 +182,26 @@ impl Setup {
         for pid in service.pids() {
             load.args(["--pid", &pid.to_string()]);
         }
-        run(load.args(words), service.name())
+        run_load(load.args(args), service.name())
     }
 
     /// Like [`Self::load`], but creates and uses the group of 200 accounts with the number
     /// `accounts`. A group that was not used before has empty archives.
-    fn load_by(&self, accounts: usize, what: &str, service: &dyn Service, words: &[&str]) -> Value {
-        let (first, count) = ((accounts * CHATTING).to_string(), CHATTING.to_string());
-        let people = ["--first", &first, "--users", &count];
-        self.load("register", service, false, &people);
-        self.load(what, service, false, &[&people, words].concat())
+    fn load_with_accounts(
+        &self,
+        accounts: usize,
+        subcommand: &str,
+        service: &dyn Service,
+        args: &[&str],
+    ) -> Value {
+        let (first, count) = ((accounts * CHAT_USERS).to_string(), CHAT_USERS.to_string());
+        let account_args = ["--first", &first, "--users", &count];
+        self.load("register", service, false, &account_args);
+        self.load(subcommand, service, false, &[&account_args, args].concat())
     }
 
     fn command(&self) -> Command {
-        if self.is_free {
+        if self.shares_cores {
             return Command::new(&self.load);
         }
         let mut load = Command::new("taskset");
@@ -196,65 +210,65 @@ impl Setup {
     }
 
     /// Like [`Self::load`], with the relay ([`RELAY`]) instead of a service.
-    fn bare(&self, what: &str, words: &[&str]) -> Value {
+    fn load_on_relay(&self, subcommand: &str, args: &[&str]) -> Value {
         let mut relay = Command::new("taskset");
         relay.args(["-c", CORES[0]]).arg(&self.load).args(["relay", "--listen", RELAY]);
-        let mut relay = Killed(relay.spawn().expect("it starts"));
+        let mut relay = KillOnDrop(relay.spawn().expect("the process starts"));
         server::wait_for_listener(RELAY.parse().expect("an address"), "the relay");
         let pid = relay.0.id().to_string();
         let mut load = self.command();
-        load.args([what, "--json", "--bare", "--server", RELAY, "--pid", &pid]);
-        let said = run(load.args(words), "relay");
-        relay.end();
-        said
+        load.args([subcommand, "--json", "--bare", "--server", RELAY, "--pid", &pid]);
+        let results = run_load(load.args(args), "relay");
+        relay.kill();
+        results
     }
 }
 
 /// Returns `sessions`, or fewer if a process may not open as many files.
-fn at_most(sessions: usize) -> usize {
+fn cap_to_file_limit(sessions: usize) -> usize {
     let (_, files) = rlimit::getrlimit(rlimit::Resource::NOFILE).expect("a limit");
     let files = usize::try_from(files).unwrap_or(usize::MAX);
     sessions.min(files.saturating_sub(OTHER_FILES) / RESOURCES * RESOURCES)
 }
 
 /// A process that is killed when this value is dropped.
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Killed {
-    fn end(&mut self) {
+impl KillOnDrop {
+    fn kill(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }
 
-fn run(load: &mut Command, name: &str) -> Value {
-    let said = load.stderr(Stdio::inherit()).output().expect("it starts");
-    assert!(said.status.success(), "the load on {name} has failed: {load:?}");
-    let said: Value = serde_json::from_slice(&said.stdout).expect("JSON");
-    eprintln!("  {name}: {said}");
-    said
+fn run_load(load: &mut Command, name: &str) -> Value {
+    let output = load.stderr(Stdio::inherit()).output().expect("the process starts");
+    assert!(output.status.success(), "the load on {name} has failed: {load:?}");
+    let results: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    eprintln!("  {name}: {results}");
+    results
 }
 
-fn people(setup: &Setup, services: &[Box<dyn Service>], count: usize, resources: usize) {
+fn register_accounts(setup: &Setup, services: &[Box<dyn Service>], count: usize, resources: usize) {
     for service in services {
         let (count, resources) = (count.to_string(), resources.to_string());
-        let words = ["--users", &count, "--resources", &resources];
-        setup.load("register", service.as_ref(), false, &words);
+        let args = ["--users", &count, "--resources", &resources];
+        setup.load("register", service.as_ref(), false, &args);
     }
 }
 
 fn main() {
-    let asked: Vec<String> = std::env::args().skip(1).filter(|one| !one.starts_with('-')).collect();
-    let wanted = |name: &str| asked.is_empty() || asked.iter().any(|one| one == name);
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
     let setup = Setup::new();
     let mut table = Table::default();
-    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench-peers.json");
+    let results_file = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench-peers.json");
     let single: [Part; 6] = [
         ("chat", |setup, services, table| chat(setup, services, &PLAIN, table)),
         ("chat-managed", |setup, services, table| chat(setup, services, &MANAGED, table)),
@@ -264,14 +278,14 @@ fn main() {
         ("component", component),
     ];
     if single.iter().any(|(name, _)| wanted(name)) {
-        let services = setup.single();
-        people(&setup, &services, CHATTING, 1);
+        let services = setup.start_single_nodes();
+        register_accounts(&setup, &services, CHAT_USERS, 1);
         for (_, part) in single.iter().filter(|(name, _)| wanted(name)) {
             part(&setup, &services, &mut table);
-            table.keep(&kept);
+            table.save(&results_file);
         }
     }
-    let others: [OwnPart; 10] = [
+    let others: [StandalonePart; 10] = [
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
@@ -285,7 +299,7 @@ fn main() {
     ];
     for (_, part) in others.iter().filter(|(name, _)| wanted(name)) {
         part(&setup, &mut table);
-        table.keep(&kept);
+        table.save(&results_file);
     }
     println!("{table}");
 }
@@ -294,24 +308,24 @@ fn main() {
 type Part = (&'static str, fn(&Setup, &[Box<dyn Service>], &mut Table));
 
 /// The name and the function of a part that starts its servers itself.
-type OwnPart = (&'static str, fn(&Setup, &mut Table));
+type StandalonePart = (&'static str, fn(&Setup, &mut Table));
 
 /// A variant of the measurement [`chat`].
 struct ChatVariant {
     row: &'static str,
     tls: bool,
-    words: &'static [&'static str],
+    args: &'static [&'static str],
     /// Whether the relay ([`RELAY`]) is measured too.
     has_relay: bool,
 }
 
 const PLAIN: ChatVariant =
-    ChatVariant { row: "chat, messages a CPU second", tls: false, words: &[], has_relay: true };
+    ChatVariant { row: "chat, messages a CPU second", tls: false, args: &[], has_relay: true };
 
 /// With stream management (XEP-0198), as current clients use it.
 const MANAGED: ChatVariant = ChatVariant {
     row: "chat with stream management, messages a CPU second",
-    words: &["--managed"],
+    args: &["--managed"],
     has_relay: false,
     ..PLAIN
 };
@@ -326,17 +340,17 @@ const ENCRYPTED: ChatVariant = ChatVariant {
 /// Measures messages per second of CPU time. The two clients of each pair answer each other, so one
 /// message of each pair is in transit.
 fn chat(setup: &Setup, services: &[Box<dyn Service>], variant: &ChatVariant, table: &mut Table) {
-    let count = CHATTING.to_string();
-    let words = [&["--users", &count, "--seconds", "8"], variant.words].concat();
+    let count = CHAT_USERS.to_string();
+    let args = [&["--users", &count, "--seconds", "8"], variant.args].concat();
     for _ in 0..setup.runs {
         for service in services {
-            let said = setup.load("chat", service.as_ref(), variant.tls, &words);
-            table.add(variant.row, service.name(), &said["messages_a_cpu_second"]);
-            table.must_be_none(service.name(), &said);
+            let results = setup.load("chat", service.as_ref(), variant.tls, &args);
+            table.add(variant.row, service.name(), &results["messages_a_cpu_second"]);
+            table.check_delivery(service.name(), &results);
         }
         if variant.has_relay {
-            let said = setup.bare("chat", &words);
-            table.add(variant.row, "bare relay", &said["messages_a_cpu_second"]);
+            let results = setup.load_on_relay("chat", &args);
+            table.add(variant.row, "bare relay", &results["messages_a_cpu_second"]);
         }
     }
 }
@@ -344,49 +358,53 @@ fn chat(setup: &Setup, services: &[Box<dyn Service>], variant: &ChatVariant, tab
 /// Measures the delay of messages at half of the rate that a server can handle on one core. That
 /// rate is measured first.
 fn latency(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
-    let count = CHATTING.to_string();
+    let count = CHAT_USERS.to_string();
     let rates: Vec<(String, String)> = services
         .iter()
         .map(|service| {
-            let words = ["--users", &count, "--seconds", "5"];
-            let said = setup.load("chat", service.as_ref(), false, &words);
-            let rate = said["messages_a_cpu_second"].as_f64().expect("a figure") / 2.0;
+            let args = ["--users", &count, "--seconds", "5"];
+            let results = setup.load("chat", service.as_ref(), false, &args);
+            let rate = results["messages_a_cpu_second"].as_f64().expect("a figure") / 2.0;
             (service.name().to_owned(), format!("{rate:.0}"))
         })
         .collect();
     // Jabiru is also measured at the rates of the other servers
-    let ours = services.first().expect("ours");
+    let ours = services.first().expect("Jabiru is the first service");
     for _ in 0..setup.runs {
         for (service, (_, rate)) in services.iter().zip(&rates) {
-            let words = ["--users", &count, "--seconds", "8", "--rate", rate];
-            let said = setup.load("rate", service.as_ref(), false, &words);
-            let own = |what: &str| format!("latency at half load, {what}");
-            table.add(&own("messages a second"), service.name(), &said["messages_a_second"]);
-            table.add(&own("p99 ms"), service.name(), &said["p99_milliseconds"]);
-            table.add(&own("p99.9 ms"), service.name(), &said["p99_9_milliseconds"]);
-            table.must_be_none(service.name(), &said);
+            let args = ["--users", &count, "--seconds", "8", "--rate", rate];
+            let results = setup.load("rate", service.as_ref(), false, &args);
+            let row_name = |what: &str| format!("latency at half load, {what}");
+            table.add(
+                &row_name("messages a second"),
+                service.name(),
+                &results["messages_a_second"],
+            );
+            table.add(&row_name("p99 ms"), service.name(), &results["p99_milliseconds"]);
+            table.add(&row_name("p99.9 ms"), service.name(), &results["p99_9_milliseconds"]);
+            table.check_delivery(service.name(), &results);
             if service.name() != ours.name() {
-                let said = setup.load("rate", ours.as_ref(), false, &words);
+                let results = setup.load("rate", ours.as_ref(), false, &args);
                 let row = format!("p99 ms at the rate of {}", service.name());
-                table.add(&row, ours.name(), &said["p99_milliseconds"]);
+                table.add(&row, ours.name(), &results["p99_milliseconds"]);
             }
         }
-        let words = ["--users", &count, "--seconds", "8", "--rate", &rates[0].1];
-        let said = setup.bare("rate", &words);
-        table.add("latency at half load, p99 ms", "bare relay", &said["p99_milliseconds"]);
-        table.add("latency at half load, p99.9 ms", "bare relay", &said["p99_9_milliseconds"]);
+        let args = ["--users", &count, "--seconds", "8", "--rate", &rates[0].1];
+        let results = setup.load_on_relay("rate", &args);
+        table.add("latency at half load, p99 ms", "bare relay", &results["p99_milliseconds"]);
+        table.add("latency at half load, p99.9 ms", "bare relay", &results["p99_9_milliseconds"]);
     }
 }
 
 /// Measures logins with SCRAM-SHA-1, each with a full TLS handshake.
 fn login(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
-    let count = CHATTING.to_string();
-    let words = ["--users", &count, "--at-once", "16", "--rounds", "3"];
+    let count = CHAT_USERS.to_string();
+    let args = ["--users", &count, "--at-once", "16", "--rounds", "3"];
     for _ in 0..setup.runs {
         for service in services {
-            let said = setup.load("login", service.as_ref(), true, &words);
+            let results = setup.load("login", service.as_ref(), true, &args);
             let row = "logins a CPU second, SCRAM-SHA-1 over TLS";
-            table.add(row, service.name(), &said["logins_a_cpu_second"]);
+            table.add(row, service.name(), &results["logins_a_cpu_second"]);
         }
     }
 }
@@ -394,81 +412,82 @@ fn login(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
 /// Measures messages to a component, which returns each to its sender. Compared with `chat` in the
 /// same run, the result shows what a component costs.
 fn component(setup: &Setup, services: &[Box<dyn Service>], table: &mut Table) {
-    let count = CHATTING.to_string();
+    let count = CHAT_USERS.to_string();
     for _ in 0..setup.runs {
         for service in services {
             let Some(address) = service.component_address() else { continue };
             let address = address.to_string();
-            let words = ["--users", &count, "--seconds", "8", "--component-server", &address];
-            let more = ["--component-domain", "echo.localhost", "--component-secret", "s3cret"];
-            let words: Vec<&str> = words.into_iter().chain(more).collect();
-            let said = setup.load("component", service.as_ref(), false, &words);
+            let args = ["--users", &count, "--seconds", "8", "--component-server", &address];
+            let component_args =
+                ["--component-domain", "echo.localhost", "--component-secret", "s3cret"];
+            let args: Vec<&str> = args.into_iter().chain(component_args).collect();
+            let results = setup.load("component", service.as_ref(), false, &args);
             // each message passes the server twice: to the component and back
-            let both = said["messages_a_cpu_second"].as_f64().expect("a figure") * 2.0;
+            let both = results["messages_a_cpu_second"].as_f64().expect("a figure") * 2.0;
             table.add("component stanzas a CPU second", service.name(), &both.into());
-            table.must_be_none(service.name(), &said);
+            table.check_delivery(service.name(), &results);
         }
     }
 }
 
 /// Measures the memory of idle sessions. The servers are started again for each run.
 fn memory(setup: &Setup, tls: bool, table: &mut Table) {
-    let many = at_most(MANY);
+    let many = cap_to_file_limit(MANY_SESSIONS);
     let row = format!("bytes of one of {many} idle sessions{}", if tls { ", TLS" } else { "" });
     let (count, resources) = (many.to_string(), RESOURCES.to_string());
-    let words =
+    let args =
         ["--users", &count, "--resources", &resources, "--sources", SOURCES, "--at-once", "32"];
     for _ in 0..setup.runs {
-        let services = setup.single();
-        people(setup, &services, many, RESOURCES);
+        let services = setup.start_single_nodes();
+        register_accounts(setup, &services, many, RESOURCES);
         for service in &services {
-            let said = setup.load("idle", service.as_ref(), tls, &words);
-            table.add(&row, service.name(), &said["bytes_each"]);
+            let results = setup.load("idle", service.as_ref(), tls, &args);
+            table.add(&row, service.name(), &results["bytes_each"]);
         }
     }
 }
 
 /// Measures chat between clients on different nodes. The CPU time of both nodes counts.
 fn across(setup: &Setup, table: &mut Table) {
-    let services = setup.clusters(2);
-    people(setup, &services, CHATTING, 1);
-    let count = CHATTING.to_string();
+    let services = setup.start_clusters(2);
+    register_accounts(setup, &services, CHAT_USERS, 1);
+    let count = CHAT_USERS.to_string();
     for _ in 0..setup.runs {
         for service in &services {
-            let words = ["--users", &count, "--seconds", "8"];
-            let said = setup.load("chat", service.as_ref(), false, &words);
+            let args = ["--users", &count, "--seconds", "8"];
+            let results = setup.load("chat", service.as_ref(), false, &args);
             let row = "chat across two nodes, messages a CPU second";
-            table.add(row, service.name(), &said["messages_a_cpu_second"]);
-            table.must_be_none(service.name(), &said);
+            table.add(row, service.name(), &results["messages_a_cpu_second"]);
+            table.check_delivery(service.name(), &results);
         }
     }
 }
 
 /// Measures the presence changes of an account with 1,000 contacts on three nodes.
 fn presence(setup: &Setup, table: &mut Table) {
-    let services = setup.clusters(3);
-    people(setup, &services, 1_001, 1);
+    let services = setup.start_clusters(3);
+    register_accounts(setup, &services, 1_001, 1);
     for _ in 0..setup.runs {
         for service in &services {
-            let said = setup.load("presence", service.as_ref(), false, &["--users", "1001"]);
+            let results = setup.load("presence", service.as_ref(), false, &["--users", "1001"]);
             let row = "presence to 1,000 contacts on three nodes, seen a CPU second";
-            table.add(row, service.name(), &said["seen_a_cpu_second"]);
+            table.add(row, service.name(), &results["seen_a_cpu_second"]);
         }
     }
 }
 
 /// Kills one of three nodes, and measures how long its clients take to log in at the others.
 fn storm(setup: &Setup, table: &mut Table) {
-    let all = at_most(3 * MANY);
+    let all = cap_to_file_limit(3 * MANY_SESSIONS);
     let row = format!("a third of {all} come back, seconds");
     let (count, resources) = (all.to_string(), RESOURCES.to_string());
-    let mut services = setup.clusters(3);
-    people(setup, &services, all, RESOURCES);
+    let mut services = setup.start_clusters(3);
+    register_accounts(setup, &services, all, RESOURCES);
     for _ in 0..setup.runs {
         for service in &mut services {
             assert!(service.heal(), "{}: its nodes do not agree", service.name());
             let last = service.pids().last().expect("a process").to_string();
-            let words = [
+            let args = [
                 "--users",
                 &count,
                 "--resources",
@@ -478,8 +497,8 @@ fn storm(setup: &Setup, table: &mut Table) {
                 "--kill",
                 &last,
             ];
-            let said = setup.load("storm", service.as_ref(), false, &words);
-            table.add(&row, service.name(), &said["seconds"]);
+            let results = setup.load("storm", service.as_ref(), false, &args);
+            table.add(&row, service.name(), &results["seconds"]);
             service.kill_last();
         }
     }

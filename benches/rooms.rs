@@ -22,9 +22,9 @@ use jabiru::xmpp::kind::{Kind, MessageType};
 const MESSAGE_BYTES: usize = 473;
 
 /// Sessions that get the same stanza.
-const CROWD: usize = 10_000;
+const RECIPIENTS: usize = 10_000;
 
-fn choice(criterion: &mut Criterion) {
+fn choose_recipients(criterion: &mut Criterion) {
     let chat = Kind::Message(MessageType::Chat);
     let mut group = criterion.benchmark_group("who gets a chat message");
     for count in [1, 5] {
@@ -54,7 +54,7 @@ fn member(number: u64) -> ClusterMember {
     ClusterMember { node, state: NodeState::Serving, arrival: 0 }
 }
 
-fn home(criterion: &mut Criterion) {
+fn find_home_node(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("the home node of an account");
     for count in [3, 9, 50] {
         let members = ClusterMembers::new(member(0), (1..count).map(member));
@@ -75,7 +75,7 @@ fn mesh(criterion: &mut Criterion) {
         FramePayload::Envelope(Envelope { number: 1_000_000, base: 999_990, body: body.clone() });
     let frame = MeshFrame::Direct { echo: 1_000_000, payload };
     let mut written = Vec::new();
-    frame.encode(Protocol::NEWEST, &mut written).expect("it is short");
+    frame.encode(Protocol::NEWEST, &mut written).expect("the frame is within the size limit");
     let mut group = criterion.benchmark_group(format!("{MESSAGE_BYTES} bytes to another node"));
     group.bench_function("envelope packed", |bencher| {
         bencher.iter(|| black_box(&header).pack(&stanza));
@@ -97,25 +97,28 @@ fn mesh(criterion: &mut Criterion) {
 }
 
 /// Measures writing one stanza to the outboxes of many sessions.
-fn crowd(criterion: &mut Criterion) {
+fn fan_out(criterion: &mut Criterion) {
     let stanza = Bytes::from(vec![b'x'; MESSAGE_BYTES]);
     let outboxes: Vec<Arc<Outbox<u8>>> =
-        (0..CROWD).map(|_| Arc::new(Outbox::new(1 << 20))).collect();
-    criterion.bench_function(&format!("one stanza to {CROWD} sessions of a node"), |bencher| {
-        bencher.iter_batched(
-            || {
-                let mut cx = Context::from_waker(Waker::noop());
-                let mut taken = VecDeque::new();
-                for outbox in &outboxes {
-                    let _ = outbox.poll_take(&mut cx, &mut taken, usize::MAX);
-                    taken.clear();
-                }
-            },
-            |()| outboxes.iter().for_each(|outbox| drop(outbox.push(stanza.clone(), 0))),
-            criterion::BatchSize::PerIteration,
-        );
-    });
+        (0..RECIPIENTS).map(|_| Arc::new(Outbox::new(1 << 20))).collect();
+    criterion.bench_function(
+        &format!("one stanza to {RECIPIENTS} sessions of a node"),
+        |bencher| {
+            bencher.iter_batched(
+                || {
+                    let mut cx = Context::from_waker(Waker::noop());
+                    let mut taken = VecDeque::new();
+                    for outbox in &outboxes {
+                        let _ = outbox.poll_take(&mut cx, &mut taken, usize::MAX);
+                        taken.clear();
+                    }
+                },
+                |()| outboxes.iter().for_each(|outbox| drop(outbox.push(stanza.clone(), 0))),
+                criterion::BatchSize::PerIteration,
+            );
+        },
+    );
 }
 
-criterion_group!(benches, choice, home, mesh, crowd);
+criterion_group!(benches, choose_recipients, find_home_node, mesh, fan_out);
 criterion_main!(benches);

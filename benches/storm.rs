@@ -24,14 +24,14 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Number of users.
-const PEOPLE: usize = 1_000;
+const USERS: usize = 1_000;
 
 /// Half the number of a user's contacts, which are the users with the next higher and the next
 /// lower numbers.
 const NEIGHBOURS: usize = 10;
 
 /// Clients that log in at a time.
-const AT_A_TIME: usize = 64;
+const CONCURRENT_LOGINS: usize = 64;
 
 /// How often all users log in.
 const STORMS: usize = 5;
@@ -39,65 +39,71 @@ const STORMS: usize = 5;
 const PASSWORD: &str = "secret";
 
 /// Salted passwords by salt: what a client remembers from its last login.
-type Keys = Arc<Mutex<HashMap<Vec<u8>, Vec<u8>>>>;
+type SaltedPasswords = Arc<Mutex<HashMap<Vec<u8>, Vec<u8>>>>;
 
 struct Client {
     tcp: TcpStream,
-    heard: String,
+    received: String,
 }
 
 impl Client {
-    async fn say(&mut self, words: &str) -> io::Result<()> {
-        self.tcp.write_all(words.as_bytes()).await
+    async fn send(&mut self, xml: &str) -> io::Result<()> {
+        self.tcp.write_all(xml.as_bytes()).await
     }
 
     /// Returns everything that arrives up to the text `end`. Fails if `end` does not arrive.
-    async fn hear(&mut self, end: &str) -> io::Result<String> {
+    async fn read_until(&mut self, end: &str) -> io::Result<String> {
         let mut buffer = [0; 16_384];
         loop {
-            if let Some(at) = self.heard.find(end) {
-                let rest = self.heard.split_off(at + end.len());
-                return Ok(std::mem::replace(&mut self.heard, rest));
+            if let Some(at) = self.received.find(end) {
+                let rest = self.received.split_off(at + end.len());
+                return Ok(std::mem::replace(&mut self.received, rest));
             }
             let read = tokio::time::timeout(Duration::from_secs(60), self.tcp.read(&mut buffer));
             match read.await?? {
-                0 => return Err(io::Error::other(format!("closed: {}", self.heard))),
-                count => self.heard += &String::from_utf8_lossy(&buffer[..count]),
+                0 => return Err(io::Error::other(format!("closed: {}", self.received))),
+                count => self.received += &String::from_utf8_lossy(&buffer[..count]),
             }
         }
     }
 
     /// Waits for both texts, in any order, and discards everything up to them.
-    async fn hear_all(&mut self, words: [&str; 2]) -> io::Result<()> {
+    async fn read_until_both(&mut self, texts: [&str; 2]) -> io::Result<()> {
         let mut all = String::new();
-        while !words.iter().all(|words| all.contains(words)) {
-            all += &self.hear(">").await?;
+        while !texts.iter().all(|text| all.contains(text)) {
+            all += &self.read_until(">").await?;
         }
         Ok(())
     }
 
     /// Logs in, fetches the roster and sends presence.
-    async fn come(address: SocketAddr, user: &str, keys: &Keys) -> io::Result<Client> {
+    async fn go_online(
+        address: SocketAddr,
+        user: &str,
+        salted_passwords: &SaltedPasswords,
+    ) -> io::Result<Client> {
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
-        let mut client = Client { tcp, heard: String::new() };
-        client.log_in(user, keys).await?;
-        client.say("<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>").await?;
-        client.say("<presence/>").await?;
-        let own = format!("<presence from='{user}@localhost/storm'");
-        client.hear_all(["id='r'", &own]).await?;
+        let mut client = Client { tcp, received: String::new() };
+        client.log_in(user, salted_passwords).await?;
+        client.send("<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>").await?;
+        client.send("<presence/>").await?;
+        let own_presence = format!("<presence from='{user}@localhost/storm'");
+        client.read_until_both(["id='r'", &own_presence]).await?;
         Ok(client)
     }
 
-    async fn log_in(&mut self, user: &str, keys: &Keys) -> io::Result<()> {
+    async fn log_in(&mut self, user: &str, salted_passwords: &SaltedPasswords) -> io::Result<()> {
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-        self.say(HEADER).await?;
-        self.hear("</stream:features>").await?;
+        self.send(HEADER).await?;
+        self.read_until("</stream:features>").await?;
         let bare = format!("n={user},r=abcdef");
         let first = STANDARD.encode(format!("n,,{bare}"));
-        self.say(&format!("<auth xmlns='{sasl}' mechanism='SCRAM-SHA-256'>{first}</auth>")).await?;
-        let heard = self.hear("</challenge>").await?;
-        let inside = heard.trim_end_matches("</challenge>").rsplit('>').next().unwrap_or_default();
+        self.send(&format!("<auth xmlns='{sasl}' mechanism='SCRAM-SHA-256'>{first}</auth>"))
+            .await?;
+        let received = self.read_until("</challenge>").await?;
+        let inside =
+            received.trim_end_matches("</challenge>").rsplit('>').next().unwrap_or_default();
         let challenge = STANDARD.decode(inside).map_err(io::Error::other)?;
         let challenge = String::from_utf8_lossy(&challenge).into_owned();
         let field = |name: &str| {
@@ -105,13 +111,13 @@ impl Client {
             fields.find_map(|field| field.strip_prefix(name)).unwrap_or_default().to_owned()
         };
         let salt = STANDARD.decode(field("s=")).map_err(io::Error::other)?;
-        let known = keys.lock().expect("no panic").get(&salt).cloned();
-        let salted = match known {
+        let cached = salted_passwords.lock().expect("no panic").get(&salt).cloned();
+        let salted = match cached {
             Some(salted) => salted,
             None => {
                 let iterations = field("i=").parse().map_err(io::Error::other)?;
                 let salted = HashFunction::Sha256.pbkdf2(PASSWORD.as_bytes(), &salt, iterations);
-                keys.lock().expect("no panic").insert(salt, salted.clone());
+                salted_passwords.lock().expect("no panic").insert(salt, salted.clone());
                 salted
             }
         };
@@ -122,34 +128,34 @@ impl Client {
             HashFunction::Sha256.hmac(&HashFunction::Sha256.digest(&client_key), signed.as_bytes());
         let proof: Vec<u8> = client_key.iter().zip(signature).map(|(a, b)| a ^ b).collect();
         let last = STANDARD.encode(format!("{without_proof},p={}", STANDARD.encode(proof)));
-        self.say(&format!("<response xmlns='{sasl}'>{last}</response>")).await?;
-        self.hear("</success>").await?;
-        self.say(HEADER).await?;
-        self.hear("</stream:features>").await?;
+        self.send(&format!("<response xmlns='{sasl}'>{last}</response>")).await?;
+        self.read_until("</success>").await?;
+        self.send(HEADER).await?;
+        self.read_until("</stream:features>").await?;
         let bind = "urn:ietf:params:xml:ns:xmpp-bind";
-        self.say(&format!(
+        self.send(&format!(
             "<iq type='set' id='b'><bind xmlns='{bind}'><resource>storm</resource></bind></iq>"
         ))
         .await?;
-        self.hear("</iq>").await.map(drop)
+        self.read_until("</iq>").await.map(drop)
     }
 
     /// Sends subscription stanzas of this type to all contacts.
-    async fn befriend(&mut self, contacts: &[String], kind: &str) -> io::Result<()> {
+    async fn send_subscriptions(&mut self, contacts: &[String], kind: &str) -> io::Result<()> {
         for contact in contacts {
-            self.say(&format!("<presence to='{contact}@localhost' type='{kind}'/>")).await?;
+            self.send(&format!("<presence to='{contact}@localhost' type='{kind}'/>")).await?;
         }
-        self.say("<iq type='get' id='done'><query xmlns='jabber:iq:roster'/></iq>").await?;
-        self.hear("id='done'").await.map(drop)
+        self.send("<iq type='get' id='done'><query xmlns='jabber:iq:roster'/></iq>").await?;
+        self.read_until("id='done'").await.map(drop)
     }
 }
 
 fn name(at: usize) -> String {
-    format!("s{}", at % PEOPLE)
+    format!("s{}", at % USERS)
 }
 
 fn contacts(at: usize) -> Vec<String> {
-    (1..=NEIGHBOURS).flat_map(|step| [name(at + step), name(at + PEOPLE - step)]).collect()
+    (1..=NEIGHBOURS).flat_map(|step| [name(at + step), name(at + USERS - step)]).collect()
 }
 
 fn addresses(nodes: &Nodes) -> Vec<SocketAddr> {
@@ -158,29 +164,44 @@ fn addresses(nodes: &Nodes) -> Vec<SocketAddr> {
 }
 
 /// Logs all users in. Returns the clients with the time that each login took.
-async fn storm(addresses: &[SocketAddr], keys: &Keys) -> Vec<(Client, Duration)> {
-    let room = Arc::new(Semaphore::new(AT_A_TIME));
-    let mut coming = JoinSet::new();
-    for at in 0..PEOPLE {
-        let (room, keys) = (Arc::clone(&room), Arc::clone(keys));
+async fn storm(
+    addresses: &[SocketAddr],
+    salted_passwords: &SaltedPasswords,
+) -> Vec<(Client, Duration)> {
+    let permits = Arc::new(Semaphore::new(CONCURRENT_LOGINS));
+    let mut logins = JoinSet::new();
+    for at in 0..USERS {
+        let (permits, salted_passwords) = (Arc::clone(&permits), Arc::clone(salted_passwords));
         let address = addresses[at % addresses.len()];
-        coming.spawn(async move {
-            let _permit = room.acquire().await.expect("open");
+        logins.spawn(async move {
+            let _permit = permits.acquire().await.expect("the semaphore is open");
             let begin = Instant::now();
-            let client = Client::come(address, &name(at), &keys).await.expect("it comes");
+            let client = Client::go_online(address, &name(at), &salted_passwords)
+                .await
+                .expect("the login succeeds");
             (client, begin.elapsed())
         });
     }
-    coming.join_all().await
+    logins.join_all().await
 }
 
-async fn all_befriend(addresses: &[SocketAddr], keys: &Keys, kind: &'static str) {
+async fn send_all_subscriptions(
+    addresses: &[SocketAddr],
+    salted_passwords: &SaltedPasswords,
+    kind: &'static str,
+) {
     let mut tasks = JoinSet::new();
-    for at in 0..PEOPLE {
-        let (address, keys) = (addresses[at % addresses.len()], Arc::clone(keys));
+    for at in 0..USERS {
+        let (address, salted_passwords) =
+            (addresses[at % addresses.len()], Arc::clone(salted_passwords));
         tasks.spawn(async move {
-            let mut client = Client::come(address, &name(at), &keys).await.expect("it comes");
-            client.befriend(&contacts(at), kind).await.expect("it is told");
+            let mut client = Client::go_online(address, &name(at), &salted_passwords)
+                .await
+                .expect("the login succeeds");
+            client
+                .send_subscriptions(&contacts(at), kind)
+                .await
+                .expect("the subscriptions are processed");
         });
     }
     tasks.join_all().await;
@@ -200,7 +221,7 @@ fn run(count: usize) {
         for worker in 0..4 {
             let file = &file;
             scope.spawn(move || {
-                for at in (worker..PEOPLE).step_by(4) {
+                for at in (worker..USERS).step_by(4) {
                     let jid = format!("{}@localhost", name(at));
                     let node = &list[at % list.len()];
                     let file = format!("--password-file={}", file.display());
@@ -211,26 +232,28 @@ fn run(count: usize) {
     });
     let addresses = addresses(&nodes);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let keys = Keys::default();
+    let salted_passwords = SaltedPasswords::default();
     runtime.block_on(async {
-        all_befriend(&addresses, &keys, "subscribed").await;
-        all_befriend(&addresses, &keys, "subscribe").await;
+        send_all_subscriptions(&addresses, &salted_passwords, "subscribed").await;
+        send_all_subscriptions(&addresses, &salted_passwords, "subscribe").await;
     });
     nodes.wait_until_all_agree();
     let mut rates = Vec::new();
     let mut times = Vec::new();
     for _ in 0..STORMS {
-        support::wait_for("all have gone", || list.iter().all(|node| node.sessions().is_empty()));
+        support::wait_for("all sessions have ended", || {
+            list.iter().all(|node| node.sessions().is_empty())
+        });
         let begin = Instant::now();
-        let clients = runtime.block_on(storm(&addresses, &keys));
-        rates.push(PEOPLE as f64 / begin.elapsed().as_secs_f64());
+        let clients = runtime.block_on(storm(&addresses, &salted_passwords));
+        rates.push(USERS as f64 / begin.elapsed().as_secs_f64());
         times.extend(clients.iter().map(|(_, took)| *took));
     }
     rates.sort_by(f64::total_cmp);
     times.sort_unstable();
     let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize];
     println!(
-        "login storm, {count} nodes, {PEOPLE} people with {} contacts: {:.0} a second \
+        "login storm, {count} nodes, {USERS} people with {} contacts: {:.0} a second \
          ({:.0} to {:.0}); one takes p50 {:.1?}, p99 {:.1?}",
         2 * NEIGHBOURS,
         rates[rates.len() / 2],
@@ -242,8 +265,8 @@ fn run(count: usize) {
 }
 
 fn main() {
-    let asked: Vec<String> = std::env::args().skip(1).filter(|one| !one.starts_with('-')).collect();
-    let count = asked.first().and_then(|text| text.parse().ok()).unwrap_or(3);
-    rlimit::increase_nofile_limit(65_536).expect("open files");
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let count = args.first().and_then(|text| text.parse().ok()).unwrap_or(3);
+    rlimit::increase_nofile_limit(65_536).expect("the limit of open files can be raised");
     run(count);
 }

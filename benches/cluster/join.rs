@@ -34,28 +34,28 @@ const CONTACTS: usize = 4;
 /// Rows that are written to the store at a time.
 const BATCH_ROWS: usize = 50_000;
 
-/// The account and the contact whose rows are the model for all others.
-const MODEL: &str = "model";
-const FRIEND: &str = "friend";
+/// The account and the contact whose rows are the template for all others.
+const TEMPLATE_USER: &str = "model";
+const TEMPLATE_CONTACT: &str = "friend";
 
 const PASSWORD: &str = "secret";
 
-/// Clients that change their rosters, one change every `CHANGE_PAUSE` each: 100 a second in all.
-const CHANGING: usize = 10;
-const CHANGE_PAUSE: Duration = Duration::from_millis(100);
+/// Clients that change their rosters, one change every `CHANGE_INTERVAL` each: 100 a second in all.
+const ROSTER_CLIENTS: usize = 10;
+const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Clients that log in one after the other, one login every `LOGIN_PAUSE` each: 20 a second in all.
-const LOGGING_IN: usize = 4;
-const LOGIN_PAUSE: Duration = Duration::from_millis(200);
+/// Clients that log in repeatedly, once every `LOGIN_INTERVAL` each: 20 a second in all.
+const LOGIN_CLIENTS: usize = 4;
+const LOGIN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long clients are measured before the node joins.
-const BEFORE: Duration = Duration::from_secs(5);
+const BASELINE_TIME: Duration = Duration::from_secs(5);
 
 /// Time limit for joining, longer than any version needs.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(900);
 
 /// What a node logs when it has all rows.
-const HAS_ALL_ROWS: &str = "this node has the durable rows that the others have";
+const SYNCED_LOG_MESSAGE: &str = "this node has the durable rows that the others have";
 
 /// For each login or roster change of the clients: when it began, and how long it took.
 type Samples = Mutex<Vec<(Instant, Duration)>>;
@@ -65,10 +65,10 @@ pub(crate) fn join() {
     let mut nodes = Nodes::prepare(3, "");
     for (node, variable) in nodes.list.iter_mut().zip(["GIVER", "GIVER", "TAKER"]) {
         if let Ok(program) = std::env::var(format!("JABIRU_{variable}")) {
-            node.place.program = program;
+            node.placement.program = program;
         }
     }
-    let filled = fill(&mut nodes, rows);
+    let filled = create_store(&mut nodes, rows);
     let mut table = table::Table::default();
     for _ in 0..runs() {
         reset(&nodes, &filled);
@@ -91,48 +91,48 @@ fn join_once(nodes: &mut Nodes, rows: usize, table: &mut table::Table) {
         (Samples::default(), Samples::default(), AtomicBool::new(false));
     let (changes, logins, is_over) = (&changes, &logins, &is_over);
     thread::scope(|scope| {
-        for number in 0..CHANGING {
+        for number in 0..ROSTER_CLIENTS {
             let node = &others[number % 2];
             scope.spawn(move || change_roster(node, number, is_over, changes));
         }
-        for number in 0..LOGGING_IN {
+        for number in 0..LOGIN_CLIENTS {
             let node = &others[number % 2];
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     let begin = Instant::now();
                     drop(log_in(Raw::direct(node), rand::random_range(0..accounts)));
-                    finish(logins, begin, LOGIN_PAUSE);
+                    record_and_wait(logins, begin, LOGIN_INTERVAL);
                 }
             });
         }
-        thread::sleep(BEFORE);
-        let used = || -> Duration { others.iter().map(|node| cpu_time(node.id())).sum() };
-        let used_before = used();
+        thread::sleep(BASELINE_TIME);
+        let cpu = || -> Duration { others.iter().map(|node| cpu_time(node.id())).sum() };
+        let cpu_before = cpu();
         let begin = Instant::now();
         joining.spawn();
-        let address = SocketAddr::new(joining.place.host, joining.ports.direct);
+        let address = SocketAddr::new(joining.placement.host, joining.ports.direct);
         let other = &others[0];
         let first_client = scope.spawn(move || {
-            let place = come(address, other, rand::random_range(0..accounts));
-            (begin.elapsed(), place)
+            let location = log_in_at_new_node(address, other, rand::random_range(0..accounts));
+            (begin.elapsed(), location)
         });
-        while !joining.log().contains(HAS_ALL_ROWS) {
+        while !joining.log().contains(SYNCED_LOG_MESSAGE) {
             assert!(begin.elapsed() < JOIN_TIME_MAX, "{}", joining.log());
             thread::sleep(Duration::from_millis(10));
         }
         let end = Instant::now();
-        let used = [cpu_time(joining.id()), used() - used_before].map(|time| time.as_secs_f64());
+        let cpu = [cpu_time(joining.id()), cpu() - cpu_before].map(|time| time.as_secs_f64());
         let disk = fs::metadata(store_path(joining)).map_or(0, |file| file.len() >> 20);
-        let memory = resident_max(joining.id());
+        let memory = resident_mib_max(joining.id());
         eprintln!("a node takes over {rows} rows in {:.2?}", end - begin);
         let mut add = |row: &str, figure: f64| table.add(row, "Jabiru", &figure.into());
         add(&format!("a node takes over {rows} rows, s"), (end - begin).as_secs_f64());
-        add("its CPU time, s", used[0]);
-        add("CPU time of the two other nodes together, with their clients, s", used[1]);
+        add("its CPU time, s", cpu[0]);
+        add("CPU time of the two other nodes together, with their clients, s", cpu[1]);
         add("its store on the disk, MiB", disk as f64);
         add("its resident memory at most, MiB", memory as f64);
-        let (waited, place) = first_client.join().expect("it logs in");
-        let row = format!("a client that comes to the new node at once is logged in {place}, s");
+        let (waited, location) = first_client.join().expect("the first client logs in");
+        let row = format!("a client that comes to the new node at once is logged in {location}, s");
         add(&row, waited.as_secs_f64());
         is_over.store(true, Ordering::Relaxed);
         for (what, samples) in [("roster change", changes), ("login", logins)] {
@@ -152,38 +152,38 @@ fn join_once(nodes: &mut Nodes, rows: usize, table: &mut table::Table) {
     });
 }
 
-fn finish(samples: &Samples, begin: Instant, pause: Duration) {
+fn record_and_wait(samples: &Samples, begin: Instant, interval: Duration) {
     let took = begin.elapsed();
     samples.lock().unwrap_or_else(PoisonError::into_inner).push((begin, took));
-    thread::sleep(pause.saturating_sub(took));
+    thread::sleep(interval.saturating_sub(took));
 }
 
-/// Connects to a node that is starting, and logs in there, or at another node if the new one does not
-/// serve. Returns where.
-fn come(address: SocketAddr, other: &Node, account: usize) -> &'static str {
-    // the node does not listen yet in its first moments
+/// Connects to a node that is starting, and logs in there, or at `other` if the new node does not
+/// serve clients yet. Returns which of them it was, as text for the results.
+fn log_in_at_new_node(address: SocketAddr, other: &Node, account: usize) -> &'static str {
+    // the node does not listen right after its start
     while TcpStream::connect(address).is_err() {
         thread::sleep(Duration::from_millis(2));
     }
     let mut raw = Raw::direct_at(address);
-    raw.wait_for_ever();
-    raw.say(HEADER.as_bytes());
-    let mut heard = String::new();
-    while !heard.contains("</stream:features>") && raw.more(&mut heard) {}
-    let (raw, place) = match heard.contains("</stream:features>") {
+    raw.clear_timeout();
+    raw.send(HEADER.as_bytes());
+    let mut received = String::new();
+    while !received.contains("</stream:features>") && raw.read_more(&mut received) {}
+    let (raw, location) = match received.contains("</stream:features>") {
         true => (Raw::direct_at(address), "there"),
         false => (Raw::direct(other), "at another node"),
     };
     drop(log_in(raw, account));
-    place
+    location
 }
 
 /// Logs in and fetches the roster.
 fn log_in(mut raw: Raw, account: usize) -> Raw {
-    raw.wait_for_ever();
+    raw.clear_timeout();
     raw.scram(&user(account), PASSWORD, "bench");
-    raw.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-    raw.hear("</iq>");
+    raw.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    raw.read_until("</iq>");
     raw
 }
 
@@ -198,10 +198,10 @@ fn change_roster(node: &Node, number: usize, is_over: &AtomicBool, samples: &Sam
         let contact = user(number + 1);
         let item = format!("<item jid='{contact}@{DOMAIN}' name='friend {count}'/>");
         let query = format!("<query xmlns='jabber:iq:roster'>{item}</query>");
-        raw.say(format!("<iq type='set' id='c{count}'>{query}</iq>").as_bytes());
-        let heard = raw.hear(&format!("id='c{count}'"));
-        assert!(heard.contains("type='result'"), "{heard}");
-        finish(samples, begin, CHANGE_PAUSE);
+        raw.send(format!("<iq type='set' id='c{count}'>{query}</iq>").as_bytes());
+        let received = raw.read_until(&format!("id='c{count}'"));
+        assert!(received.contains("type='result'"), "{received}");
+        record_and_wait(samples, begin, CHANGE_INTERVAL);
     }
 }
 
@@ -214,17 +214,18 @@ fn store_path(node: &Node) -> PathBuf {
 }
 
 /// Creates a store with accounts that have a password, and with their contacts. Returns its path.
-fn fill(nodes: &mut Nodes, rows: usize) -> PathBuf {
+fn create_store(nodes: &mut Nodes, rows: usize) -> PathBuf {
     let node = &mut nodes.list[0];
     node.start();
-    node.jabiru(&["user", "add", &format!("{MODEL}@{DOMAIN}")], PASSWORD);
+    node.jabiru(&["user", "add", &format!("{TEMPLATE_USER}@{DOMAIN}")], PASSWORD);
     let mut raw = Raw::direct(node);
-    raw.scram(MODEL, PASSWORD, "bench");
-    let item =
-        format!("<item jid='{FRIEND}@{DOMAIN}' name='A friend'><group>Friends</group></item>");
+    raw.scram(TEMPLATE_USER, PASSWORD, "bench");
+    let item = format!(
+        "<item jid='{TEMPLATE_CONTACT}@{DOMAIN}' name='A friend'><group>Friends</group></item>"
+    );
     let query = format!("<query xmlns='jabber:iq:roster'>{item}</query>");
-    raw.say(format!("<iq type='set' id='model'>{query}</iq>").as_bytes());
-    raw.hear("id='model'");
+    raw.send(format!("<iq type='set' id='model'>{query}</iq>").as_bytes());
+    raw.read_until("id='model'");
     drop(raw);
     node.stop();
     let begin = Instant::now();
@@ -239,7 +240,7 @@ fn fill(nodes: &mut Nodes, rows: usize) -> PathBuf {
 fn reset(nodes: &Nodes, filled: &Path) {
     for (at, node) in nodes.list.iter().enumerate() {
         let data = node.folder.join("data");
-        // otherwise the node was never started
+        // a node that was never started has no data
         if data.exists() {
             fs::remove_dir_all(&data).expect("removed");
             fs::remove_file(node.folder.join("log")).expect("removed");
@@ -256,14 +257,14 @@ fn reset(nodes: &Nodes, filled: &Path) {
 
 fn fill_store(path: &Path, rows: usize) {
     let store = EmbeddedStore::open(path).expect("a store");
-    let model = format!("{MODEL}@{DOMAIN}");
+    let template = format!("{TEMPLATE_USER}@{DOMAIN}");
     let contact_of = |owner: &str, contact: &str| format!("{owner}\0{contact}@{DOMAIN}");
     let stored = |table, key: &str| {
         let stored = store.get(&row_key(table, key.as_bytes())).expect("readable");
         stored.unwrap_or_else(|| panic!("{key:?} is in {table:?}"))
     };
-    let account = stored(Table::Accounts, &model);
-    let contact = stored(Table::Roster, &contact_of(&model, FRIEND));
+    let account = stored(Table::Accounts, &template);
+    let contact = stored(Table::Roster, &contact_of(&template, TEMPLATE_CONTACT));
     let accounts = rows / (CONTACTS + 1);
     let account_rows = (0..accounts).map(|number| {
         let key = format!("{}@{DOMAIN}", user(number));
@@ -299,8 +300,8 @@ fn fill_store(path: &Path, rows: usize) {
 }
 
 /// The largest resident memory of a process in mebibytes.
-fn resident_max(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+fn resident_mib_max(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("a size");
     let size: Option<u64> = line.split_whitespace().nth(1).and_then(|size| size.parse().ok());
     size.expect("a number") >> 10

@@ -13,42 +13,44 @@ use crate::support;
 use crate::table::{Table, runs};
 
 /// Sizes of the clusters. Prosody has single nodes only.
-const CLUSTERS: [usize; 3] = [1, 3, 9];
+const CLUSTER_SIZES: [usize; 3] = [1, 3, 9];
 
 /// Pause before the first measurement, in which the nodes finish their start.
-const SETTLED: Duration = Duration::from_secs(20);
+const SETTLE_TIME: Duration = Duration::from_secs(20);
 
 /// Duration of a measurement. All clusters are measured at the same time, because idle ones hardly
 /// disturb each other.
-const MEASURED: Duration = Duration::from_secs(20);
+const MEASURE_TIME: Duration = Duration::from_secs(20);
 
 /// Prints which share of a core an idle node takes.
 pub(crate) fn idle(folder: &Path) {
     // declared first, so that the networks outlive the nodes
     let mut networks = Vec::new();
     let mut services: Vec<(usize, Box<dyn Service>)> = Vec::new();
-    for count in CLUSTERS {
+    for count in CLUSTER_SIZES {
         let folder = folder.join(count.to_string());
         fs::create_dir(&folder).expect("writable");
-        for Cluster { service, network } in [crate::ours(count), crate::theirs(count, &folder)] {
+        for Cluster { service, network } in
+            [crate::start_jabiru(count), crate::start_ejabberd(count, &folder)]
+        {
             services.push((count, service));
             networks.push(network);
         }
     }
     let [chain, key] = ["cert.pem", "key.pem"].map(|name| support::tls().join(name));
     services.push((1, Box::new(Prosody::start(Vec::new(), folder, &chain, &key, ""))));
-    let used = |(_, service): &(usize, Box<dyn Service>)| -> Duration {
+    let cpu_time_of = |(_, service): &(usize, Box<dyn Service>)| -> Duration {
         service.pids().into_iter().map(cpu_time).sum()
     };
-    let used_by_each = || services.iter().map(used).collect::<Vec<Duration>>();
-    thread::sleep(SETTLED);
+    let cpu_times = || services.iter().map(cpu_time_of).collect::<Vec<Duration>>();
+    thread::sleep(SETTLE_TIME);
     let mut table = Table::default();
-    let mut before = used_by_each();
+    let mut before = cpu_times();
     for _ in 0..runs() {
-        thread::sleep(MEASURED);
-        let after = used_by_each();
+        thread::sleep(MEASURE_TIME);
+        let after = cpu_times();
         for (at, (count, service)) in services.iter().enumerate() {
-            let share = (after[at] - before[at]).as_secs_f64() / MEASURED.as_secs_f64();
+            let share = (after[at] - before[at]).as_secs_f64() / MEASURE_TIME.as_secs_f64();
             let row = format!("idle node in a cluster of {count}, % of a core");
             table.add(&row, service.name(), &(100.0 * share / *count as f64).into());
         }

@@ -9,31 +9,31 @@ use std::time::Instant;
 use crate::server::{
     DOMAIN, START_TIME_MAX, Service, accepts_connections, command, kill, wait_for_listener, write,
 };
-use crate::support::{Place, free_port};
+use crate::support::{Placement, free_port};
 
 /// The Erlang cookie: the secret that the nodes of a cluster share.
 const COOKIE: &str = "secret";
 
 /// Port of `epmd`, from which Erlang's nodes learn each other's ports. Its default port 4369 may be
 /// in use.
-const MAPPER: u16 = 14_369;
+const EPMD_PORT: u16 = 14_369;
 
 /// Turns message archives on, with the options that Debian's configuration suggests. They are in
-/// SQLite, which ejabberd recommends for small servers: with Mnesia, its default, it reads the whole
-/// archive of an account to store one more message.
+/// SQLite, which ejabberd recommends for small servers: with Mnesia, its default, it reads the
+/// whole archive of an account to store one more message.
 pub const ARCHIVES: &str = "  mod_mam: { default: always, assume_mam_usage: true, \
     db_type: sql }\nsql_type: sqlite\n";
 
 /// A node of ejabberd, with its files and processes.
 pub struct Node {
-    place: Place,
+    placement: Placement,
     name: String,
     folder: PathBuf,
     plain: u16,
     direct: u16,
     component: u16,
     child: Option<Child>,
-    mapper: Option<Child>,
+    epmd: Option<Child>,
 }
 
 /// A cluster of ejabberd, or a single node.
@@ -42,24 +42,29 @@ pub struct Ejabberd {
 }
 
 impl Ejabberd {
-    /// Starts a node at each place. All join the cluster of the first one.
-    pub fn start(places: Vec<Place>, folder: &Path, papers: &Path) -> Ejabberd {
-        Ejabberd::start_with(places, folder, papers, "")
+    /// Starts a node for each placement. All join the cluster of the first one.
+    pub fn start(placements: Vec<Placement>, folder: &Path, certificate_file: &Path) -> Ejabberd {
+        Ejabberd::start_with(placements, folder, certificate_file, "")
     }
 
     /// Like [`Self::start`]. `extra` is appended to the configuration of each node, which ends with
     /// the list of modules.
-    pub fn start_with(places: Vec<Place>, folder: &Path, papers: &Path, extra: &str) -> Ejabberd {
+    pub fn start_with(
+        placements: Vec<Placement>,
+        folder: &Path,
+        certificate_file: &Path,
+        extra: &str,
+    ) -> Ejabberd {
         let mut nodes: Vec<Node> = Vec::new();
-        for (at, place) in places.into_iter().enumerate() {
-            let name = format!("n{at}@{}", place.host);
+        for (at, placement) in placements.into_iter().enumerate() {
+            let name = format!("n{at}@{}", placement.host);
             let folder = folder.join(format!("ejabberd{at}"));
             fs::create_dir_all(folder.join("data")).expect("writable");
             let (plain, direct, component) = (free_port(), free_port(), free_port());
-            let config = config(plain, direct, component, papers) + extra;
+            let config = config(plain, direct, component, certificate_file) + extra;
             write(&folder.join("ejabberd.yml"), &config);
-            let (child, mapper) = (None, None);
-            let mut node = Node { place, name, folder, plain, direct, component, child, mapper };
+            let (child, epmd) = (None, None);
+            let mut node = Node { placement, name, folder, plain, direct, component, child, epmd };
             assert!(node.start(), "{} does not start", node.name);
             nodes.push(node);
         }
@@ -73,11 +78,11 @@ impl Ejabberd {
     }
 
     /// Creates accounts whose passwords equal their names.
-    pub fn people(&self, names: &[&str]) {
+    pub fn create_accounts(&self, names: &[&str]) {
         let first = &self.nodes[0];
         for name in names {
-            let words = format!("<<\"{name}\">>,<<\"{DOMAIN}\">>,<<\"{name}\">>");
-            first.eval(&format!("rpc:call('{}',ejabberd_auth,try_register,[{words}])", first.name));
+            let args = format!("<<\"{name}\">>,<<\"{DOMAIN}\">>,<<\"{name}\">>");
+            first.eval(&format!("rpc:call('{}',ejabberd_auth,try_register,[{args}])", first.name));
         }
     }
 
@@ -87,15 +92,15 @@ impl Ejabberd {
     pub fn speed_up_archives(&self) {
         let node = &self.nodes[0];
         let set = |option: &str| {
-            let words = format!("<<\"{DOMAIN}\">>,[<<\"pragma {option}\">>]");
-            format!("rpc:call('{}',ejabberd_sql,sql_query,[{words}])", node.name)
+            let args = format!("<<\"{DOMAIN}\">>,[<<\"pragma {option}\">>]");
+            format!("rpc:call('{}',ejabberd_sql,sql_query,[{args}])", node.name)
         };
         node.eval(&set("synchronous = normal"));
-        let log = set("journal_mode = wal");
-        let said = node.eval(&format!(
-            "case {log} of {{selected,_,[[<<\"wal\">>]]}} -> ok; Other -> Other end"
+        let enable_wal = set("journal_mode = wal");
+        let output = node.eval(&format!(
+            "case {enable_wal} of {{selected,_,[[<<\"wal\">>]]}} -> ok; Other -> Other end"
         ));
-        assert_eq!(said, "ok", "{} has no archives in SQLite", node.name);
+        assert_eq!(output, "ok", "{} has no archives in SQLite", node.name);
     }
 
     /// The port for components of each node.
@@ -104,13 +109,13 @@ impl Ejabberd {
     }
 
     /// Waits until the first node is connected with all others; `false`: this takes too long.
-    fn sees_all(&self) -> bool {
+    fn wait_for_all_nodes(&self) -> bool {
         let first = &self.nodes[0];
         let count = self.nodes.len().to_string();
-        let words =
+        let expression =
             format!("length(rpc:call('{}',mnesia,system_info,[running_db_nodes]))", first.name);
         let begin = Instant::now();
-        while first.eval(&words) != count {
+        while first.eval(&expression) != count {
             if begin.elapsed() > START_TIME_MAX {
                 return false;
             }
@@ -130,18 +135,18 @@ impl Service for Ejabberd {
 
     fn client_addresses(&self, tls: bool) -> Vec<SocketAddr> {
         let port = |node: &Node| if tls { node.direct } else { node.plain };
-        self.nodes.iter().map(|node| (node.place.host, port(node)).into()).collect()
+        self.nodes.iter().map(|node| (node.placement.host, port(node)).into()).collect()
     }
 
     fn component_address(&self) -> Option<SocketAddr> {
         let first = self.nodes.first()?;
-        Some((first.place.host, first.component).into())
+        Some((first.placement.host, first.component).into())
     }
 
     fn heal(&mut self) -> bool {
         let [_, .., last] = &mut self.nodes[..] else { return true };
         last.kill();
-        last.start() && self.sees_all()
+        last.start() && self.wait_for_all_nodes()
     }
 
     fn kill_last(&mut self) {
@@ -151,22 +156,22 @@ impl Service for Ejabberd {
 
 impl Node {
     fn start(&mut self) -> bool {
-        if TcpStream::connect((self.place.host, MAPPER)).is_err() {
-            let mut mapper = command(&self.place.wrap, "epmd");
-            mapper.args(["-port", &MAPPER.to_string()]);
-            self.mapper = Some(mapper.spawn().expect("erlang is there"));
-            wait_for_listener((self.place.host, MAPPER).into(), "epmd");
+        if TcpStream::connect((self.placement.host, EPMD_PORT)).is_err() {
+            let mut epmd = command(&self.placement.wrapper, "epmd");
+            epmd.args(["-port", &EPMD_PORT.to_string()]);
+            self.epmd = Some(epmd.spawn().expect("Erlang is installed"));
+            wait_for_listener((self.placement.host, EPMD_PORT).into(), "epmd");
         }
         // on a single core, further scheduler threads would only compete with the first one
-        let is_bound = self.place.wrap.iter().any(|word| word == "taskset");
-        let mut erl = command(&self.place.wrap, "erl");
+        let is_pinned = self.placement.wrapper.iter().any(|arg| arg == "taskset");
+        let mut erl = command(&self.placement.wrapper, "erl");
         erl.args(["-noinput", "-start_epmd", "false", "-name", &self.name, "-setcookie", COOKIE])
             .args(["+K", "true", "+P", "250000", "+Q", "250000"])
-            .args(if is_bound { &["+S", "1"][..] } else { &[] })
+            .args(if is_pinned { &["+S", "1"][..] } else { &[] })
             .args(["-mnesia", "dir"])
             .arg(format!("\"{}\"", self.folder.join("data").display()))
             .args(["-s", "ejabberd"])
-            .env("ERL_EPMD_PORT", MAPPER.to_string())
+            .env("ERL_EPMD_PORT", EPMD_PORT.to_string())
             .env("ERL_MAX_PORTS", "250000")
             .env("EJABBERD_CONFIG_PATH", self.folder.join("ejabberd.yml"))
             .env("EJABBERD_LOG_PATH", self.folder.join("log"))
@@ -174,19 +179,19 @@ impl Node {
             .env("ERL_LIBS", "/usr/lib/x86_64-linux-gnu")
             .env("HOME", &self.folder)
             .current_dir(&self.folder);
-        self.child = Some(erl.spawn().expect("erlang is there"));
-        accepts_connections((self.place.host, self.plain).into()) && self.has_started()
+        self.child = Some(erl.spawn().expect("Erlang is installed"));
+        accepts_connections((self.placement.host, self.plain).into()) && self.wait_until_started()
     }
 
     /// Waits until the node has started completely, which is later than it listens; `false`: this
-    /// takes too long. A node that joins a cluster earlier waits for itself for ever.
-    fn has_started(&self) -> bool {
-        let words = format!(
+    /// takes too long. A node that joins a cluster before that deadlocks.
+    fn wait_until_started(&self) -> bool {
+        let expression = format!(
             "lists:keymember(ejabberd,1,rpc:call('{}',application,which_applications,[]))",
             self.name
         );
         let begin = Instant::now();
-        while self.eval(&words) != "true" {
+        while self.eval(&expression) != "true" {
             if begin.elapsed() > START_TIME_MAX {
                 return false;
             }
@@ -201,23 +206,23 @@ impl Node {
 
     /// Returns the value of an Erlang expression. It is evaluated in a separate process, which can
     /// call functions on the nodes.
-    fn eval(&self, words: &str) -> String {
-        let whole = format!("io:format(\"~w\",[{words}]),halt().");
-        let name = format!("ctl{}@{}", rand::random::<u32>(), self.place.host);
-        let mut erl = command(&self.place.wrap, "erl");
+    fn eval(&self, expression: &str) -> String {
+        let script = format!("io:format(\"~w\",[{expression}]),halt().");
+        let name = format!("ctl{}@{}", rand::random::<u32>(), self.placement.host);
+        let mut erl = command(&self.placement.wrapper, "erl");
         erl.args(["-noinput", "-hidden", "-start_epmd", "false", "-name", &name])
-            .args(["-setcookie", COOKIE, "-eval", &whole])
-            .env("ERL_EPMD_PORT", MAPPER.to_string())
+            .args(["-setcookie", COOKIE, "-eval", &script])
+            .env("ERL_EPMD_PORT", EPMD_PORT.to_string())
             .env("HOME", &self.folder);
-        let said = erl.stdout(Stdio::piped()).output().expect("erlang is there");
-        String::from_utf8_lossy(&said.stdout).into_owned()
+        let output = erl.stdout(Stdio::piped()).output().expect("Erlang is installed");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
-        kill(&mut self.mapper);
+        kill(&mut self.epmd);
     }
 }
 
@@ -225,9 +230,9 @@ impl Drop for Node {
 /// measurement, which are traffic shapers, the sessions of an account and a queue of 5 new
 /// connections. Passwords are stored as SCRAM keys, as in Jabiru; otherwise each login takes
 /// ejabberd 10 ms. The settings of components equal those in `benches/components.rs`.
-fn config(plain: u16, direct: u16, component: u16, papers: &Path) -> String {
+fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> String {
     format!(
-        "hosts:\n  - {DOMAIN}\nloglevel: error\ncertfiles:\n  - {papers:?}\nlisten:\n\
+        "hosts:\n  - {DOMAIN}\nloglevel: error\ncertfiles:\n  - {certificate_file:?}\nlisten:\n\
          \x20 - {{ port: {plain}, module: ejabberd_c2s, shaper: none, \
          backlog: 1024 }}\n\
          \x20 - {{ port: {direct}, module: ejabberd_c2s, tls: true, shaper: none, \

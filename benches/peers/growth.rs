@@ -4,28 +4,28 @@
 use crate::ours::Ours;
 use crate::server::Service;
 use crate::table::Table;
-use crate::{CHATTING, RESOURCES, SOURCES, Setup, at_most, people};
+use crate::{CHAT_USERS, RESOURCES, SOURCES, Setup, cap_to_file_limit, register_accounts};
 
 /// Numbers of sessions on a node with which the cost of a message is measured.
 const SESSIONS: [usize; 2] = [500, 50_000];
 
 /// The clusters in which the cost of a message is measured: number of nodes, and number of accounts
 /// that exchange messages.
-const NODES: [(usize, usize); 3] = [(3, CHATTING), (9, CHATTING), (9, 3 * CHATTING)];
+const NODES: [(usize, usize); 3] = [(3, CHAT_USERS), (9, CHAT_USERS), (9, 3 * CHAT_USERS)];
 
 /// Measures chat while the servers and the load generator share both cores.
 pub fn both_cores(_: &Setup, table: &mut Table) {
-    let free = Setup { is_free: true, ..Setup::new() };
-    let services = free.single();
-    people(&free, &services, CHATTING, 1);
-    let count = CHATTING.to_string();
-    for _ in 0..free.runs {
+    let setup = Setup { shares_cores: true, ..Setup::new() };
+    let services = setup.start_single_nodes();
+    register_accounts(&setup, &services, CHAT_USERS, 1);
+    let count = CHAT_USERS.to_string();
+    for _ in 0..setup.runs {
         for service in &services {
-            let words = ["--users", &count, "--seconds", "8"];
-            let said = free.load("chat", service.as_ref(), false, &words);
+            let args = ["--users", &count, "--seconds", "8"];
+            let results = setup.load("chat", service.as_ref(), false, &args);
             let row = "chat, both cores for both, messages a second";
-            table.add(row, service.name(), &said["messages_a_second"]);
-            table.must_be_none(service.name(), &said);
+            table.add(row, service.name(), &results["messages_a_second"]);
+            table.check_delivery(service.name(), &results);
         }
     }
 }
@@ -37,41 +37,42 @@ pub fn growth(setup: &Setup, table: &mut Table) {
 }
 
 fn sessions(setup: &Setup, table: &mut Table) {
-    let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(setup.places(1)))];
+    let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(setup.placements(1)))];
     let ours = services[0].as_ref();
-    people(setup, &services, CHATTING, 1);
-    let counts = SESSIONS.map(at_most);
-    let (chatting, most) = (CHATTING.to_string(), counts[1].to_string());
+    register_accounts(setup, &services, CHAT_USERS, 1);
+    let counts = SESSIONS.map(cap_to_file_limit);
+    let (chat_users, most) = (CHAT_USERS.to_string(), counts[1].to_string());
     let resources = RESOURCES.to_string();
-    let words = ["--first", &chatting, "--users", &most, "--resources", &resources];
-    setup.load("register", ours, false, &words);
+    let args = ["--first", &chat_users, "--users", &most, "--resources", &resources];
+    setup.load("register", ours, false, &args);
     for _ in 0..setup.runs {
         for count in counts {
-            let idle = (count - CHATTING).to_string();
-            let words =
-                ["--users", &chatting, "--seconds", "8", "--idle", &idle, "--sources", SOURCES];
-            let said = setup.load("chat", ours, false, &words);
+            let idle = (count - CHAT_USERS).to_string();
+            let args =
+                ["--users", &chat_users, "--seconds", "8", "--idle", &idle, "--sources", SOURCES];
+            let results = setup.load("chat", ours, false, &args);
             let row = format!("chat among {count} sessions, messages a CPU second");
-            table.add(&row, ours.name(), &said["messages_a_cpu_second"]);
-            table.must_be_none(ours.name(), &said);
+            table.add(&row, ours.name(), &results["messages_a_cpu_second"]);
+            table.check_delivery(ours.name(), &results);
         }
     }
 }
 
 fn nodes(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {
-        for (nodes, people) in NODES {
+        for (nodes, users) in NODES {
             // only one cluster runs at a time: the idle nodes of others would disturb the
             // measurement
-            let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(setup.places(nodes)))];
-            crate::people(setup, &services, people, 1);
-            let chatting = people.to_string();
-            let words = ["--users", &chatting, "--seconds", "8"];
+            let services: Vec<Box<dyn Service>> =
+                vec![Box::new(Ours::start(setup.placements(nodes)))];
+            register_accounts(setup, &services, users, 1);
+            let chat_users = users.to_string();
+            let args = ["--users", &chat_users, "--seconds", "8"];
             let ours = services[0].as_ref();
-            let said = setup.load("chat", ours, false, &words);
-            let row = format!("{people} chat across {nodes} nodes, messages a CPU second");
-            table.add(&row, ours.name(), &said["messages_a_cpu_second"]);
-            table.must_be_none(ours.name(), &said);
+            let results = setup.load("chat", ours, false, &args);
+            let row = format!("{users} chat across {nodes} nodes, messages a CPU second");
+            table.add(&row, ours.name(), &results["messages_a_cpu_second"]);
+            table.check_delivery(ours.name(), &results);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use crate::server::Service;
-use crate::support::{self, Nodes, Place};
+use crate::support::{self, Nodes, Placement};
 
 /// A cluster of Jabiru, or a single node.
 pub struct Ours {
@@ -13,7 +13,7 @@ pub struct Ours {
 }
 
 /// Configuration for the load: high limits that no operator should set. Traffic is still counted.
-const OPEN: &str = "[register]\nenabled = true\n\
+const LOAD_CONFIG: &str = "[register]\nenabled = true\n\
     per_address_max = 1000000\n[session_manager]\nsessions_per_user_max = 1000\n\
     [component.domains.\"echo.localhost\"]\nsecret = \"s3cret\"\n";
 
@@ -25,32 +25,36 @@ const ACCOUNT_RATES: &str = "[c2s.per_account]\nbytes_per_second_max = \"1000GiB
 pub const ARCHIVES: &str = "[archive]\nenabled = true\n";
 
 impl Ours {
-    pub fn start(places: Vec<Place>) -> Ours {
-        Ours::start_with(places, "")
+    pub fn start(placements: Vec<Placement>) -> Ours {
+        Ours::start_with(placements, "")
     }
 
     /// Like [`Self::start`]. `extra` is appended to the configuration of each node.
-    pub fn start_with(places: Vec<Place>, extra: &str) -> Ours {
-        Ours::run("Jabiru", places, &format!("{OPEN}{ACCOUNT_RATES}{extra}"))
+    pub fn start_with(placements: Vec<Placement>, extra: &str) -> Ours {
+        Ours::start_named("Jabiru", placements, &format!("{LOAD_CONFIG}{ACCOUNT_RATES}{extra}"))
     }
 
     /// Like [`Self::start_with`], with the build that `JABIRU_BEFORE` names. Returns `None` if this
     /// variable is not set.
-    pub fn start_before(mut places: Vec<Place>, extra: &str) -> Option<Ours> {
+    pub fn start_before(mut placements: Vec<Placement>, extra: &str) -> Option<Ours> {
         let program = std::env::var("JABIRU_BEFORE").ok()?;
-        places.iter_mut().for_each(|place| place.program.clone_from(&program));
+        placements.iter_mut().for_each(|placement| placement.program.clone_from(&program));
         let probe = ["check", "--set", "c2s.per_account.stanzas_per_second_max=1"];
-        let output = Command::new(&program).args(probe).output().expect("it starts");
+        let output = Command::new(&program).args(probe).output().expect("the process starts");
         let has_rates = !String::from_utf8_lossy(&output.stderr).contains("unknown field");
         let rates = if has_rates { ACCOUNT_RATES } else { "" };
-        Some(Ours::run("Jabiru before", places, &format!("{OPEN}{rates}{extra}")))
+        Some(Ours::start_named(
+            "Jabiru before",
+            placements,
+            &format!("{LOAD_CONFIG}{rates}{extra}"),
+        ))
     }
 
-    fn run(name: &'static str, places: Vec<Place>, config: &str) -> Ours {
-        let mut nodes = Nodes::prepare_at(places, config);
+    fn start_named(name: &'static str, placements: Vec<Placement>, config: &str) -> Ours {
+        let mut nodes = Nodes::prepare_at(placements, config);
         for node in &mut nodes.list {
             // as on the other servers: no log line for each session
-            node.place.environment.push(("JABIRU_LOG__LEVEL".into(), "warn".into()));
+            node.placement.environment.push(("JABIRU_LOG__LEVEL".into(), "warn".into()));
             node.configure("[c2s]", "[c2s]\nrequire_tls = false");
             node.start();
         }
@@ -65,21 +69,21 @@ impl Service for Ours {
     }
 
     fn pids(&self) -> Vec<u32> {
-        self.nodes.list.iter().filter(|node| node.runs()).map(support::Node::id).collect()
+        self.nodes.list.iter().filter(|node| node.is_running()).map(support::Node::id).collect()
     }
 
     fn client_addresses(&self, tls: bool) -> Vec<SocketAddr> {
         let port = |node: &support::Node| if tls { node.ports.direct } else { node.ports.plain };
-        self.nodes.list.iter().map(|node| (node.place.host, port(node)).into()).collect()
+        self.nodes.list.iter().map(|node| (node.placement.host, port(node)).into()).collect()
     }
 
     fn component_address(&self) -> Option<SocketAddr> {
         let first = self.nodes.list.first()?;
-        Some((first.place.host, first.ports.component).into())
+        Some((first.placement.host, first.ports.component).into())
     }
 
     fn heal(&mut self) -> bool {
-        for node in self.nodes.list.iter_mut().filter(|node| !node.runs()) {
+        for node in self.nodes.list.iter_mut().filter(|node| !node.is_running()) {
             node.start();
         }
         self.nodes.wait_until_all_agree();

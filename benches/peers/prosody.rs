@@ -14,7 +14,7 @@ pub const ARCHIVES: &str = "modules_enabled = { \"mam\"; }\ndefault_archive_poli
 
 /// A Prosody server with its files and its process.
 pub struct Prosody {
-    wrap: Vec<String>,
+    wrapper: Vec<String>,
     folder: PathBuf,
     plain: u16,
     direct: u16,
@@ -24,7 +24,7 @@ pub struct Prosody {
 impl Prosody {
     /// Starts the server. `extra` is appended to the settings of the host.
     pub fn start(
-        wrap: Vec<String>,
+        wrapper: Vec<String>,
         folder: &Path,
         chain: &Path,
         key: &Path,
@@ -33,11 +33,11 @@ impl Prosody {
         let folder = folder.join("prosody");
         fs::create_dir_all(folder.join("data")).expect("writable");
         let (plain, direct) = (free_port(), free_port());
-        let place = folder.display();
+        let folder_path = folder.display();
         let config = format!(
             "run_as_root = true\ndaemonize = false\n\
-             pidfile = \"{place}/pid\"\ndata_path = \"{place}/data\"\n\
-             log = {{ error = \"{place}/log\" }}\ninterfaces = {{ \"127.0.0.1\" }}\n\
+             pidfile = \"{folder_path}/pid\"\ndata_path = \"{folder_path}/data\"\n\
+             log = {{ error = \"{folder_path}/log\" }}\ninterfaces = {{ \"127.0.0.1\" }}\n\
              c2s_ports = {{ {plain} }}\nc2s_direct_tls_ports = {{ {direct} }}\ns2s_ports = {{}}\n\
              c2s_require_encryption = false\nallow_unencrypted_plain_auth = true\n\
              allow_registration = true\nregistration_notification = \"\"\n\
@@ -49,7 +49,7 @@ impl Prosody {
              VirtualHost \"{DOMAIN}\"\n{extra}"
         );
         write(&folder.join("prosody.cfg.lua"), &config);
-        let mut prosody = Prosody { wrap, folder, plain, direct, child: None };
+        let mut prosody = Prosody { wrapper, folder, plain, direct, child: None };
         assert!(prosody.heal(), "Prosody does not start");
         prosody
     }
@@ -70,9 +70,9 @@ impl Service for Prosody {
 
     fn heal(&mut self) -> bool {
         if self.child.is_none() {
-            let mut prosody = command(&self.wrap, "prosody");
+            let mut prosody = command(&self.wrapper, "prosody");
             prosody.arg("-F").arg("--config").arg(self.folder.join("prosody.cfg.lua"));
-            self.child = Some(prosody.spawn().expect("prosody is there"));
+            self.child = Some(prosody.spawn().expect("Prosody is installed"));
         }
         accepts_connections(self.client_addresses(false)[0])
     }

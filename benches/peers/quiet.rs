@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::server::Service;
 use crate::table::Table;
-use crate::{CHATTING, Setup};
+use crate::{CHAT_USERS, Setup};
 
 /// Number of messages per second, of all clients together.
 const RATE: usize = 2_000;
@@ -16,22 +16,22 @@ const ARCHIVED_RATE: usize = 500;
 /// Runs the part `quiet`. Each group of servers runs alone, because other idle servers would
 /// disturb the measurement.
 pub fn quiet(setup: &Setup, table: &mut Table) {
-    chat(setup, &setup.single(), "one node", table);
-    chat(setup, &setup.clusters(3), "three nodes", table);
+    chat(setup, &setup.start_single_nodes(), "one node", table);
+    chat(setup, &setup.start_clusters(3), "three nodes", table);
     let archiving = Setup { has_archives: true, ..Setup::new() };
-    chat(&archiving, &archiving.single(), "one node with archives", table);
+    chat(&archiving, &archiving.start_single_nodes(), "one node with archives", table);
 }
 
 /// Measures the CPU time of all nodes for each message. If there are several nodes, the two clients
-/// of each pair are on different ones. Beside single nodes, also measures the relay, which shows how
+/// of each pair are on different ones. With single nodes, also measures the relay, which shows how
 /// much of that time this machine needs to wake a process for each message.
-fn chat(setup: &Setup, services: &[Box<dyn Service>], place: &str, table: &mut Table) {
-    let mut add = |rate: &str, name: &str, said: &Value| {
-        let figure = |what: &str| said[what].as_f64().expect("a figure");
+fn chat(setup: &Setup, services: &[Box<dyn Service>], topology: &str, table: &mut Table) {
+    let mut add = |rate: &str, name: &str, results: &Value| {
+        let figure = |what: &str| results[what].as_f64().expect("a figure");
         let cost = figure("cpu_seconds") / figure("messages") * 1e6;
-        let row = format!("{rate} messages a second on {place}, CPU seconds for a million");
+        let row = format!("{rate} messages a second on {topology}, CPU seconds for a million");
         table.add(&row, name, &cost.into());
-        table.must_be_none(name, said);
+        table.check_delivery(name, results);
     };
     for run in 0..setup.runs {
         for service in services {
@@ -45,19 +45,23 @@ fn chat(setup: &Setup, services: &[Box<dyn Service>], place: &str, table: &mut T
                 // with archives, each measurement has new accounts, whose archives are empty
                 let accounts = if setup.has_archives { 2 * run + at } else { 0 };
                 let rate = rate.to_string();
-                add(&rate, name, &setup.load_by(accounts, "rate", service, &words(&rate)));
+                add(
+                    &rate,
+                    name,
+                    &setup.load_with_accounts(accounts, "rate", service, &rate_args(&rate)),
+                );
             }
         }
         if services.iter().all(|service| service.pids().len() == 1) {
             let rate = if setup.has_archives { ARCHIVED_RATE } else { RATE }.to_string();
-            let count = CHATTING.to_string();
-            let words = [&["--users", &count], &words(&rate)[..]].concat();
-            add(&rate, "bare relay", &setup.bare("rate", &words));
+            let count = CHAT_USERS.to_string();
+            let args = [&["--users", &count], &rate_args(&rate)[..]].concat();
+            add(&rate, "bare relay", &setup.load_on_relay("rate", &args));
         }
     }
 }
 
 /// The options of a measurement at this rate.
-fn words(rate: &str) -> [&str; 6] {
+fn rate_args(rate: &str) -> [&str; 6] {
     ["--warm", "1", "--seconds", "4", "--rate", rate]
 }

@@ -23,20 +23,20 @@ use crate::table::Table;
 /// Nodes of each cluster.
 const NODES: usize = 2;
 
-/// Round-trip times of the phone's network, and how often the phone comes back with each in a run:
+/// Round-trip times of the phone's network, and how often the phone resumes with each in a run:
 /// without a network in between, and as in a mobile network.
 const NETWORKS: [(Duration, usize); 2] = [(Duration::ZERO, 20), (Duration::from_millis(100), 4)];
 
-/// Maximum number of pieces of data in transit through a slow network. When this number is reached,
+/// Maximum number of chunks of data in transit through a slow network. When this number is reached,
 /// the sender has to wait.
-const PIECES_MAX: usize = 64;
+const CHUNKS_MAX: usize = 64;
 
 /// The accounts; each password is the name.
 const PHONE: &str = "phone";
 const FRIEND: &str = "friend";
 
 const SM: &str = "urn:xmpp:sm:3";
-const DEVICE: &str = "<user-agent id='d4565fa7-4d72-4749-b3d3-740edbf87770'/>";
+const USER_AGENT: &str = "<user-agent id='d4565fa7-4d72-4749-b3d3-740edbf87770'/>";
 
 /// How the phone logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,13 +63,14 @@ struct Phone {
 /// Runs the part `resumption`.
 pub fn resumption(setup: &Setup, table: &mut Table) {
     let folder = setup.folder.path().join("resumption");
-    let ours = Ours::start(setup.places(NODES));
-    let ejabberd = Ejabberd::start(setup.places(NODES), &folder, &setup.papers());
+    let ours = Ours::start(setup.placements(NODES));
+    let ejabberd =
+        Ejabberd::start(setup.placements(NODES), &folder, &setup.write_certificate_file());
     [PHONE, FRIEND].iter().for_each(|name| ours.nodes.account(name, name));
-    ejabberd.people(&[PHONE, FRIEND]);
+    ejabberd.create_accounts(&[PHONE, FRIEND]);
     let services: [(&(dyn Service + Sync), &[Login]); 2] =
         [(&ours, &[Login::Sasl, Login::Token]), (&ejabberd, &[Login::Sasl])];
-    // the phone is on the core of the load, as are the threads that it starts
+    // the phone and the threads that it starts run on the load generator's core
     thread::scope(|scope| {
         scope.spawn(|| {
             let mut cores = CpuSet::new();
@@ -112,27 +113,27 @@ fn measure(
         phone.start_session(addresses[round % NODES], login);
         let text = format!("missed {round}");
         // the answer to the request shows that the message before it has been processed
-        friend.say(
+        friend.send(
             format!(
                 "<message type='chat' to='{PHONE}@localhost'><body>{text}</body></message>\
                  <iq type='get' id='sent{round}'><query xmlns='jabber:iq:roster'/></iq>"
             )
             .as_bytes(),
         );
-        friend.hear(&format!("sent{round}"));
+        friend.read_until(&format!("sent{round}"));
         let address = with_delay(addresses[(round + 1) % NODES], round_trip);
         let begin = Instant::now();
-        let (mut stream, heard) = phone.resume(address, login);
+        let (mut stream, received) = phone.resume(address, login);
         let elapsed = begin.elapsed();
-        assert!(heard.contains("<resumed") && heard.contains(&text), "{login:?}: {heard}");
+        assert!(received.contains("<resumed") && received.contains(&text), "{login:?}: {received}");
         if round > 0 {
             table.add(&row, service.name(), &(elapsed.as_secs_f64() * 1_000.0).into());
         }
         // without the acknowledgement, the next session would get the message again
-        phone.handled += count_stanzas(&heard);
+        phone.handled += count_stanzas(&received);
         let end = format!("<a xmlns='{SM}' h='{}'/></stream:stream>", phone.handled);
-        stream.say(end.as_bytes());
-        stream.hear("</stream:stream>");
+        stream.send(end.as_bytes());
+        stream.read_until("</stream:stream>");
     }
 }
 
@@ -143,24 +144,24 @@ impl Phone {
         let enabled = match login {
             Login::Sasl => {
                 stream.bind(PHONE, PHONE, "r");
-                stream.say(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-                stream.hear("<enabled")
+                stream.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+                stream.read_until("<enabled")
             }
             Login::Token => {
                 let plain = format!("\0{PHONE}\0{PHONE}");
                 let inside = format!(
-                    "{DEVICE}<bind xmlns='urn:xmpp:bind:0'><enable xmlns='{SM}' resume='true'/>\
+                    "{USER_AGENT}<bind xmlns='urn:xmpp:bind:0'><enable xmlns='{SM}' resume='true'/>\
                      </bind><request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>"
                 );
-                stream.say_all(("PLAIN", plain.as_bytes()), &inside);
-                let success = stream.hear("</success>");
+                stream.send_sasl2(("PLAIN", plain.as_bytes()), &inside);
+                let success = stream.read_until("</success>");
                 self.token = attribute(&success, "<token", "token");
                 success
             }
         };
         self.previd = attribute(&enabled, "<enabled", "id");
-        stream.say(b"<presence/>");
-        self.handled = count_stanzas(&stream.hear("<presence"));
+        stream.send(b"<presence/>");
+        self.handled = count_stanzas(&stream.read_until("<presence"));
     }
 
     /// Resumes the session. Returns the stream, and what was received until the end of the first
@@ -172,17 +173,17 @@ impl Phone {
         match login {
             Login::Sasl => {
                 self.authenticate(&mut stream);
-                stream.say(HEADER.as_bytes());
-                stream.hear("</stream:features>");
-                stream.say(resume.as_bytes());
+                stream.send(HEADER.as_bytes());
+                stream.read_until("</stream:features>");
+                stream.send(resume.as_bytes());
             }
             Login::Token => {
-                let inside = format!("{DEVICE}<fast xmlns='urn:xmpp:fast:0'/>{resume}");
-                stream.redeem(PHONE, &self.token, &inside);
+                let inside = format!("{USER_AGENT}<fast xmlns='urn:xmpp:fast:0'/>{resume}");
+                stream.send_fast_token(PHONE, &self.token, &inside);
             }
         }
-        let heard = stream.hear("</message>");
-        (stream, heard)
+        let received = stream.read_until("</message>");
+        (stream, received)
     }
 
     /// Authenticates with SCRAM-SHA-1 (RFC 5802 §3), for which both servers store keys.
@@ -190,16 +191,16 @@ impl Phone {
         let hash = HashFunction::Sha1;
         let (bare, challenge) = stream.challenge(HEADER, PHONE, "SCRAM-SHA-1");
         let salt = STANDARD.decode(field(&challenge, "s=")).expect("Base64");
-        let (_, salted) = match self.salted.take().filter(|(known, _)| *known == salt) {
-            Some(known) => self.salted.insert(known),
+        let (_, salted) = match self.salted.take().filter(|(cached, _)| *cached == salt) {
+            Some(cached) => self.salted.insert(cached),
             None => {
                 let iterations = field(&challenge, "i=").parse().expect("a number");
                 let salted = hash.pbkdf2(PHONE.as_bytes(), &salt, iterations);
                 self.salted.insert((salt, salted))
             }
         };
-        let heard = stream.prove(hash, salted, &bare, &challenge);
-        assert!(heard.contains("<success"), "the login is refused: {heard}");
+        let received = stream.prove(hash, salted, &bare, &challenge);
+        assert!(received.contains("<success"), "the login is refused: {received}");
     }
 }
 
@@ -224,7 +225,7 @@ fn with_delay(server: SocketAddr, round_trip: Duration) -> SocketAddr {
     let address = listener.local_addr().expect("an address");
     thread::spawn(move || {
         let (phone, _) = listener.accept().expect("a connection");
-        let server = TcpStream::connect(server).expect("it listens");
+        let server = TcpStream::connect(server).expect("the server listens");
         let copy = |tcp: &TcpStream| {
             tcp.set_nodelay(true).expect("a socket");
             tcp.try_clone().expect("a socket")
@@ -236,22 +237,22 @@ fn with_delay(server: SocketAddr, round_trip: Duration) -> SocketAddr {
     address
 }
 
-/// Forwards data in one direction, each piece after `delay`. Data that is sent before `handshake`
+/// Forwards data in one direction, each chunk after `delay`. Data that is sent before `handshake`
 /// has passed since the start counts as sent at that time.
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration, handshake: Duration) {
-    let (pieces, on_their_way) = mpsc::sync_channel::<(Instant, Vec<u8>)>(PIECES_MAX);
+    let (chunk_sender, chunk_receiver) = mpsc::sync_channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
     let connected = Instant::now() + handshake;
     thread::spawn(move || {
         let mut buffer = [0; 65_536];
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             let due = Instant::now().max(connected) + delay;
-            if pieces.send((due, buffer[..count].to_vec())).is_err() {
+            if chunk_sender.send((due, buffer[..count].to_vec())).is_err() {
                 return;
             }
         }
     });
     thread::spawn(move || {
-        for (due, bytes) in on_their_way {
+        for (due, bytes) in chunk_receiver {
             thread::sleep(due.saturating_duration_since(Instant::now()));
             if to.write_all(&bytes).is_err() {
                 return;

@@ -1,5 +1,5 @@
 //! A service that is measured from outside: one server or several nodes, each a process that may be
-//! bound to a core.
+//! pinned to a core.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
@@ -38,7 +38,7 @@ pub trait Service {
 }
 
 /// The start of a command line that runs a command on one core.
-pub fn bound(core: &str) -> Vec<String> {
+pub fn pin_to_core(core: &str) -> Vec<String> {
     ["taskset", "-c", core].map(str::to_owned).to_vec()
 }
 
@@ -59,12 +59,12 @@ pub fn accepts_connections(address: SocketAddr) -> bool {
     true
 }
 
-/// The command `name`, without input and output. `wrap`: the start of its command line ([`bound`]),
-/// or nothing.
-pub fn command(wrap: &[String], name: &str) -> Command {
-    let mut words = wrap.iter().map(String::as_str).chain([name]);
-    let mut command = Command::new(words.next().expect("a command"));
-    command.args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+/// The command `name`, without input and output. `wrapper`: the start of its command line
+/// ([`pin_to_core`]), or nothing.
+pub fn command(wrapper: &[String], name: &str) -> Command {
+    let mut args = wrapper.iter().map(String::as_str).chain([name]);
+    let mut command = Command::new(args.next().expect("a command"));
+    command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
 

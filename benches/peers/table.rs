@@ -49,16 +49,16 @@ impl Table {
 
     /// Checks that no message was lost, returned as an error, duplicated or out of order. If any
     /// was, this is printed below the table.
-    pub fn must_be_none(&mut self, service: &str, said: &Value) {
+    pub fn check_delivery(&mut self, service: &str, results: &Value) {
         for what in ["lost", "bounced", "doubled", "overtaken"] {
-            if said[what].as_u64().is_some_and(|count| count > 0) {
-                self.faults.push(format!("{service}: {} {what}", said[what]));
+            if results[what].as_u64().is_some_and(|count| count > 0) {
+                self.faults.push(format!("{service}: {} {what}", results[what]));
             }
         }
     }
 
     /// Writes all figures to a JSON file.
-    pub fn keep(&self, path: &Path) {
+    pub fn save(&self, path: &Path) {
         let rows: BTreeMap<&str, BTreeMap<&str, &Vec<f64>>> = self
             .rows
             .iter()
@@ -103,12 +103,12 @@ impl fmt::Display for Table {
 
 /// The median, and the range if there are several figures.
 fn summary(figures: &[f64]) -> String {
-    let own = short(median(figures));
+    let median_text = format_figure(median(figures));
     match figures {
-        [_] => own,
+        [_] => median_text,
         _ => {
             let (low, high) = range(figures);
-            format!("{own} ({} to {})", short(low), short(high))
+            format!("{median_text} ({} to {})", format_figure(low), format_figure(high))
         }
     }
 }
@@ -119,8 +119,10 @@ fn ratios(columns: &[Column]) -> String {
         return String::new();
     };
     let others = columns.iter().filter(|(name, _)| name != OURS).map(|(_, all)| median(all));
-    let ratios: Vec<String> =
-        others.filter(|other| *other > 0.0).map(|other| short(median(ours) / other)).collect();
+    let ratios: Vec<String> = others
+        .filter(|other| *other > 0.0)
+        .map(|other| format_figure(median(ours) / other))
+        .collect();
     ratios.join(", ")
 }
 
@@ -137,7 +139,7 @@ fn range(figures: &[f64]) -> (f64, f64) {
 
 /// Formats a figure with three significant digits, and with commas between thousands. Figures below
 /// 10 have two decimals.
-fn short(figure: f64) -> String {
+fn format_figure(figure: f64) -> String {
     match figure {
         ..10.0 => format!("{figure:.2}"),
         ..100.0 => format!("{figure:.1}"),

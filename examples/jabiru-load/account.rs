@@ -18,7 +18,7 @@ pub struct Received {
 
 impl Received {
     /// Counts a received message with this number.
-    pub fn note(&mut self, number: u64) {
+    pub fn record(&mut self, number: u64) {
         if number > self.last {
             self.missing.extend(self.last + 1..number);
             self.last = number;
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn what_is_missing_doubled_or_overtaken_is_counted() {
         let mut received = Received::default();
-        [1, 2, 5, 3, 5, 2, 6].into_iter().for_each(|number| received.note(number));
+        [1, 2, 5, 3, 5, 2, 6].into_iter().for_each(|number| received.record(number));
         assert_eq!((received.count, received.doubled, received.overtaken), (5, 2, 1));
     }
 }

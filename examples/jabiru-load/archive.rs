@@ -7,8 +7,8 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use tokio::time::timeout;
 
-use crate::client::{Client, Dialer, PATIENCE};
-use crate::machine::{own, usage};
+use crate::client::{Client, Dialer, RESPONSE_TIME_MAX};
+use crate::machine::{own_cpu_time, usage};
 use crate::report::Report;
 use crate::{Target, scan};
 
@@ -16,7 +16,7 @@ use crate::{Target, scan};
 const WINDOW: usize = 50;
 
 /// The id of each query.
-const QUERY: &str = "page";
+const QUERY_ID: &str = "page";
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
@@ -40,17 +40,17 @@ pub struct Page {
 pub async fn read_pages(target: &Target, page: &Page) -> anyhow::Result<()> {
     let dialer = Dialer::new(target)?;
     let (mut reader, mut writer) = (dialer.login(0).await?, dialer.login(1).await?);
-    reader.say("<presence/>").await?;
-    reader.until("presence").await?;
+    reader.send("<presence/>").await?;
+    reader.read_until("presence").await?;
     fill(&mut reader, &mut writer, page).await?;
     let mut latency: Histogram<u64> = Histogram::new_with_max(60_000_000, 3)?;
     let mut messages = 0;
-    let (before, own_before, begin) = (usage(&target.pid), own(), Instant::now());
+    let (before, own_before, begin) = (usage(&target.pid), own_cpu_time(), Instant::now());
     while begin.elapsed() < Duration::from_secs(page.seconds) {
-        let asked = Instant::now();
-        let read = timeout(PATIENCE, read_page(&mut reader, page.max)).await;
+        let sent_at = Instant::now();
+        let read = timeout(RESPONSE_TIME_MAX, read_page(&mut reader, page.max)).await;
         messages = read.context("a page takes too long")??;
-        latency.saturating_record(u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX));
+        latency.saturating_record(u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
     let (seconds, pages) = (begin.elapsed().as_secs_f64(), latency.len());
     let mut report = Report::default();
@@ -58,13 +58,13 @@ pub async fn read_pages(target: &Target, page: &Page) -> anyhow::Result<()> {
     report.count("messages_a_page", messages);
     report.figure("pages_a_second", pages as f64 / seconds);
     if !target.pid.is_empty() {
-        let used = usage(&target.pid).cpu - before.cpu;
-        report.figure("pages_a_cpu_second", pages as f64 / used.max(0.01));
+        let server_cpu = usage(&target.pid).cpu - before.cpu;
+        report.figure("pages_a_cpu_second", pages as f64 / server_cpu.max(0.01));
     }
-    report.figure("own_cpu_share", (own() - own_before) / seconds);
+    report.figure("own_cpu_share", (own_cpu_time() - own_before) / seconds);
     report.figure("p50_milliseconds", latency.value_at_quantile(0.5) as f64 / 1_000.0);
     report.figure("p99_milliseconds", latency.value_at_quantile(0.99) as f64 / 1_000.0);
-    report.tell(target.json);
+    report.print(target.json);
     Ok(())
 }
 
@@ -76,14 +76,14 @@ async fn fill(reader: &mut Client, writer: &mut Client, page: &Page) -> anyhow::
         let message = |number| {
             format!("<message type='chat' id='{number}' to='{to}'><body>{body}</body></message>")
         };
-        writer.say(&numbers.clone().map(message).collect::<String>()).await?;
+        writer.send(&numbers.clone().map(message).collect::<String>()).await?;
         let arrive = async {
             for _ in numbers {
-                reader.until("message").await?;
+                reader.read_until("message").await?;
             }
             anyhow::Ok(())
         };
-        timeout(PATIENCE, arrive).await.context("messages do not arrive")??;
+        timeout(RESPONSE_TIME_MAX, arrive).await.context("messages do not arrive")??;
     }
     Ok(())
 }
@@ -91,22 +91,22 @@ async fn fill(reader: &mut Client, writer: &mut Client, page: &Page) -> anyhow::
 /// Reads the last page. Returns the number of messages on it.
 async fn read_page(client: &mut Client, max: usize) -> anyhow::Result<u64> {
     client
-        .say(&format!(
-            "<iq type='set' id='{QUERY}'><query xmlns='urn:xmpp:mam:2'>\
+        .send(&format!(
+            "<iq type='set' id='{QUERY_ID}'><query xmlns='urn:xmpp:mam:2'>\
              <set xmlns='http://jabber.org/protocol/rsm'><max>{max}</max><before/></set>\
              </query></iq>"
         ))
         .await?;
     let mut messages = 0;
     loop {
-        while let Some((seen, end)) = scan::next(&client.buffer) {
-            let is_answer = seen.is("iq") && seen.attribute("id") == Some(QUERY);
+        while let Some((element, end)) = scan::next(&client.buffer) {
+            let is_answer = element.is("iq") && element.attribute("id") == Some(QUERY_ID);
             ensure!(
-                !(is_answer && seen.is_error()),
+                !(is_answer && element.is_error()),
                 "the archive cannot be read: {}",
-                String::from_utf8_lossy(seen.text)
+                String::from_utf8_lossy(element.text)
             );
-            messages += u64::from(seen.is("message"));
+            messages += u64::from(element.is("message"));
             let _ = client.buffer.split_to(end);
             if is_answer {
                 ensure!(messages > 0, "the archive is empty");

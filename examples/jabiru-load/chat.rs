@@ -15,17 +15,17 @@ use tokio::task::{JoinSet, LocalSet, yield_now};
 
 use crate::account::Received;
 use crate::client::{Client, Dialer};
-use crate::machine::{own, usage};
+use crate::machine::{own_cpu_time, usage};
 use crate::report::Report;
 use crate::sessions::log_all_in;
 use crate::{Target, scan};
 
 /// Time limit for the last messages to arrive after the measurement.
-const LAST_TIME_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Pause of [`pace`] while no message is due. It limits the precision of the measured delays,
-/// together with the kernel's timer, which adds about the same time.
-const NAP: Duration = Duration::from_micros(20);
+/// Pause of [`send_at_rate`] while no message is due. It limits the precision of the measured
+/// delays, together with the kernel's timer, which adds about the same time.
+const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
 /// Number of idle sessions of each account.
 const IDLE_RESOURCES: usize = 20;
@@ -60,8 +60,8 @@ pub struct Chat {
 
 /// State that all clients share.
 pub struct Shared {
-    pub began: Instant,
-    pub is_measured: Cell<bool>,
+    pub started: Instant,
+    pub is_measuring: Cell<bool>,
     pub is_over: Cell<bool>,
     /// Number of messages received during the measurement.
     pub received: Cell<u64>,
@@ -76,7 +76,7 @@ pub struct Shared {
 }
 
 /// A client that writes to another client, and counts the messages that it receives.
-pub struct Talker {
+pub struct ChatClient {
     pub socket: Socket,
     pub buffer: bytes::BytesMut,
     pub to: String,
@@ -84,23 +84,23 @@ pub struct Talker {
     pub shared: Rc<Shared>,
     pub sent: u64,
     pub received: Received,
-    counted: Option<Counted>,
+    ack_state: Option<AckState>,
     out: String,
 }
 
 /// State of stream management (XEP-0198): the number of received stanzas, and whether the server
 /// has requested an acknowledgement.
 #[derive(Debug, Default)]
-pub struct Counted {
+pub struct AckState {
     stanzas: u32,
-    is_asked: bool,
+    is_ack_requested: bool,
 }
 
-impl Counted {
-    fn note(&mut self, seen: &scan::Seen<'_>) {
-        match seen.name {
+impl AckState {
+    fn record(&mut self, element: &scan::Element<'_>) {
+        match element.name {
             b"message" | b"presence" | b"iq" => self.stanzas = self.stanzas.wrapping_add(1),
-            b"r" => self.is_asked = true,
+            b"r" => self.is_ack_requested = true,
             _ => {}
         }
     }
@@ -109,8 +109,8 @@ impl Counted {
 impl Shared {
     pub fn new() -> anyhow::Result<Rc<Shared>> {
         Ok(Rc::new(Shared {
-            began: Instant::now(),
-            is_measured: Cell::new(false),
+            started: Instant::now(),
+            is_measuring: Cell::new(false),
             is_over: Cell::new(false),
             received: Cell::new(0),
             bounced: Cell::new(0),
@@ -124,18 +124,18 @@ impl Shared {
     }
 
     fn micros(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn note(&self, received: &mut Received, id: &str) {
+    fn record(&self, received: &mut Received, id: &str) {
         let Some((number, time)) = id.split_once('.') else { return };
         let (Ok(number), Ok(time)) = (number.parse(), time.parse::<u64>()) else { return };
         let before = (received.count, received.doubled, received.overtaken);
-        received.note(number);
+        received.record(number);
         add(&self.arrived, received.count - before.0);
         add(&self.doubled, received.doubled - before.1);
         add(&self.overtaken, received.overtaken - before.2);
-        if self.is_measured.get() {
+        if self.is_measuring.get() {
             add(&self.received, 1);
             let took = self.micros().saturating_sub(time);
             // longer than a minute counts as a minute
@@ -148,13 +148,13 @@ pub fn add(cell: &Cell<u64>, count: u64) {
     cell.set(cell.get() + count);
 }
 
-impl Talker {
-    pub fn new(client: Client, to: String, body: &Rc<str>, shared: &Rc<Shared>) -> Talker {
+impl ChatClient {
+    pub fn new(client: Client, to: String, body: &Rc<str>, shared: &Rc<Shared>) -> ChatClient {
         let Client { socket, buffer, is_managed, .. } = client;
-        Talker {
+        ChatClient {
             socket,
             buffer,
-            counted: is_managed.then(Counted::default),
+            ack_state: is_managed.then(AckState::default),
             to,
             body: Rc::clone(body),
             shared: Rc::clone(shared),
@@ -166,7 +166,7 @@ impl Talker {
 
     /// Adds a message to the output. `due`: the time at which it should be sent, in microseconds
     /// since the start.
-    fn put(&mut self, due: u64) {
+    fn queue_message(&mut self, due: u64) {
         self.sent += 1;
         add(&self.shared.sent, 1);
         let (number, to, body) = (self.sent, &self.to, &self.body);
@@ -178,12 +178,12 @@ impl Talker {
     }
 
     async fn write(&mut self) -> anyhow::Result<()> {
-        if let Some(counted) = &mut self.counted {
+        if let Some(ack_state) = &mut self.ack_state {
             if !self.out.is_empty() {
                 self.out.push_str("<r xmlns='urn:xmpp:sm:3'/>");
             }
-            if std::mem::take(&mut counted.is_asked) {
-                let _ = write!(self.out, "<a xmlns='urn:xmpp:sm:3' h='{}'/>", counted.stanzas);
+            if std::mem::take(&mut ack_state.is_ack_requested) {
+                let _ = write!(self.out, "<a xmlns='urn:xmpp:sm:3' h='{}'/>", ack_state.stanzas);
             }
         }
         if !self.out.is_empty() {
@@ -195,18 +195,18 @@ impl Talker {
     }
 
     /// Processes the complete stanzas in the buffer. Returns the number of messages among them.
-    fn take(&mut self) -> u64 {
+    fn process_input(&mut self) -> u64 {
         let mut count = 0;
-        while let Some((seen, end)) = scan::next(&self.buffer) {
-            if let Some(counted) = &mut self.counted {
-                counted.note(&seen);
+        while let Some((element, end)) = scan::next(&self.buffer) {
+            if let Some(ack_state) = &mut self.ack_state {
+                ack_state.record(&element);
             }
-            if seen.is("message") && seen.is_error() {
+            if element.is("message") && element.is_error() {
                 add(&self.shared.bounced, 1);
-            } else if seen.is("message")
-                && let Some(id) = seen.attribute("id")
+            } else if element.is("message")
+                && let Some(id) = element.attribute("id")
             {
-                self.shared.note(&mut self.received, id);
+                self.shared.record(&mut self.received, id);
                 count += 1;
             }
             let _ = self.buffer.split_to(end);
@@ -224,58 +224,62 @@ impl Talker {
 
     /// Sends `first` messages, and answers each received message with another one until the
     /// measurement is over. After that, only receives.
-    pub async fn answer(mut self, first: usize) -> anyhow::Result<()> {
+    pub async fn send_and_reply(mut self, first: usize) -> anyhow::Result<()> {
         for _ in 0..first {
             let now = self.shared.micros();
-            self.put(now);
+            self.queue_message(now);
         }
         self.write().await?;
         loop {
             self.read().await?;
-            let come = self.take();
+            let message_count = self.process_input();
             if !self.shared.is_over.get() {
                 let now = self.shared.micros();
-                (0..come).for_each(|_| self.put(now));
+                (0..message_count).for_each(|_| self.queue_message(now));
             }
             self.write().await?;
         }
     }
 
     /// Receives messages and sends none.
-    async fn listen(mut self) -> anyhow::Result<()> {
+    async fn receive(mut self) -> anyhow::Result<()> {
         loop {
             self.read().await?;
-            self.take();
+            self.process_input();
             self.write().await?;
         }
     }
 }
 
-/// Sends a message at each interval `every`, regardless of what arrives. The talkers take turns.
+/// Sends one message per `interval`, regardless of what arrives. The senders take turns.
 /// The first message is due at `begin`.
-async fn pace(mut talkers: Vec<Talker>, begin: Duration, every: Duration) -> anyhow::Result<()> {
-    let Some(shared) = talkers.first().map(|talker| Rc::clone(&talker.shared)) else {
+async fn send_at_rate(
+    mut senders: Vec<ChatClient>,
+    begin: Duration,
+    interval: Duration,
+) -> anyhow::Result<()> {
+    let Some(shared) = senders.first().map(|sender| Rc::clone(&sender.shared)) else {
         return Ok(());
     };
     let (mut due, mut turn) = (begin, 0);
     while !shared.is_over.get() {
-        if shared.began.elapsed() < due {
+        if shared.started.elapsed() < due {
             // the timer of the runtime can be a millisecond late, and a loop without any pause
             // would keep the kernel from its own work
-            std::thread::sleep(NAP);
+            std::thread::sleep(POLL_INTERVAL);
             yield_now().await;
             continue;
         }
-        let talker = &mut talkers[turn];
-        talker.put(u64::try_from(due.as_micros()).unwrap_or(u64::MAX));
-        talker.write().await?;
-        due += every;
-        turn = (turn + 1) % talkers.len();
+        let sender = &mut senders[turn];
+        sender.queue_message(u64::try_from(due.as_micros()).unwrap_or(u64::MAX));
+        sender.write().await?;
+        due += interval;
+        turn = (turn + 1) % senders.len();
     }
-    let mut rest = JoinSet::new();
-    // the writers still receive messages that the server returns as errors
-    talkers.into_iter().for_each(|talker| drop(rest.spawn_local(talker.listen())));
-    match rest.join_next().await {
+    let mut receivers = JoinSet::new();
+    // the senders still receive messages that the server returns as errors
+    senders.into_iter().for_each(|sender| drop(receivers.spawn_local(sender.receive())));
+    match receivers.join_next().await {
         Some(ended) => ended?,
         None => Ok(()),
     }
@@ -283,15 +287,15 @@ async fn pace(mut talkers: Vec<Talker>, begin: Duration, every: Duration) -> any
 
 /// Connects all clients of a chat, and makes them available. With `--bare`, the clients only
 /// connect to the relay.
-async fn enter(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Client>> {
+async fn connect_clients(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Client>> {
     let count = target.users / 2 * 2;
     if !chat.bare {
         let mut clients = log_all_in(target, count).await?;
         for client in &mut clients {
-            client.say("<presence/>").await?;
-            client.until("presence").await?;
+            client.send("<presence/>").await?;
+            client.read_until("presence").await?;
             if chat.managed {
-                client.manage().await?;
+                client.enable_stream_management().await?;
             }
         }
         return Ok(clients);
@@ -302,13 +306,13 @@ async fn enter(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Client>> {
         let mut tcp = dialer.dial(number, 0).await?;
         tcp.write_all(&(number as u64 / 2).to_be_bytes()).await?;
         let jid = dialer.jid(number);
-        clients.push(Client { jid, ..Client::over(Socket::Plain(tcp)) });
+        clients.push(Client { jid, ..Client::new(Socket::Plain(tcp)) });
     }
     Ok(clients)
 }
 
 /// Logs in the additional idle sessions (`--idle`).
-async fn enter_idle(target: &Target, count: usize) -> anyhow::Result<Vec<Client>> {
+async fn log_in_idle(target: &Target, count: usize) -> anyhow::Result<Vec<Client>> {
     let first = target.first + target.users;
     let others = Target { first, users: count, resources: IDLE_RESOURCES, ..target.clone() };
     log_all_in(&others, count).await
@@ -319,86 +323,87 @@ fn body(chat: &Chat) -> Rc<str> {
 }
 
 /// Runs the command `chat`: each message is answered with another one.
-pub async fn closed(target: &Target, chat: &Chat) -> anyhow::Result<()> {
+pub async fn run_closed_loop(target: &Target, chat: &Chat) -> anyhow::Result<()> {
     let shared = Shared::new()?;
-    let _idle = enter_idle(target, chat.idle).await?;
-    let clients = enter(target, chat).await?;
+    let _idle = log_in_idle(target, chat.idle).await?;
+    let clients = connect_clients(target, chat).await?;
     let jids: Vec<String> = clients.iter().map(|client| client.jid.clone()).collect();
-    let mut talkers = Vec::new();
+    let mut chat_clients = Vec::new();
     for (number, client) in clients.into_iter().enumerate() {
-        talkers.push(Talker::new(client, jids[number ^ 1].clone(), &body(chat), &shared));
+        chat_clients.push(ChatClient::new(client, jids[number ^ 1].clone(), &body(chat), &shared));
     }
     let window = chat.window;
-    let talks = talkers
-        .into_iter()
-        .enumerate()
-        .map(|(number, talker)| talker.answer(if number % 2 == 0 { window } else { 0 }));
-    measure(target, chat, &shared, talks).await
+    let tasks = chat_clients.into_iter().enumerate().map(|(number, chat_client)| {
+        chat_client.send_and_reply(if number % 2 == 0 { window } else { 0 })
+    });
+    measure(target, chat, &shared, tasks).await
 }
 
 /// Runs the command `rate`: messages are sent at a fixed rate.
-pub async fn open(target: &Target, chat: &Chat, rate: u64) -> anyhow::Result<()> {
+pub async fn run_fixed_rate(target: &Target, chat: &Chat, rate: u64) -> anyhow::Result<()> {
     let shared = Shared::new()?;
-    let clients = enter(target, chat).await?;
+    let clients = connect_clients(target, chat).await?;
     let jids: Vec<String> = clients.iter().map(|client| client.jid.clone()).collect();
-    let every = Duration::from_secs(1) / u32::try_from(rate.max(1))?;
-    let (mut writers, mut talks) = (Vec::new(), Vec::<Talk>::new());
+    let interval = Duration::from_secs(1) / u32::try_from(rate.max(1))?;
+    let (mut senders, mut tasks) = (Vec::new(), Vec::<ClientTask>::new());
     for (number, client) in clients.into_iter().enumerate() {
-        let talker = Talker::new(client, jids[number ^ 1].clone(), &body(chat), &shared);
+        let chat_client = ChatClient::new(client, jids[number ^ 1].clone(), &body(chat), &shared);
         match number % 2 {
-            0 => writers.push(talker),
-            _ => talks.push(Box::pin(talker.listen())),
+            0 => senders.push(chat_client),
+            _ => tasks.push(Box::pin(chat_client.receive())),
         }
     }
-    talks.push(Box::pin(pace(writers, shared.began.elapsed(), every)));
-    measure(target, chat, &shared, talks.into_iter()).await
+    tasks.push(Box::pin(send_at_rate(senders, shared.started.elapsed(), interval)));
+    measure(target, chat, &shared, tasks.into_iter()).await
 }
 
 /// The work of one or several clients during a measurement.
-type Talk = Pin<Box<dyn Future<Output = anyhow::Result<()>>>>;
+type ClientTask = Pin<Box<dyn Future<Output = anyhow::Result<()>>>>;
 
-/// Runs `talks`, measures after a warm-up, waits for the last messages, and prints the results.
+/// Runs `tasks`, measures after a warm-up, waits for the last messages, and prints the results.
 pub async fn measure<T>(
     target: &Target,
     chat: &Chat,
     shared: &Rc<Shared>,
-    talks: impl Iterator<Item = T>,
+    tasks: impl Iterator<Item = T>,
 ) -> anyhow::Result<()>
 where
     T: Future<Output = anyhow::Result<()>> + 'static,
 {
     let local = LocalSet::new();
     let mut running = JoinSet::new();
-    talks.for_each(|talk| drop(running.spawn_local_on(talk, &local)));
-    let (seconds, used, spent) = local
+    tasks.for_each(|task| drop(running.spawn_local_on(task, &local)));
+    let (seconds, server_cpu, own_cpu) = local
         .run_until(async {
-            let rest = |time: u64| tokio::time::sleep(Duration::from_secs(time));
-            until(&mut running, rest(chat.warm)).await?;
-            let (before, own_before) = (usage(&target.pid), own());
+            let sleep = |seconds: u64| tokio::time::sleep(Duration::from_secs(seconds));
+            wait_while_running(&mut running, sleep(chat.warm)).await?;
+            let (before, own_before) = (usage(&target.pid), own_cpu_time());
             let begin = Instant::now();
-            shared.is_measured.set(true);
-            until(&mut running, rest(chat.seconds)).await?;
-            shared.is_measured.set(false);
+            shared.is_measuring.set(true);
+            wait_while_running(&mut running, sleep(chat.seconds)).await?;
+            shared.is_measuring.set(false);
             let seconds = begin.elapsed().as_secs_f64();
-            let (used, spent) = (usage(&target.pid).cpu - before.cpu, own() - own_before);
+            let (server_cpu, own_cpu) =
+                (usage(&target.pid).cpu - before.cpu, own_cpu_time() - own_before);
             shared.is_over.set(true);
-            let last = async {
+            let drain = async {
                 while shared.arrived.get() + shared.bounced.get() < shared.sent.get() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 // duplicates arrive late
                 tokio::time::sleep(Duration::from_millis(200)).await;
             };
-            let _ = tokio::time::timeout(LAST_TIME_MAX, until(&mut running, last)).await;
-            anyhow::Ok((seconds, used, spent))
+            let _ =
+                tokio::time::timeout(DRAIN_TIME_MAX, wait_while_running(&mut running, drain)).await;
+            anyhow::Ok((seconds, server_cpu, own_cpu))
         })
         .await?;
-    tell(target, shared, seconds, used, spent);
+    print_report(target, shared, seconds, server_cpu, own_cpu);
     Ok(())
 }
 
 /// Waits for `wait`. Fails if a client ends before that.
-async fn until(
+async fn wait_while_running(
     running: &mut JoinSet<anyhow::Result<()>>,
     wait: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
@@ -411,16 +416,16 @@ async fn until(
     }
 }
 
-fn tell(target: &Target, shared: &Shared, seconds: f64, used: f64, spent: f64) {
+fn print_report(target: &Target, shared: &Shared, seconds: f64, server_cpu: f64, own_cpu: f64) {
     let messages = shared.received.get();
     let mut report = Report::default();
     report.count("messages", messages);
     report.figure("messages_a_second", messages as f64 / seconds);
     if !target.pid.is_empty() {
-        report.figure("cpu_seconds", used);
-        report.figure("messages_a_cpu_second", messages as f64 / used.max(0.01));
+        report.figure("cpu_seconds", server_cpu);
+        report.figure("messages_a_cpu_second", messages as f64 / server_cpu.max(0.01));
     }
-    report.figure("own_cpu_share", spent / seconds);
+    report.figure("own_cpu_share", own_cpu / seconds);
     let latency = shared.latency.borrow();
     for (name, quantile) in [
         ("p50_milliseconds", 0.5),
@@ -430,10 +435,10 @@ fn tell(target: &Target, shared: &Shared, seconds: f64, used: f64, spent: f64) {
     ] {
         report.figure(name, latency.value_at_quantile(quantile) as f64 / 1_000.0);
     }
-    let known = shared.arrived.get() + shared.bounced.get();
-    report.count("lost", shared.sent.get().saturating_sub(known));
+    let accounted_for = shared.arrived.get() + shared.bounced.get();
+    report.count("lost", shared.sent.get().saturating_sub(accounted_for));
     report.count("bounced", shared.bounced.get());
     report.count("doubled", shared.doubled.get());
     report.count("overtaken", shared.overtaken.get());
-    report.tell(target.json);
+    report.print(target.json);
 }

@@ -27,13 +27,13 @@ use crate::scan;
 use crate::{Mechanism, Target, Tls};
 
 /// Time limit for a login, and for an answer of the server.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The local ports from which clients connect if they use several addresses (`--sources`).
 const PORTS: Range<u16> = 10_000..60_000;
 
 /// Maximum number of local ports that are tried for one connection.
-const PORT_TRIES: u32 = 1_000;
+const PORT_ATTEMPTS_MAX: u32 = 1_000;
 
 /// The next local port. The first one is random, because the ports of the previous run may still be
 /// in the state TIME-WAIT.
@@ -60,14 +60,14 @@ pub struct Dialer {
     pub target: Target,
     tls: Arc<ClientConfig>,
     /// With `--resume`: the TLS settings of each session, which contain its session tickets.
-    remembered: Arc<Mutex<HashMap<usize, Arc<ClientConfig>>>>,
+    session_tls: Arc<Mutex<HashMap<usize, Arc<ClientConfig>>>>,
     /// Salted passwords, by user and salt.
-    salted: Salted,
+    salted: SaltedPasswords,
 }
 
 /// Cache of salted passwords, by username and salt. RFC 5802 §3 allows clients to store them.
 /// Without this cache, one core would compute the passwords of thousands of clients.
-type Salted = Arc<Mutex<HashMap<(String, Vec<u8>), Vec<u8>>>>;
+type SaltedPasswords = Arc<Mutex<HashMap<(String, Vec<u8>), Vec<u8>>>>;
 
 impl Dialer {
     pub fn new(target: &Target) -> anyhow::Result<Dialer> {
@@ -81,8 +81,8 @@ impl Dialer {
         if target.tls == Tls::Direct {
             config.alpn_protocols = vec![b"xmpp-client".to_vec()];
         }
-        let (target, remembered) = (target.clone(), Arc::default());
-        Ok(Dialer { target, tls: Arc::new(config), remembered, salted: Arc::default() })
+        let (target, session_tls) = (target.clone(), Arc::default());
+        Ok(Dialer { target, tls: Arc::new(config), session_tls, salted: Arc::default() })
     }
 
     /// The TLS settings of a session. With `--resume`, they contain the tickets from its earlier
@@ -91,13 +91,13 @@ impl Dialer {
         if !self.target.resume {
             return Arc::clone(&self.tls);
         }
-        let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = || {
+        let mut session_tls = self.session_tls.lock().unwrap_or_else(PoisonError::into_inner);
+        let new_config = || {
             let mut config = ClientConfig::clone(&self.tls);
             config.resumption = Resumption::in_memory_sessions(1);
             Arc::new(config)
         };
-        Arc::clone(remembered.entry(number).or_insert_with(own))
+        Arc::clone(session_tls.entry(number).or_insert_with(new_config))
     }
 
     /// The username of a session's account.
@@ -129,73 +129,73 @@ impl Dialer {
     /// Like [`Self::login`], after `failed` failed attempts. After each, the next server is used.
     pub async fn login_after(&self, number: usize, failed: usize) -> anyhow::Result<Client> {
         let login = async {
-            let mut client = self.opened(number, failed).await?;
+            let mut client = self.connect_and_open(number, failed).await?;
             let user = self.user(number);
             let password = password(&user);
             match self.target.mechanism {
-                Mechanism::Plain => client.plain(&user, &password).await?,
+                Mechanism::Plain => client.authenticate_plain(&user, &password).await?,
                 Mechanism::Scram1 => {
-                    let way = (HashFunction::Sha1, "SCRAM-SHA-1");
-                    client.scram(way, &user, &password, &self.salted).await?;
+                    let mechanism = (HashFunction::Sha1, "SCRAM-SHA-1");
+                    client.authenticate_scram(mechanism, &user, &password, &self.salted).await?;
                 }
                 Mechanism::Scram256 => {
-                    let way = (HashFunction::Sha256, "SCRAM-SHA-256");
-                    client.scram(way, &user, &password, &self.salted).await?;
+                    let mechanism = (HashFunction::Sha256, "SCRAM-SHA-256");
+                    client.authenticate_scram(mechanism, &user, &password, &self.salted).await?;
                 }
             }
             client.open(&self.target.domain).await?;
             let resource = format!("<resource>r{number}</resource>");
             let bind = format!("<bind xmlns='{BIND}'>{resource}</bind>");
-            client.say(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
-            client.until("iq").await?;
+            client.send(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
+            client.read_until("iq").await?;
             client.jid = self.jid(number);
             anyhow::Ok(client)
         };
         let user = self.user(number);
-        timeout(PATIENCE, login).await.context("a login takes too long")?.context(user)
+        timeout(RESPONSE_TIME_MAX, login).await.context("a login takes too long")?.context(user)
     }
 
     /// Creates the account of a session. It is no error if the account exists already.
     pub async fn register(&self, number: usize) -> anyhow::Result<()> {
-        let mut client = self.opened(number, 0).await?;
+        let mut client = self.connect_and_open(number, 0).await?;
         let user = self.user(number);
         let password = password(&user);
         let form = format!("<username>{user}</username><password>{password}</password>");
         let query = format!("<query xmlns='jabber:iq:register'>{form}</query>");
-        client.say(&format!("<iq type='set' id='reg'>{query}</iq>")).await?;
-        let answer = client.until("iq").await?;
+        client.send(&format!("<iq type='set' id='reg'>{query}</iq>")).await?;
+        let answer = client.read_until("iq").await?;
         if !answer.contains("result") && !answer.contains("conflict") {
             bail!("{user} cannot be registered: {answer}");
         }
-        client.say("</stream:stream>").await
+        client.send("</stream:stream>").await
     }
 
     /// Connects to a server, starts TLS if `--tls` says so, and opens a stream.
-    async fn opened(&self, number: usize, failed: usize) -> anyhow::Result<Client> {
+    async fn connect_and_open(&self, number: usize, failed: usize) -> anyhow::Result<Client> {
         let tcp = self.dial(number, failed).await?;
         let domain = &self.target.domain;
         let socket = match self.target.tls {
             Tls::None => Socket::Plain(tcp),
-            Tls::Direct => self.secure(number, tcp).await?,
+            Tls::Direct => self.start_tls(number, tcp).await?,
             Tls::Starttls => {
-                let mut client = Client::over(Socket::Plain(tcp));
+                let mut client = Client::new(Socket::Plain(tcp));
                 client.open(domain).await?;
-                client.say("<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>").await?;
-                client.until("proceed").await?;
+                client.send("<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>").await?;
+                client.read_until("proceed").await?;
                 match client.socket {
-                    Socket::Plain(tcp) => self.secure(number, tcp).await?,
+                    Socket::Plain(tcp) => self.start_tls(number, tcp).await?,
                     Socket::Tls(_) | Socket::WebSocket(_) | Socket::InProcess(_) => {
                         bail!("it was TLS before")
                     }
                 }
             }
         };
-        let mut client = Client::over(socket);
+        let mut client = Client::new(socket);
         client.open(domain).await?;
         Ok(client)
     }
 
-    async fn secure(&self, number: usize, tcp: TcpStream) -> anyhow::Result<Socket> {
+    async fn start_tls(&self, number: usize, tcp: TcpStream) -> anyhow::Result<Socket> {
         let name = ServerName::try_from(self.target.domain.clone())?;
         let tls = TlsConnector::from(self.tls_of(number));
         Ok(Socket::Tls(Box::new(tls.connect(name, tcp).await?.into())))
@@ -216,7 +216,7 @@ async fn connect(server: SocketAddr, sources: u8, number: usize) -> io::Result<T
         return TcpStream::connect(server).await;
     }
     let address = Ipv4Addr::new(127, 0, 1, 1 + (number % usize::from(sources)) as u8);
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
         let port = PORTS.start + NEXT_PORT.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u16;
         let socket = TcpSocket::new_v4()?;
@@ -226,25 +226,25 @@ async fn connect(server: SocketAddr, sources: u8, number: usize) -> io::Result<T
             Ok(()) => socket.connect(server).await,
             Err(error) => Err(error),
         };
-        tries += 1;
+        attempts += 1;
         match connected {
-            Err(error) if is_taken(&error) && tries < PORT_TRIES => {}
+            Err(error) if is_port_in_use(&error) && attempts < PORT_ATTEMPTS_MAX => {}
             connected => return connected,
         }
     }
 }
 
-fn is_taken(error: &io::Error) -> bool {
+fn is_port_in_use(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable)
 }
 
 impl Client {
-    pub fn over(socket: Socket) -> Client {
+    pub fn new(socket: Socket) -> Client {
         Client { socket, buffer: BytesMut::new(), jid: String::new(), is_managed: false }
     }
 
-    pub async fn say(&mut self, words: &str) -> anyhow::Result<()> {
-        self.socket.write_all(words.as_bytes()).await?;
+    pub async fn send(&mut self, xml: &str) -> anyhow::Result<()> {
+        self.socket.write_all(xml.as_bytes()).await?;
         self.socket.flush().await?;
         Ok(())
     }
@@ -260,17 +260,17 @@ impl Client {
 
     /// Returns the next stanza with this name, and drops those before it. Fails if the server
     /// reports an error.
-    pub async fn until(&mut self, name: &str) -> anyhow::Result<String> {
+    pub async fn read_until(&mut self, name: &str) -> anyhow::Result<String> {
         loop {
-            while let Some((seen, end)) = scan::next(&self.buffer) {
-                let (is_it, is_bad) =
-                    (seen.is(name), seen.is("failure") || seen.is("stream:error"));
-                let text = String::from_utf8_lossy(seen.text).into_owned();
+            while let Some((element, end)) = scan::next(&self.buffer) {
+                let (is_match, is_error) =
+                    (element.is(name), element.is("failure") || element.is("stream:error"));
+                let text = String::from_utf8_lossy(element.text).into_owned();
                 let _ = self.buffer.split_to(end);
-                if is_it {
+                if is_match {
                     return Ok(text);
                 }
-                if is_bad {
+                if is_error {
                     bail!("{text}");
                 }
             }
@@ -279,40 +279,40 @@ impl Client {
     }
 
     /// Turns stream management on (XEP-0198).
-    pub async fn manage(&mut self) -> anyhow::Result<()> {
-        self.say("<enable xmlns='urn:xmpp:sm:3' resume='true'/>").await?;
-        self.until("enabled").await?;
+    pub async fn enable_stream_management(&mut self) -> anyhow::Result<()> {
+        self.send("<enable xmlns='urn:xmpp:sm:3' resume='true'/>").await?;
+        self.read_until("enabled").await?;
         self.is_managed = true;
         Ok(())
     }
 
     async fn open(&mut self, domain: &str) -> anyhow::Result<()> {
-        self.say(&format!(
+        self.send(&format!(
             "<?xml version='1.0'?><stream:stream to='{domain}' version='1.0' \
              xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams'>"
         ))
         .await?;
-        self.until("stream:features").await.map(drop)
+        self.read_until("stream:features").await.map(drop)
     }
 
-    async fn plain(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
-        let words = STANDARD.encode(format!("\0{user}\0{password}"));
-        self.say(&format!("<auth xmlns='{SASL}' mechanism='PLAIN'>{words}</auth>")).await?;
-        self.until("success").await.map(drop)
+    async fn authenticate_plain(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
+        let response = STANDARD.encode(format!("\0{user}\0{password}"));
+        self.send(&format!("<auth xmlns='{SASL}' mechanism='PLAIN'>{response}</auth>")).await?;
+        self.read_until("success").await.map(drop)
     }
 
-    async fn scram(
+    async fn authenticate_scram(
         &mut self,
         (hash, name): (HashFunction, &str),
         user: &str,
         password: &str,
-        kept: &Salted,
+        cache: &SaltedPasswords,
     ) -> anyhow::Result<()> {
         let nonce = STANDARD.encode(rand::random::<[u8; 18]>());
         let bare = format!("n={user},r={nonce}");
         let first = STANDARD.encode(format!("n,,{bare}"));
-        self.say(&format!("<auth xmlns='{SASL}' mechanism='{name}'>{first}</auth>")).await?;
-        let challenge = self.until("challenge").await?;
+        self.send(&format!("<auth xmlns='{SASL}' mechanism='{name}'>{first}</auth>")).await?;
+        let challenge = self.read_until("challenge").await?;
         let inside = challenge.split('>').nth(1).and_then(|rest| rest.split('<').next());
         let challenge = String::from_utf8(STANDARD.decode(inside.unwrap_or_default())?)?;
         let field = |name: &str| {
@@ -321,11 +321,11 @@ impl Client {
         };
         let salt = STANDARD.decode(field("s=")?)?;
         let iterations = field("i=")?.parse()?;
-        let place = (user.to_owned(), salt);
-        let known = kept.lock().unwrap_or_else(PoisonError::into_inner).get(&place).cloned();
-        let salted = known.unwrap_or_else(|| {
-            let salted = hash.pbkdf2(password.as_bytes(), &place.1, iterations);
-            kept.lock().unwrap_or_else(PoisonError::into_inner).insert(place, salted.clone());
+        let key = (user.to_owned(), salt);
+        let cached = cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
+        let salted = cached.unwrap_or_else(|| {
+            let salted = hash.pbkdf2(password.as_bytes(), &key.1, iterations);
+            cache.lock().unwrap_or_else(PoisonError::into_inner).insert(key, salted.clone());
             salted
         });
         let client_key = hash.hmac(&salted, b"Client Key");
@@ -334,7 +334,7 @@ impl Client {
         let signature = hash.hmac(&hash.digest(&client_key), signed.as_bytes());
         let proof: Vec<u8> = client_key.iter().zip(signature).map(|(a, b)| a ^ b).collect();
         let last = STANDARD.encode(format!("{without_proof},p={}", STANDARD.encode(proof)));
-        self.say(&format!("<response xmlns='{SASL}'>{last}</response>")).await?;
-        self.until("success").await.map(drop)
+        self.send(&format!("<response xmlns='{SASL}'>{last}</response>")).await?;
+        self.read_until("success").await.map(drop)
     }
 }

@@ -9,12 +9,12 @@ use tokio::task::JoinSet;
 
 use crate::Target;
 use crate::client::Client;
-use crate::machine::{own, usage};
+use crate::machine::{own_cpu_time, usage};
 use crate::report::Report;
 use crate::sessions::log_all_in;
 
 /// Time limit for a change of presence to reach a contact.
-const SEEN_TIME_MAX: Duration = Duration::from_secs(60);
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of unanswered subscription requests to the first account. Servers store only a
 /// limited number of them.
@@ -24,96 +24,98 @@ const REQUESTS_MAX: usize = 50;
 /// Reports how many presence stanzas per second the contacts receive.
 pub async fn presence(target: &Target, changes: usize) -> anyhow::Result<()> {
     let mut clients = log_all_in(target, target.users).await?;
-    let mut star = clients.remove(0);
+    let mut publisher = clients.remove(0);
     let count = clients.len();
-    star.say("<presence/>").await?;
-    star.until("presence").await?;
-    let name = star.jid.split('/').next().unwrap_or_default().to_owned();
+    publisher.send("<presence/>").await?;
+    publisher.read_until("presence").await?;
+    let bare_jid = publisher.jid.split('/').next().unwrap_or_default().to_owned();
     let mut contacts = JoinSet::new();
-    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     for mut client in clients {
-        let (name, places) = (name.clone(), Arc::clone(&places));
+        let (bare_jid, permits) = (bare_jid.clone(), Arc::clone(&permits));
         contacts.spawn(async move {
-            let _place = places.acquire().await?;
-            client.say(&format!("<presence/><presence type='subscribe' to='{name}'/>")).await?;
-            sees(&mut client, &name, "").await?;
+            let _permit = permits.acquire().await?;
+            client
+                .send(&format!("<presence/><presence type='subscribe' to='{bare_jid}'/>"))
+                .await?;
+            wait_for_presence(&mut client, &bare_jid, "").await?;
             Ok(client)
         });
     }
-    let clients: Vec<Client> = befriend(&mut star, contacts).await?;
-    let (before, own_before, begin) = (usage(&target.pid), own(), Instant::now());
+    let clients: Vec<Client> = approve_subscriptions(&mut publisher, contacts).await?;
+    let (before, own_before, begin) = (usage(&target.pid), own_cpu_time(), Instant::now());
     let mut watching = JoinSet::new();
     for mut client in clients {
-        let name = name.clone();
+        let bare_jid = bare_jid.clone();
         watching.spawn(async move {
             for change in 0..changes {
-                sees(&mut client, &name, &format!("<status>{change}<")).await?;
+                wait_for_presence(&mut client, &bare_jid, &format!("<status>{change}<")).await?;
             }
             anyhow::Ok(client)
         });
     }
     for change in 0..changes {
-        star.say(&format!("<presence><status>{change}</status></presence>")).await?;
-        star.until("presence").await?;
+        publisher.send(&format!("<presence><status>{change}</status></presence>")).await?;
+        publisher.read_until("presence").await?;
     }
     let all = async {
-        while let Some(one) = watching.join_next().await {
-            drop(one??);
+        while let Some(joined) = watching.join_next().await {
+            drop(joined??);
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(SEEN_TIME_MAX, all).await.context("not all changes were seen")??;
+    tokio::time::timeout(DELIVERY_TIME_MAX, all).await.context("not all changes were seen")??;
     let seconds = begin.elapsed().as_secs_f64();
     let seen = (changes * count) as f64;
     let mut report = Report::default();
     report.count("contacts", count as u64);
     report.figure("seen_a_second", seen / seconds);
     if !target.pid.is_empty() {
-        let used = usage(&target.pid).cpu - before.cpu;
-        report.figure("seen_a_cpu_second", seen / used.max(0.01));
+        let server_cpu = usage(&target.pid).cpu - before.cpu;
+        report.figure("seen_a_cpu_second", seen / server_cpu.max(0.01));
     }
-    report.figure("own_cpu_share", (own() - own_before) / seconds);
-    report.tell(target.json);
+    report.figure("own_cpu_share", (own_cpu_time() - own_before) / seconds);
+    report.print(target.json);
     Ok(())
 }
 
 /// Approves the subscription requests of all contacts. Returns the clients of the contacts when
-/// each has received the presence of `star`.
-async fn befriend(
-    star: &mut Client,
+/// each has received the presence of `publisher`.
+async fn approve_subscriptions(
+    publisher: &mut Client,
     mut contacts: JoinSet<anyhow::Result<Client>>,
 ) -> anyhow::Result<Vec<Client>> {
-    let mut friends = Vec::new();
+    let mut subscribers = Vec::new();
     loop {
         tokio::select! {
-            asked = star.until("presence") => {
-                let asked = asked?;
-                let text = asked.as_bytes();
-                let seen = crate::scan::next(text).map(|(seen, _)| seen);
-                let Some(seen) = seen.filter(|seen| seen.attribute("type") == Some("subscribe"))
+            stanza = publisher.read_until("presence") => {
+                let stanza = stanza?;
+                let text = stanza.as_bytes();
+                let element = crate::scan::next(text).map(|(element, _)| element);
+                let Some(element) = element.filter(|element| element.attribute("type") == Some("subscribe"))
                 else { continue };
-                let from = seen.attribute("from").unwrap_or_default();
-                star.say(&format!("<presence type='subscribed' to='{from}'/>")).await?;
+                let from = element.attribute("from").unwrap_or_default();
+                publisher.send(&format!("<presence type='subscribed' to='{from}'/>")).await?;
             }
-            friend = contacts.join_next() => match friend {
-                Some(friend) => friends.push(friend??),
-                None => return Ok(friends),
+            subscriber = contacts.join_next() => match subscriber {
+                Some(subscriber) => subscribers.push(subscriber??),
+                None => return Ok(subscribers),
             },
         }
     }
 }
 
-/// Waits until the client receives a presence of the account `name` that contains the text `words`.
-async fn sees(client: &mut Client, name: &str, words: &str) -> anyhow::Result<()> {
+/// Waits until the client receives a presence from the account `bare_jid` that contains `text`.
+async fn wait_for_presence(client: &mut Client, bare_jid: &str, text: &str) -> anyhow::Result<()> {
     let search = async {
         loop {
-            let presence = client.until("presence").await?;
-            let is_it = presence.contains(&format!("from='{name}/"))
-                || presence.contains(&format!("from=\"{name}/"));
-            if is_it && presence.contains(words) {
+            let presence = client.read_until("presence").await?;
+            let is_from_account = presence.contains(&format!("from='{bare_jid}/"))
+                || presence.contains(&format!("from=\"{bare_jid}/"));
+            if is_from_account && presence.contains(text) {
                 return anyhow::Ok(());
             }
         }
     };
-    tokio::time::timeout(SEEN_TIME_MAX, search).await.context("a presence is not seen")?
+    tokio::time::timeout(DELIVERY_TIME_MAX, search).await.context("a presence is not seen")?
 }

@@ -39,7 +39,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 #[command(about = "Load generator for XMPP servers", version)]
 struct Cli {
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 /// The server, and the clients that connect to it.
@@ -108,7 +108,7 @@ pub enum Mechanism {
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Command {
     /// Create the accounts, by in-band registration (XEP-0077).
     Register {
         #[command(flatten)]
@@ -196,25 +196,27 @@ fn main() -> ExitCode {
     // timed at once
     let runtime =
         tokio::runtime::Builder::new_current_thread().event_interval(1).enable_all().build();
-    let done = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
+    let result = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
         runtime.block_on(async {
             match cli.what {
-                What::Register { target } => sessions::register(&target).await,
-                What::Login { target, rounds } => sessions::login(&target, rounds).await,
-                What::Idle { target } => sessions::idle(&target).await,
-                What::Chat { target, chat } => chat::closed(&target, &chat).await,
-                What::Rate { target, chat, rate } => chat::open(&target, &chat, rate).await,
-                What::Presence { target, changes } => fanout::presence(&target, changes).await,
-                What::Component { target, service, chat } => {
+                Command::Register { target } => sessions::register(&target).await,
+                Command::Login { target, rounds } => sessions::login(&target, rounds).await,
+                Command::Idle { target } => sessions::idle(&target).await,
+                Command::Chat { target, chat } => chat::run_closed_loop(&target, &chat).await,
+                Command::Rate { target, chat, rate } => {
+                    chat::run_fixed_rate(&target, &chat, rate).await
+                }
+                Command::Presence { target, changes } => fanout::presence(&target, changes).await,
+                Command::Component { target, service, chat } => {
                     service::component(&target, &service, &chat).await
                 }
-                What::Page { target, page } => archive::read_pages(&target, &page).await,
-                What::Storm { target, kill } => sessions::storm(&target, kill).await,
-                What::Relay { listen } => relay::serve(listen).await,
+                Command::Page { target, page } => archive::read_pages(&target, &page).await,
+                Command::Storm { target, kill } => sessions::storm(&target, kill).await,
+                Command::Relay { listen } => relay::serve(listen).await,
             }
         })
     });
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("jabiru-load: {error:#}");

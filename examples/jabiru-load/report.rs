@@ -26,7 +26,7 @@ impl Report {
     }
 
     /// Prints the results.
-    pub fn tell(self, as_json: bool) {
+    pub fn print(self, as_json: bool) {
         if as_json {
             let map: Map<String, Value> =
                 self.lines.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();

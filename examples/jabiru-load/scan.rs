@@ -3,14 +3,14 @@
 
 /// A complete stanza, or another part of the stream such as its start tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen<'a> {
+pub struct Element<'a> {
     /// The whole text, from the first `<` to the last `>`.
     pub text: &'a [u8],
     /// The name of the element, with its prefix.
     pub name: &'a [u8],
 }
 
-impl<'a> Seen<'a> {
+impl<'a> Element<'a> {
     /// The value of an attribute in the start tag.
     pub fn attribute(&self, name: &str) -> Option<&'a str> {
         let end = memchr::memchr(b'>', self.text)?;
@@ -37,22 +37,22 @@ impl<'a> Seen<'a> {
 
 /// Returns the first stanza in `bytes`, and the offset at which it ends. `None`: the stanza is not
 /// complete yet.
-pub fn next(bytes: &[u8]) -> Option<(Seen<'_>, usize)> {
+pub fn next(bytes: &[u8]) -> Option<(Element<'_>, usize)> {
     let start = memchr::memchr(b'<', bytes)?;
     let rest = bytes.get(start..)?;
     let tag = memchr::memchr(b'>', rest)?;
     let name_end = rest.iter().position(|byte| matches!(byte, b' ' | b'>' | b'/' | b'\n'))?;
-    let closed = |end: usize| {
+    let element_up_to = |end: usize| {
         let text = rest.get(..end)?;
         let name = rest.get(1..name_end.max(1)).unwrap_or_default();
-        Some((Seen { text, name }, start + end))
+        Some((Element { text, name }, start + end))
     };
     // an empty element, the XML declaration, or the start or end tag of the stream
-    let is_whole = rest.get(tag.checked_sub(1)?) == Some(&b'/')
+    let is_single_tag = rest.get(tag.checked_sub(1)?) == Some(&b'/')
         || matches!(rest.get(1), Some(b'?' | b'/'))
         || rest.starts_with(b"<stream:stream");
-    if is_whole {
-        return closed(tag + 1);
+    if is_single_tag {
+        return element_up_to(tag + 1);
     }
     // A stanza ends at the first end tag with its name. Only archived messages contain an element
     // with their own name: the end tags that remain after them are returned as stanzas without a
@@ -63,7 +63,7 @@ pub fn next(bytes: &[u8]) -> Option<(Seen<'_>, usize)> {
         let at = from + memchr::memmem::find(rest.get(from..)?, b"</")?;
         let after = rest.get(at + 2..)?;
         if after.starts_with(name) && after.get(name.len()) == Some(&b'>') {
-            return closed(at + 3 + name.len());
+            return element_up_to(at + 3 + name.len());
         }
         from = at + 2;
     }
@@ -75,8 +75,8 @@ mod tests {
 
     #[track_caller]
     fn check(bytes: &str, name: &str, length: usize) {
-        let (seen, end) = next(bytes.as_bytes()).expect("one is whole");
-        assert_eq!((std::str::from_utf8(seen.name), end), (Ok(name), length));
+        let (element, end) = next(bytes.as_bytes()).expect("a complete element");
+        assert_eq!((std::str::from_utf8(element.name), end), (Ok(name), length));
     }
 
     #[test]
@@ -97,8 +97,8 @@ mod tests {
         let text = "<message><result><forwarded><message id='1'><body>x</body></message>\
                     </forwarded></result></message><iq/>";
         let (mut rest, mut names) = (text.as_bytes(), Vec::new());
-        while let Some((seen, end)) = next(rest) {
-            names.push(std::str::from_utf8(seen.name).expect("text"));
+        while let Some((element, end)) = next(rest) {
+            names.push(std::str::from_utf8(element.name).expect("text"));
             rest = &rest[end..];
         }
         assert_eq!(names, ["message", "", "", "", "iq"]);
@@ -106,9 +106,10 @@ mod tests {
 
     #[test]
     fn attributes_are_those_of_the_own_tag() {
-        let (seen, _) = next(b"<m xid='2' id=\"7\" type='error'><b id='3'/></m>").expect("whole");
-        assert_eq!(seen.attribute("id"), Some("7"));
-        assert_eq!(seen.attribute("to"), None);
-        assert!(seen.is_error());
+        let (element, _) =
+            next(b"<m xid='2' id=\"7\" type='error'><b id='3'/></m>").expect("complete");
+        assert_eq!(element.attribute("id"), Some("7"));
+        assert_eq!(element.attribute("to"), None);
+        assert!(element.is_error());
     }
 }

@@ -9,7 +9,7 @@ use sha1::{Digest, Sha1};
 use tokio::net::TcpStream;
 
 use crate::Target;
-use crate::chat::{Chat, Shared, Talker, measure};
+use crate::chat::{Chat, ChatClient, Shared, measure};
 use crate::client::Client;
 use crate::scan;
 use crate::sessions::log_all_in;
@@ -33,20 +33,20 @@ impl Service {
     async fn connect(&self) -> anyhow::Result<Client> {
         let tcp = TcpStream::connect(self.component_server).await?;
         tcp.set_nodelay(true)?;
-        let mut client = Client::over(Socket::Plain(tcp));
+        let mut client = Client::new(Socket::Plain(tcp));
         client
-            .say(&format!(
+            .send(&format!(
                 "<stream:stream to='{}' xmlns='jabber:component:accept' \
                  xmlns:stream='http://etherx.jabber.org/streams'>",
                 self.component_domain
             ))
             .await?;
-        let opened = client.until("stream:stream").await?;
-        let id = scan::next(opened.as_bytes()).and_then(|(seen, _)| seen.attribute("id"));
+        let header = client.read_until("stream:stream").await?;
+        let id = scan::next(header.as_bytes()).and_then(|(element, _)| element.attribute("id"));
         let digest = Sha1::digest(format!("{}{}", id.unwrap_or_default(), self.component_secret));
         let hex = data_encoding::HEXLOWER.encode(&digest);
-        client.say(&format!("<handshake>{hex}</handshake>")).await?;
-        client.until("handshake").await?;
+        client.send(&format!("<handshake>{hex}</handshake>")).await?;
+        client.read_until("handshake").await?;
         Ok(client)
     }
 }
@@ -57,28 +57,30 @@ pub async fn component(target: &Target, service: &Service, chat: &Chat) -> anyho
     let shared = Shared::new()?;
     let echo = echo(service.connect().await?);
     let body: Rc<str> = "x".repeat(chat.body).into();
-    let mut talks: Vec<std::pin::Pin<Box<dyn Future<Output = anyhow::Result<()>>>>> =
+    let mut tasks: Vec<std::pin::Pin<Box<dyn Future<Output = anyhow::Result<()>>>>> =
         vec![Box::pin(echo)];
     for mut client in log_all_in(target, target.users).await? {
-        client.say("<presence/>").await?;
-        client.until("presence").await?;
+        client.send("<presence/>").await?;
+        client.read_until("presence").await?;
         let to = format!("x@{}", service.component_domain);
-        talks.push(Box::pin(Talker::new(client, to, &body, &shared).answer(chat.window)));
+        tasks.push(Box::pin(
+            ChatClient::new(client, to, &body, &shared).send_and_reply(chat.window),
+        ));
     }
-    measure(target, chat, &shared, talks.into_iter()).await
+    measure(target, chat, &shared, tasks.into_iter()).await
 }
 
 /// Returns every message to its sender, with the same content. Ends only with an error.
 async fn echo(mut client: Client) -> anyhow::Result<()> {
     let mut out = String::new();
     loop {
-        while let Some((seen, end)) = scan::next(&client.buffer) {
-            if seen.is("message")
-                && !seen.is_error()
+        while let Some((element, end)) = scan::next(&client.buffer) {
+            if element.is("message")
+                && !element.is_error()
                 && let (Some(from), Some(to), Some(id)) =
-                    (seen.attribute("from"), seen.attribute("to"), seen.attribute("id"))
+                    (element.attribute("from"), element.attribute("to"), element.attribute("id"))
             {
-                let text = std::str::from_utf8(seen.text)?;
+                let text = std::str::from_utf8(element.text)?;
                 let inside = text.split_once('>').map_or("", |(_, inside)| inside);
                 out.push_str(&format!(
                     "<message type='chat' id='{id}' from='{to}' to='{from}'>{inside}"
@@ -86,7 +88,7 @@ async fn echo(mut client: Client) -> anyhow::Result<()> {
             }
             let _ = client.buffer.split_to(end);
         }
-        client.say(&out).await?;
+        client.send(&out).await?;
         out.clear();
         client.read().await?;
     }

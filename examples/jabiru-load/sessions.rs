@@ -11,40 +11,40 @@ use tokio::task::JoinSet;
 
 use crate::Target;
 use crate::client::{Client, Dialer};
-use crate::machine::{own, usage};
+use crate::machine::{own_cpu_time, usage};
 use crate::report::Report;
 
 /// Time between two measurements of the server's memory. The memory counts as stable if the two
 /// differ by less than 0.5 %.
-const SETTLED: Duration = Duration::from_secs(2);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One in this many idle sessions logs in before the measurement, so that memory that all sessions
 /// share is not counted.
-const FIRST: usize = 20;
+const WARM_UP_DIVISOR: usize = 20;
 
 /// Pause of a client before its next attempt to log in. Real clients wait longer, but their pauses
 /// would hide how fast the server is.
-const RETURN_PAUSE: Duration = Duration::from_millis(50);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Time limit for a client to log in again.
-const RETURN_TIME_MAX: Duration = Duration::from_secs(300);
+const RECONNECT_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Runs `what` for each number below `count`, at most `at_once` at a time. Returns the results in
+/// Runs `job` for each number below `count`, at most `at_once` at a time. Returns the results in
 /// the order of the numbers.
-async fn each<T, F>(
+async fn run_concurrently<T, F>(
     count: usize,
     at_once: usize,
-    what: impl Fn(usize) -> F,
+    job: impl Fn(usize) -> F,
 ) -> anyhow::Result<Vec<T>>
 where
     T: Send + 'static,
     F: Future<Output = anyhow::Result<T>> + Send + 'static,
 {
-    let room = Arc::new(Semaphore::new(at_once.max(1)));
+    let permits = Arc::new(Semaphore::new(at_once.max(1)));
     let mut tasks = JoinSet::new();
     for number in 0..count {
-        let permit = Arc::clone(&room).acquire_owned().await?;
-        let work = what(number);
+        let permit = Arc::clone(&permits).acquire_owned().await?;
+        let work = job(number);
         tasks.spawn(async move {
             let done = work.await;
             drop(permit);
@@ -52,8 +52,8 @@ where
         });
     }
     let mut done = Vec::with_capacity(count);
-    while let Some(one) = tasks.join_next().await {
-        let (number, result) = one?;
+    while let Some(joined) = tasks.join_next().await {
+        let (number, result) = joined?;
         done.push((number, result?));
     }
     done.sort_by_key(|(number, _)| *number);
@@ -62,11 +62,11 @@ where
 
 /// Logs in the sessions with the numbers below `count`.
 pub async fn log_all_in(target: &Target, count: usize) -> anyhow::Result<Vec<Client>> {
-    all_in(&Dialer::new(target)?, count).await
+    log_all_in_with(&Dialer::new(target)?, count).await
 }
 
-async fn all_in(dialer: &Dialer, count: usize) -> anyhow::Result<Vec<Client>> {
-    each(count, dialer.target.at_once, |number| {
+async fn log_all_in_with(dialer: &Dialer, count: usize) -> anyhow::Result<Vec<Client>> {
+    run_concurrently(count, dialer.target.at_once, |number| {
         let dialer = dialer.clone();
         async move { dialer.login(number).await }
     })
@@ -79,7 +79,7 @@ pub async fn register(target: &Target) -> anyhow::Result<()> {
     let resources = target.resources.max(1);
     let begin = Instant::now();
     let accounts = target.users.div_ceil(resources);
-    each(accounts, target.at_once, |number| {
+    run_concurrently(accounts, target.at_once, |number| {
         let dialer = dialer.clone();
         async move { dialer.register(number * resources).await }
     })
@@ -87,23 +87,23 @@ pub async fn register(target: &Target) -> anyhow::Result<()> {
     let mut report = Report::default();
     report.count("accounts", accounts as u64);
     report.figure("accounts_a_second", accounts as f64 / begin.elapsed().as_secs_f64());
-    report.tell(target.json);
+    report.print(target.json);
     Ok(())
 }
 
 /// Logs all clients in and out, `rounds` times, and reports logins per second.
 pub async fn login(target: &Target, rounds: usize) -> anyhow::Result<()> {
     let dialer = Dialer::new(target)?;
-    let (before, own_before, begin) = (usage(&target.pid), own(), Instant::now());
+    let (before, own_before, begin) = (usage(&target.pid), own_cpu_time(), Instant::now());
     let mut latency: Histogram<u64> = Histogram::new_with_max(60_000_000, 3)?;
     for _ in 0..rounds {
-        let times = each(target.users, target.at_once, |number| {
+        let times = run_concurrently(target.users, target.at_once, |number| {
             let dialer = dialer.clone();
             async move {
                 let begin = Instant::now();
                 let mut client = dialer.login(number).await?;
                 let took = begin.elapsed();
-                client.say("</stream:stream>").await?;
+                client.send("</stream:stream>").await?;
                 Ok(took)
             }
         })
@@ -118,53 +118,53 @@ pub async fn login(target: &Target, rounds: usize) -> anyhow::Result<()> {
     report.count("logins", logins as u64);
     report.figure("logins_a_second", logins / seconds);
     if !target.pid.is_empty() {
-        let used = usage(&target.pid).cpu - before.cpu;
-        report.figure("logins_a_cpu_second", logins / used.max(0.01));
+        let server_cpu = usage(&target.pid).cpu - before.cpu;
+        report.figure("logins_a_cpu_second", logins / server_cpu.max(0.01));
     }
-    report.figure("own_cpu_share", (own() - own_before) / seconds);
+    report.figure("own_cpu_share", (own_cpu_time() - own_before) / seconds);
     report.figure("p50_milliseconds", latency.value_at_quantile(0.5) as f64 / 1_000.0);
     report.figure("p99_milliseconds", latency.value_at_quantile(0.99) as f64 / 1_000.0);
-    report.tell(target.json);
+    report.print(target.json);
     Ok(())
 }
 
 /// Logs all clients in, and reports the server's memory for each idle session.
 pub async fn idle(target: &Target) -> anyhow::Result<()> {
     let dialer = Dialer::new(target)?;
-    let enter = |from: usize, count: usize| {
+    let go_online = |from: usize, count: usize| {
         let dialer = dialer.clone();
-        each(count, target.at_once, move |number| {
+        run_concurrently(count, target.at_once, move |number| {
             let dialer = dialer.clone();
             async move {
                 let mut client = dialer.login(from + number).await?;
-                client.say("<presence/>").await?;
-                client.until("presence").await?;
+                client.send("<presence/>").await?;
+                client.read_until("presence").await?;
                 Ok(client)
             }
         })
     };
-    let first = target.users / FIRST;
-    let _first = enter(0, first).await?;
-    let before = settled(target).await;
+    let first = target.users / WARM_UP_DIVISOR;
+    let _first = go_online(0, first).await?;
+    let before = wait_for_stable_memory(target).await;
     let begin = Instant::now();
-    let others = enter(first, target.users - first).await?;
+    let others = go_online(first, target.users - first).await?;
     let seconds = begin.elapsed().as_secs_f64();
-    let after = settled(target).await;
+    let after = wait_for_stable_memory(target).await;
     let count = others.len() as f64;
     let mut report = Report::default();
     report.count("sessions", target.users as u64);
     report.figure("came_a_second", count / seconds);
     report.figure("bytes_each", after.saturating_sub(before) as f64 / count);
     report.count("bytes_all", after);
-    report.tell(target.json);
+    report.print(target.json);
     Ok(())
 }
 
 /// Waits until the server's memory is stable, and returns it in bytes.
-async fn settled(target: &Target) -> u64 {
+async fn wait_for_stable_memory(target: &Target) -> u64 {
     let mut last = usage(&target.pid).memory;
     loop {
-        tokio::time::sleep(SETTLED).await;
+        tokio::time::sleep(MEMORY_SAMPLE_INTERVAL).await;
         let now = usage(&target.pid).memory;
         if now.abs_diff(last) < last / 200 {
             return now;
@@ -177,45 +177,45 @@ async fn settled(target: &Target) -> u64 {
 /// the other servers.
 pub async fn storm(target: &Target, kill: u32) -> anyhow::Result<()> {
     let dialer = Dialer::new(target)?;
-    let clients = all_in(&dialer, target.users).await?;
-    let ended = Command::new("kill").args(["-9", &kill.to_string()]).status()?;
-    anyhow::ensure!(ended.success(), "process {kill} cannot be killed");
+    let clients = log_all_in_with(&dialer, target.users).await?;
+    let exit_status = Command::new("kill").args(["-9", &kill.to_string()]).status()?;
+    anyhow::ensure!(exit_status.success(), "process {kill} cannot be killed");
     let begin = Instant::now();
-    let room = Arc::new(Semaphore::new(target.at_once.max(1)));
+    let permits = Arc::new(Semaphore::new(target.at_once.max(1)));
     let mut tasks = JoinSet::new();
     for (number, mut client) in clients.into_iter().enumerate() {
-        let (dialer, room) = (dialer.clone(), Arc::clone(&room));
+        let (dialer, permits) = (dialer.clone(), Arc::clone(&permits));
         tasks.spawn(async move {
             // a client whose connection still works after 2 s was not connected to the killed
             // server
-            let is_lost = async { while client.read().await.is_ok() {} };
-            if tokio::time::timeout(Duration::from_secs(2), is_lost).await.is_err() {
+            let wait_for_close = async { while client.read().await.is_ok() {} };
+            if tokio::time::timeout(Duration::from_secs(2), wait_for_close).await.is_err() {
                 return Ok((client, None));
             }
             let mut failed = 0;
             loop {
                 failed += 1;
-                let _permit = room.acquire().await?;
+                let _permit = permits.acquire().await?;
                 match dialer.login_after(number, failed).await {
                     Ok(client) => return Ok((client, Some(Instant::now()))),
-                    Err(error) if begin.elapsed() > RETURN_TIME_MAX => return Err(error),
-                    Err(_) => tokio::time::sleep(RETURN_PAUSE).await,
+                    Err(error) if begin.elapsed() > RECONNECT_TIME_MAX => return Err(error),
+                    Err(_) => tokio::time::sleep(RECONNECT_PAUSE).await,
                 }
             }
         });
     }
-    let (mut back, mut last, mut kept) = (0u64, begin, Vec::new());
-    while let Some(one) = tasks.join_next().await {
-        let (client, time) = one?.context("a client does not come back")?;
-        kept.push(client);
+    let (mut reconnected, mut last, mut connected) = (0u64, begin, Vec::new());
+    while let Some(joined) = tasks.join_next().await {
+        let (client, time) = joined?.context("a client does not come back")?;
+        connected.push(client);
         if let Some(time) = time {
-            back += 1;
+            reconnected += 1;
             last = last.max(time);
         }
     }
     let mut report = Report::default();
-    report.count("came_back", back);
+    report.count("came_back", reconnected);
     report.figure("seconds", (last - begin).as_secs_f64());
-    report.tell(target.json);
+    report.print(target.json);
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Ad-hoc commands of administrators (XEP-0050, XEP-0133).
 
-use crate::registration::{ask, log_in};
+use crate::registration::{log_in, send_iq};
 use crate::support::raw::Raw;
 use crate::support::{Nodes, wait_for};
 
@@ -16,7 +16,7 @@ fn command(raw: &mut Raw, node: &str, attributes: &str, form: &str) -> String {
 pub(crate) fn command_at(raw: &mut Raw, node: &str, attributes: &str, form: &str) -> String {
     let payload =
         format!("<command xmlns='{COMMANDS}' node='{node}' {attributes}>{form}</command>");
-    ask(raw, "type='set' to='localhost'", &payload)
+    send_iq(raw, "type='set' to='localhost'", &payload)
 }
 
 /// A data form with these values.
@@ -29,16 +29,19 @@ pub(crate) fn form(fields: &[(&str, &[&str])]) -> String {
     form + "</x>"
 }
 
-pub(crate) fn session(heard: &str) -> String {
-    let rest = heard.split("sessionid='").nth(1).expect("a session");
+pub(crate) fn session_id(response: &str) -> String {
+    let rest = response.split("sessionid='").nth(1).expect("a session");
     rest.split('\'').next().expect("its id").to_owned()
 }
 
 /// Requests the form of a command, and submits it with these values.
-fn carry_out(raw: &mut Raw, node: &str, fields: &[(&str, &[&str])]) -> String {
-    let asked = command(raw, node, "action='execute'", "");
-    assert!(asked.contains("status='executing'") && asked.contains("type='form'"), "{asked}");
-    let id = session(&asked);
+fn execute(raw: &mut Raw, node: &str, fields: &[(&str, &[&str])]) -> String {
+    let first_response = command(raw, node, "action='execute'", "");
+    assert!(
+        first_response.contains("status='executing'") && first_response.contains("type='form'"),
+        "{first_response}"
+    );
+    let id = session_id(&first_response);
     command(raw, node, &format!("sessionid='{id}' action='complete'"), &form(fields))
 }
 
@@ -51,16 +54,16 @@ fn administrators_manage_groups_and_old_data() {
         nodes.account(user, "secret");
     }
     let mut romeo = log_in(&nodes.list[0], "romeo", "secret", "a");
-    let mut check = |node: &str, fields: &[(&str, &[&str])], words: &str| {
-        let asked = command_at(&mut romeo, node, "", "");
+    let mut check = |node: &str, fields: &[(&str, &[&str])], expected: &str| {
+        let first_response = command_at(&mut romeo, node, "", "");
         let done = match fields {
-            [] => asked,
+            [] => first_response,
             fields => {
-                let id = format!("sessionid='{}'", session(&asked));
+                let id = format!("sessionid='{}'", session_id(&first_response));
                 command_at(&mut romeo, node, &id, &form(fields))
             }
         };
-        assert!(done.contains(words), "{node}: no {words} in {done}");
+        assert!(done.contains(expected), "{node}: no {expected} in {done}");
     };
     let (juliet, days) = (("accountjid", &["juliet@localhost"][..]), ("days", &["0"][..]));
     check(&format!("{ADMIN}get-user-lastlogin"), &[juliet], "was never online");
@@ -102,19 +105,19 @@ fn administrators_manage_accounts_and_others_are_refused() {
 
     let items =
         format!("<query xmlns='http://jabber.org/protocol/disco#items' node='{COMMANDS}'/>");
-    let response = ask(&mut romeo, "type='get' to='localhost'", &items);
+    let response = send_iq(&mut romeo, "type='get' to='localhost'", &items);
     assert!(response.contains(&format!("node='{ADMIN}add-user' name='Add User'")), "{response}");
-    let response = ask(&mut juliet, "type='get' to='localhost'", &items);
+    let response = send_iq(&mut juliet, "type='get' to='localhost'", &items);
     assert!(
         response.contains("urn:xmpp:invite#invite") && !response.contains("add-user"),
         "{response}"
     );
     let info =
         format!("<query xmlns='http://jabber.org/protocol/disco#info' node='{ADMIN}announce'/>");
-    let response = ask(&mut romeo, "type='get' to='localhost'", &info);
+    let response = send_iq(&mut romeo, "type='get' to='localhost'", &info);
     assert!(response.contains("category='automation' type='command-node'"), "{response}");
     let unknown = info.replace("#announce", "#dance");
-    let response = ask(&mut romeo, "type='get' to='localhost'", &unknown);
+    let response = send_iq(&mut romeo, "type='get' to='localhost'", &unknown);
     assert!(response.contains("<item-not-found"), "{response}");
     assert!(command(&mut juliet, "add-user", "", "").contains("<forbidden"));
 
@@ -124,82 +127,87 @@ fn administrators_manage_accounts_and_others_are_refused() {
         ("password", &["secret"]),
         ("password-verify", &["secret"]),
     ];
-    let done = carry_out(&mut romeo, "add-user", &nurse);
+    let done = execute(&mut romeo, "add-user", &nurse);
     assert!(
         done.contains("status='completed'") && done.contains("nurse@localhost added"),
         "{done}"
     );
     log_in(&nodes.list[1], "nurse", "secret", "x");
-    let twice = carry_out(&mut romeo, "add-user", &nurse);
+    let twice = execute(&mut romeo, "add-user", &nurse);
     assert!(twice.contains("<note type='error'>nurse@localhost: there is one already"), "{twice}");
     let foreign = [("accountjid", &["nurse@elsewhere"][..]), nurse[1], nurse[2]];
-    assert!(carry_out(&mut romeo, "add-user", &foreign).contains("is not served here"));
+    assert!(execute(&mut romeo, "add-user", &foreign).contains("is not served here"));
     let differ = [nurse[0], nurse[1], ("password-verify", &["other"][..])];
-    assert!(carry_out(&mut romeo, "add-user", &differ).contains("the passwords differ"));
+    assert!(execute(&mut romeo, "add-user", &differ).contains("the passwords differ"));
     let fresh = [nurse[0], ("password", &["fresh"][..])];
-    assert!(carry_out(&mut romeo, "change-user-password", &fresh).contains("completed"));
+    assert!(execute(&mut romeo, "change-user-password", &fresh).contains("completed"));
     let mut nurse = log_in(&nodes.list[1], "nurse", "fresh", "x");
-    nurse.say(b"<presence/>");
-    nurse.hear("<presence from=");
+    nurse.send(b"<presence/>");
+    nurse.read_until("<presence from=");
 
     // numbers and lists
     let response = command(&mut romeo, "get-registered-users-num", "", "");
     assert!(response.contains("<field var='registeredusersnum'"), "{response}");
     assert!(response.contains("<value>3</value>"), "{response}");
-    wait_for("romeo's node sees her", || {
+    wait_for("romeo's node counts the nurse as online", || {
         let response = command(&mut romeo, "get-online-users-num", "", "");
         response.contains("var='onlineusersnum' type='text-single'><value>1</value>")
             && response.contains("var='onlineusersnum-node' type='text-single'><value>0</value>")
     });
-    let response = carry_out(&mut romeo, "get-registered-users-list", &[("max_items", &["25"])]);
+    let response = execute(&mut romeo, "get-registered-users-list", &[("max_items", &["25"])]);
     assert!(
         response.contains("<value>juliet@localhost</value><value>nurse@localhost</value>"),
         "{response}"
     );
-    let response = carry_out(&mut romeo, "get-online-users-list", &[]);
+    let response = execute(&mut romeo, "get-online-users-list", &[]);
     assert!(response.contains("<value>nurse@localhost</value>"), "{response}");
-    let odd = carry_out(&mut romeo, "get-online-users-list", &[("max_items", &["7"])]);
-    assert!(odd.contains("<bad-payload"), "{odd}");
+    let invalid = execute(&mut romeo, "get-online-users-list", &[("max_items", &["7"])]);
+    assert!(invalid.contains("<bad-payload"), "{invalid}");
 
     // every connected user receives the announcement
-    let words = [("subject", &["Note"][..]), ("announcement", &["one", "two"])];
-    let response = carry_out(&mut romeo, "announce", &words);
+    let announcement = [("subject", &["Note"][..]), ("announcement", &["one", "two"])];
+    let response = execute(&mut romeo, "announce", &announcement);
     assert!(response.contains("said to 1 sessions"), "{response}");
-    assert!(nurse.hear("</message>").contains("<body>one\ntwo</body>"));
+    assert!(nurse.read_until("</message>").contains("<body>one\ntwo</body>"));
 
     // sessions end, accounts are disabled, enabled and deleted
     let both = [("accountjids", &["nurse@localhost", "nobody@localhost"][..])];
-    let response = carry_out(&mut romeo, "end-user-session", &both);
+    let response = execute(&mut romeo, "end-user-session", &both);
     assert!(
         response.contains("1 user sent away") && response.contains("it has no session"),
         "{response}"
     );
-    assert!(nurse.rest().contains("<policy-violation"));
-    let response = carry_out(&mut romeo, "disable-user", &both);
+    assert!(nurse.read_until_closed().contains("<policy-violation"));
+    let response = execute(&mut romeo, "disable-user", &both);
     assert!(response.contains("type='warn'") && response.contains("1 user disabled"), "{response}");
     assert!(nodes.list[1].jabiru(&["ban"], "").contains("nurse@localhost"));
-    let response = carry_out(&mut romeo, "reenable-user", &[("accountjids", &["nurse@localhost"])]);
+    let response = execute(&mut romeo, "reenable-user", &[("accountjids", &["nurse@localhost"])]);
     assert!(response.contains("1 user enabled"), "{response}");
     log_in(&nodes.list[0], "nurse", "fresh", "x");
-    let response = carry_out(&mut romeo, "delete-user", &[("accountjids", &["nurse@localhost"])]);
+    let response = execute(&mut romeo, "delete-user", &[("accountjids", &["nurse@localhost"])]);
     assert!(response.contains("1 user deleted"), "{response}");
     assert!(!nodes.list[1].jabiru(&["user", "list"], "").contains("nurse"));
 
     // invalid requests are refused with a reason
-    let mut wrong = |node: &str, attributes: &str, form: &str, condition: &str| {
+    let mut check_response = |node: &str, attributes: &str, form: &str, condition: &str| {
         let response = command(&mut romeo, node, attributes, form);
         assert!(response.contains(condition), "{attributes}: {response}");
         response
     };
-    wrong("dance", "", "", "<item-not-found");
-    wrong("announce", "action='dance'", "", "<malformed-action");
-    wrong("announce", "action='complete'", "", "<bad-action");
-    wrong("announce", "sessionid='1' action='complete'", "", "<bad-sessionid");
-    let id = session(&wrong("announce", "", "", "executing"));
-    wrong("delete-user", &format!("sessionid='{id}'"), "", "<bad-sessionid");
-    wrong("announce", &format!("sessionid='{id}'"), "", "<bad-payload");
-    wrong("announce", &format!("sessionid='{id}'"), &form(&[]), "<bad-payload");
-    wrong("announce", &format!("sessionid='{id}' action='prev'"), "", "<bad-action");
-    wrong("announce", &format!("sessionid='{id}' action='cancel'"), "", "status='canceled'");
-    wrong("announce", &format!("sessionid='{id}'"), "", "<bad-sessionid");
+    check_response("dance", "", "", "<item-not-found");
+    check_response("announce", "action='dance'", "", "<malformed-action");
+    check_response("announce", "action='complete'", "", "<bad-action");
+    check_response("announce", "sessionid='1' action='complete'", "", "<bad-sessionid");
+    let id = session_id(&check_response("announce", "", "", "executing"));
+    check_response("delete-user", &format!("sessionid='{id}'"), "", "<bad-sessionid");
+    check_response("announce", &format!("sessionid='{id}'"), "", "<bad-payload");
+    check_response("announce", &format!("sessionid='{id}'"), &form(&[]), "<bad-payload");
+    check_response("announce", &format!("sessionid='{id}' action='prev'"), "", "<bad-action");
+    check_response(
+        "announce",
+        &format!("sessionid='{id}' action='cancel'"),
+        "",
+        "status='canceled'",
+    );
+    check_response("announce", &format!("sessionid='{id}'"), "", "<bad-sessionid");
 }

@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use crate::ad_hoc_commands::{COMMANDS, command_at, form, session};
-use crate::registration::{ask, log_in, open, registration};
+use crate::ad_hoc_commands::{COMMANDS, command_at, form, session_id};
+use crate::registration::{log_in, open_stream, registration, send_iq};
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, wait_for};
 
@@ -16,11 +16,11 @@ fn token(link: &str) -> String {
     rest.chars().take_while(char::is_ascii_alphanumeric).collect()
 }
 
-/// Creates an invitation by a user's client, and returns the result.
+/// Runs an invitation command from a user's client, and returns the result.
 fn invite(raw: &mut Raw, node: &str) -> String {
     let command =
         format!("<command xmlns='{COMMANDS}' node='urn:xmpp:invite#{node}' action='execute'/>");
-    ask(raw, "type='set' to='localhost'", &command)
+    send_iq(raw, "type='set' to='localhost'", &command)
 }
 
 fn preauth(token: &str) -> String {
@@ -29,24 +29,24 @@ fn preauth(token: &str) -> String {
 
 /// Registers an account as Conversations does.
 fn register(node: &Node, token: &str, name: &str, password: &str) -> String {
-    let mut raw = open(node);
-    let shown = ask(&mut raw, "type='set'", &preauth(token));
-    if shown.contains("type='error'") {
-        return shown;
+    let mut raw = open_stream(node);
+    let response = send_iq(&mut raw, "type='set'", &preauth(token));
+    if response.contains("type='error'") {
+        return response;
     }
-    ask(&mut raw, "type='get'", "<query xmlns='jabber:iq:register'/>");
+    send_iq(&mut raw, "type='get'", "<query xmlns='jabber:iq:register'/>");
     let from = format!("type='set' from='{name}@localhost'");
-    ask(&mut raw, &from, &registration(name, password))
+    send_iq(&mut raw, &from, &registration(name, password))
 }
 
-/// The response to a browser.
+/// Sends an HTTP request as a browser does, and returns the response.
 fn browse(node: &Node, request: &str, body: &str) -> String {
     let mut raw = Raw::https(node.ports.web);
     let length = body.len();
     let head = format!("{request} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n");
     let agent = "user-agent: Mozilla/5.0 (X11; Linux x86_64)\r\n";
-    raw.say(format!("{head}{agent}sec-fetch-site: same-origin\r\n\r\n{body}").as_bytes());
-    raw.rest()
+    raw.send(format!("{head}{agent}sec-fetch-site: same-origin\r\n\r\n{body}").as_bytes());
+    raw.read_until_closed()
 }
 
 #[test]
@@ -55,34 +55,37 @@ fn invited_person_registers_on_any_node_and_becomes_a_contact() {
     let [n0, n1, n2] = [&nodes.list[0], &nodes.list[1], &nodes.list[2]];
     nodes.account("romeo", "secret");
     let mut romeo = log_in(n0, "romeo", "secret", "a");
-    ask(&mut romeo, "type='get'", "<query xmlns='jabber:iq:roster'/>");
-    romeo.say(b"<presence/>");
+    send_iq(&mut romeo, "type='get'", "<query xmlns='jabber:iq:roster'/>");
+    romeo.send(b"<presence/>");
 
     let items = "http://jabber.org/protocol/disco#items";
     let items = format!("<query xmlns='{items}' node='{COMMANDS}'/>");
-    let listed = ask(&mut romeo, "type='get' to='localhost'", &items);
+    let listed = send_iq(&mut romeo, "type='get' to='localhost'", &items);
     assert!(listed.contains("node='urn:xmpp:invite#invite'"), "{listed}");
     assert!(listed.contains("node='urn:xmpp:invite#create-account'"), "{listed}");
-    let made = invite(&mut romeo, "invite");
-    assert!(made.contains("status='completed'"), "{made}");
-    assert!(made.contains("<value>xmpp:romeo@localhost?roster;preauth="), "{made}");
-    assert!(made.contains(";ibr=y</value>") && made.contains("var='landing-url'"), "{made}");
-    let token = token(&made);
-    assert!(!nodes.list.iter().any(|node| node.log().contains(&token)), "it is a secret");
+    let invitation = invite(&mut romeo, "invite");
+    assert!(invitation.contains("status='completed'"), "{invitation}");
+    assert!(invitation.contains("<value>xmpp:romeo@localhost?roster;preauth="), "{invitation}");
+    assert!(
+        invitation.contains(";ibr=y</value>") && invitation.contains("var='landing-url'"),
+        "{invitation}"
+    );
+    let token = token(&invitation);
+    assert!(!nodes.list.iter().any(|node| node.log().contains(&token)), "the token is not logged");
 
     // a user name that is taken does not use up the invitation
     let taken = register(n1, &token, "romeo", "balcony1");
     assert!(taken.contains("<conflict"), "{taken}");
     let done = register(n1, &token, "juliet", "balcony1");
     assert!(done.contains("type='result'"), "{done}");
-    let pushed = romeo.hear("subscription='both'");
+    let pushed = romeo.read_until("subscription='both'");
     assert!(pushed.contains("jid='juliet@localhost'"), "{pushed}");
     let mut juliet = log_in(n2, "juliet", "balcony1", "b");
-    let roster = ask(&mut juliet, "type='get'", "<query xmlns='jabber:iq:roster'/>");
+    let roster = send_iq(&mut juliet, "type='get'", "<query xmlns='jabber:iq:roster'/>");
     assert!(roster.contains("jid='romeo@localhost'"), "{roster}");
     assert!(roster.contains("subscription='both'"), "{roster}");
-    juliet.say(b"<presence/>");
-    juliet.hear("from='romeo@localhost/a'");
+    juliet.send(b"<presence/>");
+    juliet.read_until("from='romeo@localhost/a'");
 
     // a client that has not received the result can repeat its registration; others cannot
     let again = register(n2, &token, "juliet", "balcony1");
@@ -100,25 +103,25 @@ fn invitation_creates_one_account_while_nodes_are_killed() {
     let mut nodes = Nodes::start(3);
     // three clients use the same invitation at the same time, each at another node
     let link = nodes.list[0].jabiru(&["invite", "--domain", "localhost"], "");
-    let token_of_all = token(&link);
+    let shared_token = token(&link);
     let names = ["tybalt", "mercutio", "benvolio"];
-    let made = thread::scope(|scope| {
+    let created = thread::scope(|scope| {
         let one = |(node, name)| {
-            let token = &token_of_all;
+            let token = &shared_token;
             scope.spawn(move || register(node, token, name, "balcony1").contains("type='result'"))
         };
         let all: Vec<_> = nodes.list.iter().zip(names).map(one).collect();
-        all.into_iter().map(|one| one.join().expect("no panic")).filter(|made| *made).count()
+        all.into_iter().map(|one| one.join().expect("no panic")).filter(|created| *created).count()
     });
-    assert_eq!((made, nodes.list[1].accounts().len()), (1, 1));
+    assert_eq!((created, nodes.list[1].accounts().len()), (1, 1));
     // the node is killed before it has answered the client
     for victim in 0..3 {
         let other = (victim + 1) % 3;
         let link = nodes.list[other].jabiru(&["invite", "--domain", "localhost"], "");
         let (token, name) = (token(&link), format!("nurse{victim}"));
-        let mut raw = open(&nodes.list[victim]);
-        ask(&mut raw, "type='set'", &preauth(&token));
-        raw.say(
+        let mut raw = open_stream(&nodes.list[victim]);
+        send_iq(&mut raw, "type='set'", &preauth(&token));
+        raw.send(
             format!("<iq type='set' id='x'>{}</iq>", registration(&name, "balcony1")).as_bytes(),
         );
         nodes.list[victim].kill();
@@ -141,15 +144,15 @@ fn invited_person_registers_in_a_browser() {
     nodes.account("romeo", "secret");
     let offers = |node: &Node| {
         let mut raw = Raw::direct(node);
-        raw.say(HEADER.as_bytes());
-        raw.hear("</stream:features>").contains("iq-register")
+        raw.send(HEADER.as_bytes());
+        raw.read_until("</stream:features>").contains("iq-register")
     };
     assert!(!offers(n1), "there is no invitation");
-    let new = ["invite", "--account", "Nurse@localhost", "--contact", "romeo@localhost", "--json"];
-    let made: serde_json::Value = serde_json::from_str(&n0.jabiru(&new, "")).expect("JSON");
-    let uri = made["uri"].as_str().expect("a link");
+    let args = ["invite", "--account", "Nurse@localhost", "--contact", "romeo@localhost", "--json"];
+    let invitation: serde_json::Value = serde_json::from_str(&n0.jabiru(&args, "")).expect("JSON");
+    let uri = invitation["uri"].as_str().expect("a link");
     assert!(uri.starts_with("xmpp:nurse@localhost?register;preauth="), "{uri}");
-    let path = format!("/invite/{}", token(made["page"].as_str().expect("a page")));
+    let path = format!("/invite/{}", token(invitation["page"].as_str().expect("a page")));
     wait_for("registration is offered", || offers(n1));
 
     let page = browse(n1, &format!("GET {path}"), "");
@@ -176,7 +179,7 @@ fn invited_person_registers_in_a_browser() {
     let done = send("username=nurse&password=angelica1&repeated=angelica1");
     assert!(done.contains("HTTP/1.1 200") && done.contains("nurse@localhost"), "{done}");
     let mut nurse = log_in(n0, "nurse", "angelica1", "x");
-    let roster = ask(&mut nurse, "type='get'", "<query xmlns='jabber:iq:roster'/>");
+    let roster = send_iq(&mut nurse, "type='get'", "<query xmlns='jabber:iq:roster'/>");
     assert!(roster.contains("jid='romeo@localhost'"), "{roster}");
     assert!(browse(n0, &format!("GET {path}"), "").starts_with("HTTP/1.1 410"));
 
@@ -186,11 +189,11 @@ fn invited_person_registers_in_a_browser() {
     assert_eq!(list[0]["used_by"][0], "nurse@localhost", "{list}");
     n1.jabiru(&["invite", "revoke", list[0]["id"].as_str().expect("an id")], "");
     let gone = || browse(n0, &format!("GET {path}"), "").starts_with("HTTP/1.1 404");
-    wait_for("it is revoked everywhere", gone);
+    wait_for("the other node sees the revocation", gone);
     let link = n0.jabiru(&["invite", "--contact", "romeo@localhost"], "");
     n0.jabiru(&["user", "remove", "romeo@localhost"], "");
     let gone = || browse(n1, &format!("GET /invite/{}", token(&link)), "");
-    wait_for("it ends with its inviter", || gone().starts_with("HTTP/1.1 410"));
+    wait_for("the invitation expires with its inviter", || gone().starts_with("HTTP/1.1 410"));
     assert!(gone().contains("This invitation has expired"), "{}", gone());
 }
 
@@ -201,33 +204,36 @@ fn contact_invitation_is_accepted_automatically() {
         nodes.account(user, "secret");
     }
     let roster = "<query xmlns='jabber:iq:roster'/>";
-    let enter = |at: usize, user: &str| {
+    let online = |at: usize, user: &str| {
         let mut raw = log_in(&nodes.list[at], user, "secret", "x");
-        ask(&mut raw, "type='get'", roster);
-        raw.say(b"<presence/>");
-        raw.hear("<presence");
+        send_iq(&mut raw, "type='get'", roster);
+        raw.send(b"<presence/>");
+        raw.read_until("<presence");
         raw
     };
     let (mut romeo, mut juliet, mut nurse) =
-        (enter(0, "romeo"), enter(1, "juliet"), enter(1, "nurse"));
-    let made = invite(&mut romeo, "invite");
-    assert!(!made.contains("ibr=y"), "only operators invite to create accounts: {made}");
+        (online(0, "romeo"), online(1, "juliet"), online(1, "nurse"));
+    let invitation = invite(&mut romeo, "invite");
+    assert!(
+        !invitation.contains("ibr=y"),
+        "only operators invite to create accounts: {invitation}"
+    );
     assert!(invite(&mut romeo, "create-account").contains("<forbidden"));
-    let preauth = preauth(&token(&made));
+    let preauth = preauth(&token(&invitation));
     let subscribe = format!("<presence to='romeo@localhost' type='subscribe'>{preauth}</presence>");
-    juliet.say(subscribe.as_bytes());
+    juliet.send(subscribe.as_bytes());
     // both may arrive together
-    let heard = juliet.hear("type='subscribed'");
-    juliet.hear_on(heard, "type='subscribe'");
-    juliet.say(b"<presence to='romeo@localhost' type='subscribed'/>");
-    romeo.hear("subscription='both'");
-    let response = ask(&mut juliet, "type='get'", roster);
+    let received = juliet.read_until("type='subscribed'");
+    juliet.read_more_until(received, "type='subscribe'");
+    juliet.send(b"<presence to='romeo@localhost' type='subscribed'/>");
+    romeo.read_until("subscription='both'");
+    let response = send_iq(&mut juliet, "type='get'", roster);
     assert!(response.contains("subscription='both'"), "{response}");
     // the invitation was for one person, so the next request waits for the user's decision
-    nurse.say(subscribe.as_bytes());
-    let asked = romeo.hear("type='subscribe'");
-    assert!(asked.contains("from='nurse@localhost'"), "{asked}");
-    let response = ask(&mut nurse, "type='get'", roster);
+    nurse.send(subscribe.as_bytes());
+    let request = romeo.read_until("type='subscribe'");
+    assert!(request.contains("from='nurse@localhost'"), "{request}");
+    let response = send_iq(&mut nurse, "type='get'", roster);
     assert!(
         response.contains("ask='subscribe'") && !response.contains("subscription='to'"),
         "{response}"
@@ -243,15 +249,15 @@ fn invited_contact_waits_if_the_roster_is_full() {
     }
     node.jabiru(&["roster", "romeo@localhost", "add", "nurse@elsewhere.example"], "");
     let mut romeo = log_in(node, "romeo", "secret", "x");
-    romeo.say(b"<presence/>");
-    romeo.hear("<presence");
+    romeo.send(b"<presence/>");
+    romeo.read_until("<presence");
     let preauth = preauth(&token(&invite(&mut romeo, "invite")));
     let mut juliet = log_in(node, "juliet", "secret", "x");
-    juliet.say(
+    juliet.send(
         format!("<presence to='romeo@localhost' type='subscribe'>{preauth}</presence>").as_bytes(),
     );
-    assert!(romeo.hear("type='subscribe'").contains("from='juliet@localhost'"));
-    let roster = ask(&mut romeo, "type='get'", "<query xmlns='jabber:iq:roster'/>");
+    assert!(romeo.read_until("type='subscribe'").contains("from='juliet@localhost'"));
+    let roster = send_iq(&mut romeo, "type='get'", "<query xmlns='jabber:iq:roster'/>");
     assert!(!roster.contains("juliet@localhost"), "{roster}");
 }
 
@@ -266,47 +272,54 @@ fn administrator_approves_registrations() {
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");
     let mut romeo = log_in(n0, "romeo", "secret", "a");
-    romeo.say(b"<presence/>");
-    let ask_for = |node: &Node, name: &str, password: &str| {
-        ask(&mut open(node), "type='set'", &registration(name, password))
+    romeo.send(b"<presence/>");
+    let try_register = |node: &Node, name: &str, password: &str| {
+        send_iq(&mut open_stream(node), "type='set'", &registration(name, password))
     };
-    let waits = ask_for(n1, "juliet", "balcony1");
-    assert!(waits.contains("<resource-constraint") && waits.contains("approve"), "{waits}");
-    assert!(romeo.hear("</message>").contains("juliet@localhost waits for approval"));
-    assert!(ask_for(n0, "juliet", "balcony1").contains("<resource-constraint"), "she asks again");
-    assert!(ask_for(n0, "juliet", "balcony2").contains("<conflict"), "another wants her name");
+    let pending = try_register(n1, "juliet", "balcony1");
+    assert!(pending.contains("<resource-constraint") && pending.contains("approve"), "{pending}");
+    assert!(romeo.read_until("</message>").contains("juliet@localhost waits for approval"));
+    assert!(
+        try_register(n0, "juliet", "balcony1").contains("<resource-constraint"),
+        "a repeated request"
+    );
+    assert!(try_register(n0, "juliet", "balcony2").contains("<conflict"), "the name is reserved");
     let failure = |password: &str| {
         let mut raw = Raw::direct(n0);
-        raw.say(HEADER.as_bytes());
-        raw.hear("</stream:features>");
+        raw.send(HEADER.as_bytes());
+        raw.read_until("</stream:features>");
         use base64::Engine as _;
         let plain =
             base64::engine::general_purpose::STANDARD.encode(format!("\0juliet\0{password}"));
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-        raw.say(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
-        raw.hear("</failure>")
+        raw.send(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
+        raw.read_until("</failure>")
     };
-    assert!(failure("balcony1").contains("<account-disabled"), "she waits");
-    assert!(failure("balcony2").contains("<not-authorized"), "others learn nothing");
+    assert!(failure("balcony1").contains("<account-disabled"), "approval is pending");
+    assert!(failure("balcony2").contains("<not-authorized"), "the request is not revealed");
     assert!(n1.jabiru(&["user", "requests"], "").contains("juliet@localhost"));
     assert!(!n1.jabiru(&["user", "list"], "").contains("juliet"));
     n1.jabiru(&["user", "accept", "juliet@localhost"], "");
     log_in(n0, "juliet", "balcony1", "x");
-    assert!(ask_for(n1, "juliet", "balcony1").contains("type='result'"), "her client goes on");
-    ask_for(n1, "tybalt", "rapier12");
-    let asked = command_at(&mut romeo, "refuse-registrations", "", "");
-    let complete = format!("sessionid='{}' action='complete'", session(&asked));
-    let who = form(&[("accountjids", &["tybalt@localhost"])]);
-    let refused = command_at(&mut romeo, "refuse-registrations", &complete, &who);
+    assert!(try_register(n1, "juliet", "balcony1").contains("type='result'"), "a retry succeeds");
+    try_register(n1, "tybalt", "rapier12");
+    let prompt = command_at(&mut romeo, "refuse-registrations", "", "");
+    let complete = format!("sessionid='{}' action='complete'", session_id(&prompt));
+    let submitted = form(&[("accountjids", &["tybalt@localhost"])]);
+    let refused = command_at(&mut romeo, "refuse-registrations", &complete, &submitted);
     assert!(refused.contains("1 user refused"), "{refused}");
-    assert!(ask_for(n0, "tybalt", "rapier12").contains("<not-allowed"));
+    assert!(try_register(n0, "tybalt", "rapier12").contains("<not-allowed"));
     // an invited person needs no approval, and others cannot register the reserved name
-    let asked = invite(&mut romeo, "create-account");
-    assert!(asked.contains("var='roster-subscription' type='boolean'"), "{asked}");
-    let complete = format!("sessionid='{}' action='complete'", session(&asked));
-    let who = form(&[("username", &["mercutio"]), ("roster-subscription", &["1"])]);
-    let made = command_at(&mut romeo, "urn:xmpp:invite#create-account", &complete, &who);
-    assert!(made.contains("<value>xmpp:mercutio@localhost?register;preauth="), "{made}");
-    assert!(ask_for(n0, "mercutio", "queenmab").contains("<conflict"));
-    assert!(register(n1, &token(&made), "mercutio", "queenmab").contains("type='result'"));
+    let prompt = invite(&mut romeo, "create-account");
+    assert!(prompt.contains("var='roster-subscription' type='boolean'"), "{prompt}");
+    let complete = format!("sessionid='{}' action='complete'", session_id(&prompt));
+    let submitted = form(&[("username", &["mercutio"]), ("roster-subscription", &["1"])]);
+    let invitation =
+        command_at(&mut romeo, "urn:xmpp:invite#create-account", &complete, &submitted);
+    assert!(
+        invitation.contains("<value>xmpp:mercutio@localhost?register;preauth="),
+        "{invitation}"
+    );
+    assert!(try_register(n0, "mercutio", "queenmab").contains("<conflict"));
+    assert!(register(n1, &token(&invitation), "mercutio", "queenmab").contains("type='result'"));
 }

@@ -1,5 +1,5 @@
-//! Client connections: the stream protocol without sockets, and with real nodes streams, TLS, sessions,
-//! accounts, stream management, WebSocket and BOSH.
+//! Client connections. The stream protocol is tested without sockets; streams, TLS, sessions,
+//! accounts, stream management, WebSocket and BOSH are tested with real nodes.
 
 #![allow(unreachable_pub)]
 

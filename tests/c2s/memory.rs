@@ -23,18 +23,19 @@ const MESSAGE_BYTES: usize = 240_000;
 const RETURN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum additional memory of the node after that, in MiB: twice what was measured.
-const KEPT_MAX: u64 = 30;
+const RETAINED_MIB_MAX: u64 = 30;
 
 /// Memory of a node's process without the pages of its program file, in MiB.
-fn memory(node: &Node) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", node.id())).expect("it runs");
+fn memory_mib(node: &Node) -> u64 {
+    let status =
+        fs::read_to_string(format!("/proc/{}/status", node.id())).expect("the node is running");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let kibibytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     kibibytes.expect("a number") >> 10
 }
 
 /// Writes a file with accounts that have large rosters.
-fn accounts(folder: &std::path::Path) -> String {
+fn write_accounts(folder: &std::path::Path) -> String {
     let item = |number| format!("<item jid='c{number}@localhost' subscription='both'/>");
     let roster = (0..CONTACTS).map(item).collect::<String>();
     let roster = format!("<query xmlns='jabber:iq:roster'>{roster}</query>");
@@ -58,10 +59,10 @@ fn memory_is_returned_within_a_minute() {
     let limits = "outbox_bytes_max = \"16MiB\"\nacknowledgement_timeout = \"5m\"\n";
     node.configure("[c2s]\n", &format!("[c2s]\nrequire_tls = false\n{limits}"));
     node.start();
-    node.jabiru(&["import", &accounts(&node.folder)], "");
+    node.jabiru(&["import", &write_accounts(&node.folder)], "");
     node.stop();
     node.start();
-    let before = memory(node);
+    let before = memory_mib(node);
 
     let mut clients: Vec<(String, Raw)> = Vec::new();
     for number in 0..ACCOUNTS * SESSIONS {
@@ -69,9 +70,9 @@ fn memory_is_returned_within_a_minute() {
         let mut client = Raw::plain(node);
         client.scram(&user, "secret", &resource);
         // the node keeps each message until the client acknowledges it
-        client.say(b"<enable xmlns='urn:xmpp:sm:3'/>");
-        client.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-        let roster = client.hear("</query>");
+        client.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+        client.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+        let roster = client.read_until("</query>");
         assert_eq!(roster.matches("<item ").count(), CONTACTS);
         clients.push((format!("{user}@localhost/{resource}"), client));
     }
@@ -81,23 +82,23 @@ fn memory_is_returned_within_a_minute() {
     let body = format!("<body>{}</body>", "x".repeat(MESSAGE_BYTES));
     for (address, _) in &clients {
         let message = format!("<message to='{address}' type='headline'>{body}</message>");
-        (0..MESSAGES).for_each(|_| sender.say(message.as_bytes()));
+        (0..MESSAGES).for_each(|_| sender.send(message.as_bytes()));
     }
-    sender.say(b"<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>");
-    sender.hear("id='p'");
-    let busy = memory(node);
+    sender.send(b"<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>");
+    sender.read_until("id='p'");
+    let busy = memory_mib(node);
     eprintln!("    {before} MiB, {busy} MiB while busy");
     assert!(
-        busy > before + 3 * KEPT_MAX,
-        "{before} MiB, {busy} MiB while busy: this proves nothing"
+        busy > before + 3 * RETAINED_MIB_MAX,
+        "{before} MiB, {busy} MiB while busy: the load was too small"
     );
 
     drop((clients, sender));
     let deadline = Deadline::after(RETURN_TIME_MAX);
-    while memory(node) > before + KEPT_MAX {
-        let now = memory(node);
+    while memory_mib(node) > before + RETAINED_MIB_MAX {
+        let now = memory_mib(node);
         assert!(!deadline.left().is_zero(), "{before} MiB, {busy} MiB while busy, {now} MiB later");
         std::thread::sleep(Duration::from_millis(100));
     }
-    eprintln!("    {} MiB after {:?}", memory(node), RETURN_TIME_MAX - deadline.left());
+    eprintln!("    {} MiB after {:?}", memory_mib(node), RETURN_TIME_MAX - deadline.left());
 }

@@ -14,8 +14,8 @@ use crate::support::{self, Nodes};
 fn starttls_discards_data_sent_before_tls() {
     let nodes = start();
     let mut raw = Raw::plain(&nodes.list[0]);
-    raw.say(HEADER.as_bytes());
-    let features = raw.hear("</stream:features>");
+    raw.send(HEADER.as_bytes());
+    let features = raw.read_until("</stream:features>");
     assert!(features.contains("<required/>") && !features.contains("<mechanisms"), "{features}");
     let id = |header: &str| {
         header
@@ -27,11 +27,11 @@ fn starttls_discards_data_sent_before_tls() {
     };
     let first = id(&features);
     // an attacker appends a stanza to the request for TLS
-    raw.say(b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/><presence/>");
-    raw.hear("<proceed");
+    raw.send(b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/><presence/>");
+    raw.read_until("<proceed");
     let mut raw = raw.secured();
-    raw.say(HEADER.as_bytes());
-    let features = raw.hear("</stream:features>");
+    raw.send(HEADER.as_bytes());
+    let features = raw.read_until("</stream:features>");
     assert!(features.contains("<mechanism>SCRAM-SHA-256-PLUS</mechanism>"), "{features}");
     assert!(features.contains("<channel-binding type='tls-exporter'/>"), "{features}");
     assert!(!id(&features).is_empty() && id(&features) != first, "a new id after a restart");
@@ -54,13 +54,17 @@ fn tls_without_extended_master_secret_offers_no_tls_exporter() {
     std::fs::write(&config, sections).expect("writable");
     let starttls = ["-starttls", "xmpp", "-xmpphost", "localhost"];
     let ports = &nodes.list[0].ports;
-    for (port, more) in [(ports.direct, &[][..]), (ports.plain, &starttls)] {
+    for (port, extra_args) in [(ports.direct, &[][..]), (ports.plain, &starttls)] {
         let address = format!("127.0.0.1:{port}");
         let common = ["s_client", "-quiet", "-tls1_2", "-servername", "localhost"];
         let mut client = Command::new("openssl");
-        client.args(common).args(["-connect", &address]).args(more).env("OPENSSL_CONF", &config);
-        let heard = output(&mut client, &format!("{HEADER}</stream:stream>"));
-        let features = String::from_utf8(heard.stdout).expect("text");
+        client
+            .args(common)
+            .args(["-connect", &address])
+            .args(extra_args)
+            .env("OPENSSL_CONF", &config);
+        let result = output(&mut client, &format!("{HEADER}</stream:stream>"));
+        let features = String::from_utf8(result.stdout).expect("text");
         assert!(features.contains("<mechanism>SCRAM-SHA-256-PLUS</mechanism>"), "{features}");
         assert!(features.contains("<channel-binding type='tls-server-end-point'/>"), "{features}");
         assert!(!features.contains("tls-exporter"), "{features}");
@@ -79,7 +83,7 @@ fn client_with_a_certificate_needs_no_password() {
     let ((trusted, issuer), (_, unknown)) = (authority(), authority());
     let mut nodes = Nodes::prepare(1, "");
     let file = |name: &str| nodes.folder.path().join(name);
-    let (authorities, own) = (file("clients.pem"), file("romeo.pem"));
+    let (authorities, cert_file) = (file("clients.pem"), file("romeo.pem"));
     std::fs::write(authorities, trusted).expect("writable");
     let key = "client_certificate_authorities = '../clients.pem'";
     nodes.list[0].configure("[c2s]", &format!("[c2s]\n{key}"));
@@ -92,21 +96,21 @@ fn client_with_a_certificate_needs_no_password() {
         params.subject_alt_names =
             vec![SanType::OtherName((vec![1, 3, 6, 1, 5, 5, 7, 8, 5], name))];
         let certificate = params.signed_by(&key, issuer).expect("signed").pem();
-        std::fs::write(&own, certificate + &key.serialize_pem()).expect("writable");
+        std::fs::write(&cert_file, certificate + &key.serialize_pem()).expect("writable");
         let mut client = Command::new("openssl");
         client
             .args(["s_client", "-quiet", "-servername", "localhost", "-connect"])
             .arg(format!("127.0.0.1:{}", nodes.list[0].ports.direct))
             .arg("-cert")
-            .arg(&own);
+            .arg(&cert_file);
         let (sasl, bind) = ("urn:ietf:params:xml:ns:xmpp-sasl", "urn:ietf:params:xml:ns:xmpp-bind");
-        let words = format!(
+        let input = format!(
             "{HEADER}<auth xmlns='{sasl}' mechanism='EXTERNAL'>=</auth>{HEADER}\
              <iq type='set' id='b'><bind xmlns='{bind}'/></iq></stream:stream>"
         );
-        let heard = String::from_utf8(output(&mut client, &words).stdout).expect("text");
-        assert_eq!(heard.contains("<jid>romeo@localhost/"), is_admitted, "{heard}");
-        assert_eq!(heard.contains("<mechanism>EXTERNAL</mechanism>"), is_admitted, "{heard}");
+        let received = String::from_utf8(output(&mut client, &input).stdout).expect("text");
+        assert_eq!(received.contains("<jid>romeo@localhost/"), is_admitted, "{received}");
+        assert_eq!(received.contains("<mechanism>EXTERNAL</mechanism>"), is_admitted, "{received}");
     }
 }
 
@@ -121,11 +125,15 @@ fn each_domain_has_its_own_certificate() {
     );
     nodes.list[0].configure("[c2s]", &section);
     nodes.list[0].start();
-    let own = support::tls().join("cert.pem");
-    for (domain, file) in [("localhost", own), ("other.localhost", folder.join("cert.pem"))] {
+    let cert_file = support::tls().join("cert.pem");
+    for (domain, file) in [("localhost", cert_file), ("other.localhost", folder.join("cert.pem"))] {
         let expected = support::raw::certificate(&file);
-        assert_eq!(support::raw::shown(&nodes.list[0], domain), expected, "{domain} by SNI");
-        let by_to = support::raw::shown_after_starttls(&nodes.list[0], domain);
+        assert_eq!(
+            support::raw::certificate_for(&nodes.list[0], domain),
+            expected,
+            "{domain} by SNI"
+        );
+        let by_to = support::raw::certificate_after_starttls(&nodes.list[0], domain);
         assert_eq!(by_to, expected, "{domain} by `to`");
     }
 }

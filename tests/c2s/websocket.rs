@@ -16,13 +16,13 @@ use crate::support::deadline::Deadline;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
 use crate::support::web::Web;
-use crate::support::{self, Node, Nodes, SOON, free_port, wait_for};
+use crate::support::{self, Node, Nodes, STEP_TIME_MAX, free_port, wait_for};
 
 const OPEN: &str =
     "<open xmlns='urn:ietf:params:xml:ns:xmpp-framing' to='localhost' version='1.0'/>";
 
 /// Trusts this machine as a reverse proxy.
-const TRUST: &str = "[c2s.proxy_protocol]\ntrusted = [\"127.0.0.1\"]\n";
+const TRUSTED_PROXY: &str = "[c2s.proxy_protocol]\ntrusted = [\"127.0.0.1\"]\n";
 
 fn url(node: &Node) -> String {
     format!("wss://localhost:{}/xmpp-websocket", node.ports.web)
@@ -39,36 +39,36 @@ fn web_client_chats_and_resumes_on_another_node() {
     assert!(online.starts_with("r online romeo@localhost/garden/"), "{online}");
     let mut juliet = Raw::direct(&nodes.list[1]);
     juliet.scram("juliet", "jul13t", "balcony");
-    juliet.say(b"<presence/>");
-    juliet.hear("<presence");
+    juliet.send(b"<presence/>");
+    juliet.read_until("<presence");
     web.send_command("say r juliet@localhost But soft, what light");
-    assert!(juliet.hear("</message>").contains("<body>But soft, what light</body>"));
-    let mut says = |words: &str| {
-        let body = format!("<body>{words}</body>");
+    assert!(juliet.read_until("</message>").contains("<body>But soft, what light</body>"));
+    let mut send_chat = |text: &str| {
+        let body = format!("<body>{text}</body>");
         let message = format!("<message to='romeo@localhost' type='chat'>{body}</message>");
-        juliet.say(message.as_bytes());
+        juliet.send(message.as_bytes());
     };
-    says("Ay me");
+    send_chat("Ay me");
     assert_eq!(web.wait_for("r heard"), "r heard juliet@localhost/balcony Ay me");
     web.send_command(&format!("break r {}", url(&nodes.list[2])));
-    says("Romeo, doff thy name");
+    send_chat("Romeo, doff thy name");
     web.wait_for("r resumed");
     assert_eq!(web.wait_for("r heard"), "r heard juliet@localhost/balcony Romeo, doff thy name");
     // the first node has nothing left of the session
     nodes.list[0].kill();
-    says("What man art thou");
+    send_chat("What man art thou");
     assert_eq!(web.wait_for("r heard"), "r heard juliet@localhost/balcony What man art thou");
     web.send_command("close r");
     web.wait_for("r offline");
     wait_for("only juliet is left", || nodes.list[1].sessions() == ["juliet@localhost/balcony"]);
 }
 
-/// Two nodes, of which the first also listens for WebSockets without TLS. `more` is added to its
+/// Two nodes, of which the first also listens for WebSockets without TLS. `keys` is added to its
 /// `[c2s.websocket]`, and `sections` to the configuration of both.
-fn proxied(more: &str, sections: &str) -> (Nodes, u16) {
+fn start_with_plain_port(keys: &str, sections: &str) -> (Nodes, u16) {
     let mut nodes = Nodes::prepare(2, sections);
     let port = free_port();
-    let section = format!("[c2s.websocket]\nplain_listen = [\"127.0.0.1:{port}\"]\n{more}");
+    let section = format!("[c2s.websocket]\nplain_listen = [\"127.0.0.1:{port}\"]\n{keys}");
     nodes.list[0].configure("[c2s.websocket]", &section);
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
@@ -77,33 +77,33 @@ fn proxied(more: &str, sections: &str) -> (Nodes, u16) {
 }
 
 fn connect(port: u16) -> TcpStream {
-    let tcp = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    tcp.set_read_timeout(Some(SOON)).expect("a timeout");
+    let tcp = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
+    tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
     tcp
 }
 
-fn ask(port: u16, headers: &[(&str, &str)]) -> Result<Web, String> {
-    Web::ask(Box::new(connect(port)), headers)
+fn connect_web(port: u16, headers: &[(&str, &str)]) -> Result<Web, String> {
+    Web::connect(Box::new(connect(port)), headers)
 }
 
 /// Reads until the server closes the WebSocket. Returns the text and the close code.
-fn rest(web: &mut Web) -> (String, Option<u16>) {
-    let deadline = Deadline::after(SOON);
-    let mut heard = String::new();
+fn read_until_closed(web: &mut Web) -> (String, Option<u16>) {
+    let deadline = Deadline::after(STEP_TIME_MAX);
+    let mut received = String::new();
     loop {
-        deadline.limit(web.tcp()).unwrap_or_else(|error| panic!("{error} after {heard}"));
+        deadline.limit(web.tcp()).unwrap_or_else(|error| panic!("{error} after {received}"));
         match web.socket.read() {
-            Ok(Message::Text(text)) => heard += &text,
-            Ok(Message::Close(frame)) => return (heard, frame.map(|frame| frame.code.into())),
+            Ok(Message::Text(text)) => received += &text,
+            Ok(Message::Close(frame)) => return (received, frame.map(|frame| frame.code.into())),
             Ok(_) => {}
-            Err(error) => panic!("{error} after {heard}"),
+            Err(error) => panic!("{error} after {received}"),
         }
     }
 }
 
 #[test]
 fn stream_errors_close_the_websocket() {
-    let (_nodes, port) = proxied("", "");
+    let (_nodes, port) = start_with_plain_port("", "");
     let text = |text: &str| vec![Message::text(text)];
     let after = |message: Message| vec![Message::text(OPEN), message];
     let long = format!("<auth>{}</auth>", "x".repeat(16 << 10));
@@ -128,24 +128,27 @@ fn stream_errors_close_the_websocket() {
         (text(&OPEN.replace("localhost", "elsewhere.example")), "host-unknown", 1000),
         (text(&OPEN.replace(" version='1.0'", "")), "unsupported-version", 1000),
     ] {
-        let mut web = ask(port, &[]).expect("a WebSocket");
-        let said = messages.clone();
+        let mut web = connect_web(port, &[]).expect("a WebSocket");
+        let sent = messages.clone();
         for message in messages {
             web.socket.send(message).expect("sent");
         }
-        let (heard, closed) = rest(&mut web);
-        assert!(heard.starts_with("<open "), "{said:?}: {heard}");
+        let (received, close_code) = read_until_closed(&mut web);
+        assert!(received.starts_with("<open "), "{sent:?}: {received}");
         let error =
             format!("<stream:error xmlns:stream='http://etherx.jabber.org/streams'><{condition} ");
-        assert!(heard.contains(&error), "{said:?}: {heard}");
-        assert!(heard.ends_with("<close xmlns='urn:ietf:params:xml:ns:xmpp-framing'/>"), "{heard}");
-        assert_eq!(closed, Some(code), "{said:?}: {heard}");
+        assert!(received.contains(&error), "{sent:?}: {received}");
+        assert!(
+            received.ends_with("<close xmlns='urn:ietf:params:xml:ns:xmpp-framing'/>"),
+            "{received}"
+        );
+        assert_eq!(close_code, Some(code), "{sent:?}: {received}");
     }
 }
 
 #[test]
 fn invalid_frames_close_the_websocket() {
-    let (_nodes, port) = proxied("", "");
+    let (_nodes, port) = start_with_plain_port("", "");
     for (frame, code) in [
         // not masked; unknown opcode; reserved bit; fragmented ping; continuation without a
         // beginning; invalid UTF-8
@@ -158,17 +161,17 @@ fn invalid_frames_close_the_websocket() {
         // announces 2^63 bytes
         (b"\x81\xFF\x7F\xFF\xFF\xFF\xFF\xFF\xFF\xFF\0\0\0\0", 1009),
     ] {
-        let mut web = ask(port, &[]).expect("a WebSocket");
+        let mut web = connect_web(port, &[]).expect("a WebSocket");
         web.socket.get_mut().write_all(frame).expect("sent");
-        assert_eq!(rest(&mut web).1, Some(code), "{frame:x?}");
+        assert_eq!(read_until_closed(&mut web).1, Some(code), "{frame:x?}");
     }
 }
 
 #[test]
 fn fragmented_messages_and_pings() {
-    let (nodes, port) = proxied("ping_interval = \"1s\"", "");
+    let (nodes, port) = start_with_plain_port("ping_interval = \"1s\"", "");
     // the second node sends no ping in between
-    let Raw::Web(mut web) = Raw::web(&nodes.list[1]) else { panic!("it is one") };
+    let Raw::Web(mut web) = Raw::web(&nodes.list[1]) else { panic!("not a WebSocket") };
     let (begin, end) = OPEN.split_at(20);
     let piece = |text: &str, operation, is_last| {
         Message::Frame(Frame::message(text.to_owned(), OpCode::Data(operation), is_last))
@@ -183,35 +186,35 @@ fn fragmented_messages_and_pings() {
     assert!(features.starts_with("<stream:features xmlns:stream="), "{features}");
     assert!(features.contains("SCRAM-SHA-256<") && !features.contains("starttls"), "{features}");
     // the first node sends pings; a client that does not answer is disconnected
-    let mut web = ask(port, &[]).expect("a WebSocket");
+    let mut web = connect_web(port, &[]).expect("a WebSocket");
     web.socket.send(Message::text(OPEN)).expect("sent");
     while web.socket.read().expect("a ping") != Message::Ping("".into()) {}
-    let mut silent = ask(port, &[]).expect("a WebSocket");
-    let mut heard = Vec::new();
-    silent.socket.get_mut().read_to_end(&mut heard).expect("it is closed");
-    assert!(heard.starts_with(b"\x89\x00"), "{heard:x?}");
+    let mut silent = connect_web(port, &[]).expect("a WebSocket");
+    let mut received = Vec::new();
+    silent.socket.get_mut().read_to_end(&mut received).expect("the server closes the connection");
+    assert!(received.starts_with(b"\x89\x00"), "{received:x?}");
 }
 
 #[test]
 fn host_meta_and_limits_for_clients_behind_a_proxy() {
-    let limits = format!("{TRUST}[c2s.per_address]\nconnections_max = 1\n");
-    let (nodes, port) = proxied("origins = [\"https://chat.example\"]", &limits);
+    let limits = format!("{TRUSTED_PROXY}[c2s.per_address]\nconnections_max = 1\n");
+    let (nodes, port) = start_with_plain_port("origins = [\"https://chat.example\"]", &limits);
     let mut http = connect(port);
-    let asked = "GET /.well-known/host-meta.json HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    http.write_all(asked.as_bytes()).expect("sent");
-    let mut heard = String::new();
-    http.read_to_string(&mut heard).expect("an answer and no more");
-    assert!(heard.starts_with("HTTP/1.1 200 OK\r\n"), "{heard}");
-    assert!(heard.contains("\r\naccess-control-allow-origin: *\r\n"), "{heard}");
-    assert!(heard.contains("\"wss://localhost/xmpp-websocket\""), "{heard}");
-    let refused = |headers: &[(&str, &str)]| ask(port, headers).err().unwrap_or_default();
+    let request = "GET /.well-known/host-meta.json HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    http.write_all(request.as_bytes()).expect("sent");
+    let mut received = String::new();
+    http.read_to_string(&mut received).expect("a response, then the connection closes");
+    assert!(received.starts_with("HTTP/1.1 200 OK\r\n"), "{received}");
+    assert!(received.contains("\r\naccess-control-allow-origin: *\r\n"), "{received}");
+    assert!(received.contains("\"wss://localhost/xmpp-websocket\""), "{received}");
+    let refused = |headers: &[(&str, &str)]| connect_web(port, headers).err().unwrap_or_default();
     assert!(refused(&[("Origin", "https://evil.example")]).contains("403"));
     let one = [("Origin", "https://chat.example"), ("X-Forwarded-For", "192.0.2.1")];
-    let first = ask(port, &one).expect("a WebSocket");
+    let first = connect_web(port, &one).expect("a WebSocket");
     assert!(refused(&one).contains("429"));
-    let other = ask(port, &[("X-Forwarded-For", "192.0.2.2")]).expect("another address");
+    let other = connect_web(port, &[("X-Forwarded-For", "192.0.2.2")]).expect("another address");
     drop(first);
-    wait_for("there is room again", || ask(port, &one).is_ok());
+    wait_for("the address can connect again", || connect_web(port, &one).is_ok());
     let mut other = Raw::Web(Box::new(other));
     other.bind("romeo", "r0m30", "garden");
     wait_for("the other node shows his address", || {
@@ -233,11 +236,11 @@ fn drained_node_redirects_to_the_websocket_of_another() {
     let mut direct = Raw::direct(&nodes.list[0]);
     direct.bind("romeo", "r0m30", "hall");
     nodes.list[0].jabiru(&["drain", "--deadline", "0s"], "");
-    let Raw::Web(mut web) = romeo else { panic!("it is one") };
+    let Raw::Web(mut web) = romeo else { panic!("not a WebSocket") };
     let last = web.socket.read().expect("the last message").to_string();
     let framing = "urn:ietf:params:xml:ns:xmpp-framing";
     assert_eq!(last, format!("<close xmlns='{framing}' see-other-uri='{there}'/>"));
-    assert!(direct.hear("</stream:stream>").contains("<reset "));
+    assert!(direct.read_until("</stream:stream>").contains("<reset "));
 }
 
 /// nginx with the configuration in `config`. Only names and ports are replaced.
@@ -247,12 +250,12 @@ fn nginx(nodes: &Nodes, plain: u16) -> (Balancer, u16) {
     let shipped = std::fs::read_to_string(shipped).expect("readable");
     let lines = shipped.lines().filter(|line| !line.trim_start().starts_with('#'));
     let config = lines.collect::<Vec<_>>().join("\n");
-    // settings for directories, which Debian has elsewhere
-    let places = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+    // Debian's default temporary directories are outside the test's folder
+    let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|one| format!("{one}_temp_path {};", folder.join(one).display()));
-    let places = format!("http {{ access_log off; {}", places.concat());
+    let temp_paths = format!("http {{ access_log off; {}", temp_paths.concat());
     let config = config
-        .replace("http {", &places)
+        .replace("http {", &temp_paths)
         .replace("listen 443", &format!("listen 127.0.0.1:{port}"))
         .replace("/etc/jabiru/tls", tls.to_str().expect("text"));
     let config = ["node1", "node2", "node3"].iter().fold(config, |config, node| {
@@ -270,7 +273,7 @@ fn nginx(nodes: &Nodes, plain: u16) -> (Balancer, u16) {
 
 #[test]
 fn nginx_forwards_web_clients_with_their_addresses() {
-    let (nodes, plain) = proxied("", TRUST);
+    let (nodes, plain) = start_with_plain_port("", TRUSTED_PROXY);
     let (_nginx, port) = nginx(&nodes, plain);
     let mut web = Slix::web();
     let url = format!("wss://localhost:{port}/xmpp-websocket");
@@ -278,18 +281,18 @@ fn nginx_forwards_web_clients_with_their_addresses() {
     let online = web.wait_for("r online");
     assert!(online.starts_with("r online romeo@localhost/garden/"), "{online}");
     web.send_command("say r romeo@localhost O, speak again");
-    let heard = web.wait_for("r heard");
-    assert!(heard.starts_with("r heard romeo@localhost/garden/"), "{heard}");
-    assert!(heard.ends_with(" O, speak again"), "{heard}");
+    let received = web.wait_for("r heard");
+    assert!(received.starts_with("r heard romeo@localhost/garden/"), "{received}");
+    assert!(received.ends_with(" O, speak again"), "{received}");
     web.send_command(&format!("meta {}", url.replace("wss:", "https:")));
     assert_eq!(web.wait_for("meta"), format!("meta {url}"));
-    http_upload::pass(&nodes, port);
+    http_upload::check_transfer(&nodes, port);
 }
 
 #[test]
 fn proxy_protocol_gives_the_client_address() {
     let port = free_port();
-    let mut nodes = Nodes::prepare(1, TRUST);
+    let mut nodes = Nodes::prepare(1, TRUSTED_PROXY);
     let section = format!("[c2s.websocket]\nproxy_protocol_listen = [\"127.0.0.1:{port}\"]");
     nodes.list[0].configure("[c2s.websocket]", &section);
     nodes.list[0].start();
@@ -309,8 +312,8 @@ fn session_resumes_over_tcp_and_websocket() {
     nodes.account("romeo", "r0m30");
     let mut romeo = Raw::web(&nodes.list[0]);
     romeo.bind("romeo", "r0m30", "garden");
-    romeo.say(format!("<enable xmlns='{SM}' resume='true'/><presence/>").as_bytes());
-    let enabled = romeo.hear("<presence");
+    romeo.send(format!("<enable xmlns='{SM}' resume='true'/><presence/>").as_bytes());
+    let enabled = romeo.read_until("<presence");
     let (_, id) = enabled.split_once(" id='").expect("an id");
     let id = id.split('\'').next().expect("its end").to_owned();
     // the client has received one stanza: its own presence
@@ -322,11 +325,14 @@ fn session_resumes_over_tcp_and_websocket() {
         nurse.bind("romeo", "r0m30", "nurse");
         let message =
             format!("<message to='romeo@localhost/garden' id='m{h}'><body>!</body></message>");
-        nurse.say(message.as_bytes());
+        nurse.send(message.as_bytes());
         romeo = open_stream(&nodes.list[at]);
         romeo.authenticate("romeo", "r0m30");
-        romeo.say(format!("<resume xmlns='{SM}' h='{}' previd='{id}'/>", h + 1).as_bytes());
-        let heard = romeo.hear("</message>");
-        assert!(heard.contains("<resumed ") && heard.contains(&format!("id='m{h}'")), "{heard}");
+        romeo.send(format!("<resume xmlns='{SM}' h='{}' previd='{id}'/>", h + 1).as_bytes());
+        let received = romeo.read_until("</message>");
+        assert!(
+            received.contains("<resumed ") && received.contains(&format!("id='m{h}'")),
+            "{received}"
+        );
     }
 }

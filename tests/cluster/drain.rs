@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 
 use crate::crowd::name;
-use crate::support::raw::{HEADER, Raw, greet};
+use crate::support::raw::{HEADER, Raw, open_and_close};
 use crate::support::{self, Node, Nodes, run, wait_for};
 
 fn log_in(node: &Node, user: &str, resource: &str) -> Raw {
@@ -15,10 +15,10 @@ fn log_in(node: &Node, user: &str, resource: &str) -> Raw {
     raw
 }
 
-fn available(node: &Node, user: &str, resource: &str) -> Raw {
+fn log_in_available(node: &Node, user: &str, resource: &str) -> Raw {
     let mut raw = log_in(node, user, resource);
-    raw.say(b"<presence/>");
-    raw.hear(&format!("from='{user}@localhost/{resource}'"));
+    raw.send(b"<presence/>");
+    raw.read_until(&format!("from='{user}@localhost/{resource}'"));
     raw
 }
 
@@ -30,14 +30,16 @@ fn chat(to: &str, text: &str) -> String {
 struct RunningCommand(std::process::Child);
 
 impl RunningCommand {
-    fn begin(node: &Node, args: &[&str]) -> RunningCommand {
+    fn spawn(node: &Node, args: &[&str]) -> RunningCommand {
         let mut command = std::process::Command::new(support::JABIRU);
         let command = command.args(args).arg("--socket").arg(node.socket());
-        RunningCommand(command.stderr(std::process::Stdio::null()).spawn().expect("it starts"))
+        RunningCommand(
+            command.stderr(std::process::Stdio::null()).spawn().expect("the process starts"),
+        )
     }
 
     fn has_ended_with(&mut self, code: i32) -> bool {
-        let ended = self.0.try_wait().expect("it is ours");
+        let ended = self.0.try_wait().expect("a child process");
         ended.is_some_and(|ended| {
             assert_eq!(ended.code(), Some(code));
             true
@@ -65,30 +67,33 @@ pub(crate) fn run_command(node: &Node, args: &[&str]) -> (i32, String) {
 fn messages_sent_while_a_node_stops_are_not_lost() {
     let mut nodes = Nodes::start(2);
     ["romeo", "juliet", "nurse"].iter().for_each(|user| nodes.account(user, "secret"));
-    let mut romeo = available(&nodes.list[0], "romeo", "orchard");
-    let mut juliet = available(&nodes.list[1], "juliet", "balcony");
+    let mut romeo = log_in_available(&nodes.list[0], "romeo", "orchard");
+    let mut juliet = log_in_available(&nodes.list[1], "juliet", "balcony");
     thread::scope(|scope| {
         let stopping = scope.spawn(|| run_command(&nodes.list[0], &["stop"]));
-        let last = romeo.hear("</stream:stream>");
-        assert!(last.contains("<reset xmlns='urn:ietf:params:xml:ns:xmpp-streams'/>"), "{last}");
-        romeo.say(chat("juliet", "one").as_bytes());
-        romeo.say(chat("nurse", "two").as_bytes());
-        romeo.say(b"<presence to='juliet@localhost/balcony'/></stream:stream>");
-        let heard = juliet.hear("</message>");
-        assert!(heard.contains("id='one'"), "{heard}");
-        let (code, words) = stopping.join().expect("it ends");
+        let closing = romeo.read_until("</stream:stream>");
+        assert!(
+            closing.contains("<reset xmlns='urn:ietf:params:xml:ns:xmpp-streams'/>"),
+            "{closing}"
+        );
+        romeo.send(chat("juliet", "one").as_bytes());
+        romeo.send(chat("nurse", "two").as_bytes());
+        romeo.send(b"<presence to='juliet@localhost/balcony'/></stream:stream>");
+        let received = juliet.read_until("</message>");
+        assert!(received.contains("id='one'"), "{received}");
+        let (code, output) = stopping.join().expect("no panic");
         assert_eq!(
-            (code, words.as_str()),
+            (code, output.as_str()),
             (0, "n0 has stopped: 1 session asked to connect again\n")
         );
     });
     assert_eq!(nodes.list[0].wait(), Some(0));
     let mut nurse = log_in(&nodes.list[1], "nurse", "room");
-    nurse.say(b"<presence/>");
-    assert!(nurse.hear("</message>").contains("id='two'"), "kept for whoever is away");
+    nurse.send(b"<presence/>");
+    assert!(nurse.read_until("</message>").contains("id='two'"), "stored for the offline user");
     // no node lists romeo as online
-    juliet.say(b"<iq type='get' id='p' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
-    assert!(!juliet.hear("id='p'").contains("from='romeo"));
+    juliet.send(b"<iq type='get' id='p' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    assert!(!juliet.read_until("id='p'").contains("from='romeo"));
 }
 
 #[test]
@@ -97,16 +102,16 @@ fn last_node_stores_messages_before_it_stops() {
     let mut nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     make_accounts(&nodes.list[0], FRIENDS);
-    let mut romeo = available(&nodes.list[0], "romeo", "orchard");
+    let mut romeo = log_in_available(&nodes.list[0], "romeo", "orchard");
     thread::scope(|scope| {
         let stopping = scope.spawn(|| run_command(&nodes.list[0], &["stop"]));
-        assert!(romeo.hear("</stream:stream>").contains("<system-shutdown"));
+        assert!(romeo.read_until("</stream:stream>").contains("<system-shutdown"));
         // too many for a single commit of the store
         let friends = (0..20).flat_map(|_| (0..FRIENDS).map(name));
-        let words: String = friends.map(|friend| chat(&friend, "farewell")).collect();
-        romeo.say(format!("{words}</stream:stream>").as_bytes());
+        let messages: String = friends.map(|friend| chat(&friend, "farewell")).collect();
+        romeo.send(format!("{messages}</stream:stream>").as_bytes());
         drop(romeo);
-        assert_eq!(stopping.join().expect("it ends").0, 0);
+        assert_eq!(stopping.join().expect("no panic").0, 0);
     });
     assert_eq!(nodes.list[0].wait(), Some(0));
     nodes.list[0].start();
@@ -119,40 +124,40 @@ fn last_node_stores_messages_before_it_stops() {
 
 /// How long a node is frozen. Envelopes that arrive after this time are too old, so they have to be
 /// sent again.
-const FREEZE: std::time::Duration = std::time::Duration::from_millis(450);
+const FREEZE_TIME: std::time::Duration = std::time::Duration::from_millis(450);
 
 #[test]
 fn stopping_node_waits_for_its_deliveries() {
     let mut nodes = Nodes::start(2);
     ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
-    let mut romeo = available(&nodes.list[0], "romeo", "orchard");
-    let mut juliet = available(&nodes.list[1], "juliet", "balcony");
+    let mut romeo = log_in_available(&nodes.list[0], "romeo", "orchard");
+    let mut juliet = log_in_available(&nodes.list[1], "juliet", "balcony");
     thread::scope(|scope| {
         let stopping = scope.spawn(|| run_command(&nodes.list[0], &["stop"]));
-        romeo.hear("</stream:stream>");
+        romeo.read_until("</stream:stream>");
         nodes.list[1].signal("-STOP");
-        romeo.say(format!("{}</stream:stream>", chat("juliet", "one")).as_bytes());
+        romeo.send(format!("{}</stream:stream>", chat("juliet", "one")).as_bytes());
         // the node now waits only for the message
         drop(romeo);
-        thread::sleep(FREEZE);
+        thread::sleep(FREEZE_TIME);
         nodes.list[1].signal("-CONT");
-        assert_eq!(stopping.join().expect("it ends").0, 0);
+        assert_eq!(stopping.join().expect("no panic").0, 0);
     });
     assert_eq!(nodes.list[0].wait(), Some(0));
     // if the frozen node was believed to be dead, the message has been returned and stored
     nodes.list[0].start();
     nodes.wait_until_all_agree();
-    assert!(juliet.hear("</message>").contains("id='one'"));
+    assert!(juliet.read_until("</message>").contains("id='one'"));
 }
 
 #[test]
 fn sigterm_stops_a_node_in_order() {
     let mut nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
-    let mut romeo = available(&nodes.list[0], "romeo", "orchard");
+    let mut romeo = log_in_available(&nodes.list[0], "romeo", "orchard");
     nodes.list[0].signal("-TERM");
-    assert!(romeo.hear("</stream:stream>").contains("<reset"));
-    romeo.say(b"</stream:stream>");
+    assert!(romeo.read_until("</stream:stream>").contains("<reset"));
+    romeo.send(b"</stream:stream>");
     assert_eq!(nodes.list[0].wait(), Some(0));
 }
 
@@ -169,39 +174,44 @@ fn drained_node_redirects_clients() {
     nodes.wait_until_all_agree();
     nodes.account("romeo", "secret");
     let [n0, n1, n2] = [&nodes.list[0], &nodes.list[1], &nodes.list[2]];
-    let place = format!(
+    let redirect = format!(
         "<see-other-host xmlns='urn:ietf:params:xml:ns:xmpp-streams'>127.0.0.1:{}</see-other-host>",
         n1.ports.plain
     );
-    let mut romeo = available(n0, "romeo", "orchard");
-    let (code, words) = run_command(n0, &["drain"]);
-    assert_eq!(code, 0, "{words}");
+    let mut romeo = log_in_available(n0, "romeo", "orchard");
+    let (code, output) = run_command(n0, &["drain"]);
+    assert_eq!(code, 0, "{output}");
     assert!(
-        words.starts_with("n0 drains: new clients go to other nodes, 1 session stays"),
-        "{words}"
+        output.starts_with("n0 drains: new clients go to other nodes, 1 session stays"),
+        "{output}"
     );
     assert!(n0.http("/readyz").starts_with("HTTP/1.1 503"));
     assert!(n0.http("/readyz").ends_with("draining\n"));
-    assert!(n0.http("/healthz").starts_with("HTTP/1.1 200"), "it lives");
+    assert!(n0.http("/healthz").starts_with("HTTP/1.1 200"), "the node is still healthy");
     // a client that has connected before the balancer noticed the drain can log in
     drop(log_in(n0, "romeo", "early"));
-    assert_eq!(run_command(n0, &["drain"]).0, 0, "it may be said twice");
-    wait_for("new clients are turned away", || {
-        let heard = greet(Raw::direct(n0));
-        assert!(heard.contains("</stream:features>") || heard.contains(&place), "{heard}");
-        heard.contains(&place)
+    assert_eq!(run_command(n0, &["drain"]).0, 0, "the command is idempotent");
+    wait_for("new clients are redirected", || {
+        let received = open_and_close(Raw::direct(n0));
+        assert!(
+            received.contains("</stream:features>") || received.contains(&redirect),
+            "{received}"
+        );
+        received.contains(&redirect)
     });
     // a redirection before TLS could be forged
     let mut plain = Raw::plain(n0);
-    plain.say(HEADER.as_bytes());
-    assert!(plain.hear("</stream:features>").contains("<starttls"));
-    wait_for("all see it", || run_command(n2, &["status"]).1.contains("draining, 1 left"));
+    plain.send(HEADER.as_bytes());
+    assert!(plain.read_until("</stream:features>").contains("<starttls"));
+    wait_for("another node sees the drain", || {
+        run_command(n2, &["status"]).1.contains("draining, 1 left")
+    });
     // connected clients stay and receive messages
-    romeo.say(chat("romeo", "here").as_bytes());
-    assert!(romeo.hear("</message>").contains("id='here'"));
-    let (code, words) = run_command(n0, &["drain", "--deadline", "0s"]);
-    assert_eq!((code, words.as_str()), (0, "n0 is drained: 1 session moved, 0 left\n"));
-    assert!(romeo.hear("</stream:stream>").contains(&place));
+    romeo.send(chat("romeo", "here").as_bytes());
+    assert!(romeo.read_until("</message>").contains("id='here'"));
+    let (code, output) = run_command(n0, &["drain", "--deadline", "0s"]);
+    assert_eq!((code, output.as_str()), (0, "n0 is drained: 1 session moved, 0 left\n"));
+    assert!(romeo.read_until("</stream:stream>").contains(&redirect));
     assert_eq!(run_command(n0, &["undrain"]), (0, "n0 serves again\n".into()));
     assert_eq!(run_command(n0, &["undrain"]), (0, "n0 serves: it did not drain\n".into()));
     assert!(n0.http("/readyz").starts_with("HTTP/1.1 200"));
@@ -209,13 +219,13 @@ fn drained_node_redirects_clients() {
     // no other node has a public address, so clients are only told to connect again
     nodes.list[1].stop();
     let [n0, n2] = [&nodes.list[0], &nodes.list[2]];
-    let mut romeo = available(n0, "romeo", "orchard");
-    wait_for("the others are two", || {
+    let mut romeo = log_in_available(n0, "romeo", "orchard");
+    wait_for("two nodes are left", || {
         n0.verdict().is_some_and(|printed| printed.contains("2 nodes"))
     });
-    let (code, words) = run_command(n0, &["drain", "--deadline", "1ms"]);
-    assert_eq!(code, 0, "{words}");
-    assert!(romeo.hear("</stream:stream>").contains("<reset"));
+    let (code, output) = run_command(n0, &["drain", "--deadline", "1ms"]);
+    assert_eq!(code, 0, "{output}");
+    assert!(romeo.read_until("</stream:stream>").contains("<reset"));
     drop(log_in(n2, "romeo", "orchard"));
 }
 
@@ -224,34 +234,36 @@ fn draining_all_nodes_keeps_the_service_available() {
     let nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
-    let mut romeo = available(n0, "romeo", "orchard");
+    let mut romeo = log_in_available(n0, "romeo", "orchard");
     thread::scope(|scope| {
         let both = [n0, n1].map(|node| scope.spawn(|| run_command(node, &["drain"])));
-        for (code, words) in both.map(|one| one.join().expect("it ends")) {
-            assert_eq!(code, 0, "{words}");
+        for (code, output) in both.map(|one| one.join().expect("no panic")) {
+            assert_eq!(code, 0, "{output}");
         }
     });
     let is_draining =
         |node: &Node| run_command(node, &["status"]).1.matches("draining").count() == 2;
-    wait_for("both drain", || is_draining(n0) && is_draining(n1));
-    let (code, words) = run_command(n0, &["drain", "--deadline", "0s"]);
-    assert_eq!(code, 1, "{words}");
-    assert!(words.contains("no other node serves: 1 session stays here"), "{words}");
-    let (_, words) = run_command(n0, &["drain"]);
-    assert!(words.contains("but no other node serves"), "{words}");
+    wait_for("both nodes drain", || is_draining(n0) && is_draining(n1));
+    let (code, output) = run_command(n0, &["drain", "--deadline", "0s"]);
+    assert_eq!(code, 1, "{output}");
+    assert!(output.contains("no other node serves: 1 session stays here"), "{output}");
+    let (_, output) = run_command(n0, &["drain"]);
+    assert!(output.contains("but no other node serves"), "{output}");
     drop(log_in(n1, "romeo", "balcony"));
-    romeo.say(chat("romeo", "here").as_bytes());
-    assert!(romeo.hear("</message>").contains("id='here'"));
+    romeo.send(chat("romeo", "here").as_bytes());
+    assert!(romeo.read_until("</message>").contains("id='here'"));
     assert_eq!(run_command(n1, &["undrain"]).0, 0);
-    wait_for("one serves", || run_command(n0, &["status"]).1.contains("serving"));
-    let (code, words) = run_command(n0, &["drain", "--deadline", "0s"]);
-    assert_eq!(code, 0, "{words}");
+    wait_for("one node serves", || run_command(n0, &["status"]).1.contains("serving"));
+    let (code, output) = run_command(n0, &["drain", "--deadline", "0s"]);
+    assert_eq!(code, 0, "{output}");
     // the other node has no configured address: a refused client tries it at once
     let is_open = || TcpStream::connect(("127.0.0.1", n0.ports.direct)).is_ok();
     wait_for("the port is closed", || !is_open());
     assert_eq!(run_command(n1, &["drain"]).0, 0);
     wait_for("the port is open again", is_open);
-    wait_for("they are let in again", || greet(Raw::direct(n0)).contains("<stream:features"));
+    wait_for("clients are accepted again", || {
+        open_and_close(Raw::direct(n0)).contains("<stream:features")
+    });
 }
 
 #[test]
@@ -259,35 +271,36 @@ fn later_drain_command_replaces_the_earlier_one() {
     let nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     let node = &nodes.list[0];
-    let mut romeo = available(node, "romeo", "orchard");
-    let mut first = RunningCommand::begin(node, &["drain", "--deadline", "1h"]);
-    wait_for("it drains", || run_command(node, &["status"]).1.contains("59m"));
-    let mut second = RunningCommand::begin(node, &["drain", "--deadline", "2h"]);
-    wait_for("the first is told", || first.has_ended_with(1));
-    wait_for("it is the later one", || run_command(node, &["status"]).1.contains("1h 59m"));
+    let mut romeo = log_in_available(node, "romeo", "orchard");
+    let mut first = RunningCommand::spawn(node, &["drain", "--deadline", "1h"]);
+    wait_for("the node drains", || run_command(node, &["status"]).1.contains("59m"));
+    let mut second = RunningCommand::spawn(node, &["drain", "--deadline", "2h"]);
+    wait_for("the first command fails", || first.has_ended_with(1));
+    wait_for("the later deadline applies", || run_command(node, &["status"]).1.contains("1h 59m"));
     assert_eq!(run_command(node, &["undrain"]).0, 0);
-    wait_for("the second is told", || second.has_ended_with(1));
-    romeo.say(chat("romeo", "here").as_bytes());
-    assert!(romeo.hear("</message>").contains("id='here'"), "nobody was asked to go");
+    wait_for("the second command fails", || second.has_ended_with(1));
+    romeo.send(chat("romeo", "here").as_bytes());
+    assert!(romeo.read_until("</message>").contains("id='here'"), "the session has stayed");
 }
 
 /// Number of connections that create accounts.
-const HANDS: usize = 8;
+const CONNECTIONS: usize = 8;
 
 /// Creates accounts through the control socket, which is faster than a process for each.
 pub(crate) fn make_accounts(node: &Node, count: usize) {
     let make = |number: usize| {
-        let mut socket = UnixStream::connect(node.socket()).expect("it listens");
+        let mut socket = UnixStream::connect(node.socket()).expect("an open connection");
         let account = format!("{}@localhost", name(number));
-        let ask = serde_json::json!({ "do": "user-add", "account": account, "password": "secret" });
-        writeln!(socket, "{ask}").expect("sent");
+        let request =
+            serde_json::json!({ "do": "user-add", "account": account, "password": "secret" });
+        writeln!(socket, "{request}").expect("sent");
         let mut answer = String::new();
         BufReader::new(socket).read_line(&mut answer).expect("an answer");
         assert!(answer.contains("\"done\""), "{answer}");
     };
     thread::scope(|scope| {
-        for first in 0..HANDS {
-            scope.spawn(move || (first..count).step_by(HANDS).for_each(make));
+        for first in 0..CONNECTIONS {
+            scope.spawn(move || (first..count).step_by(CONNECTIONS).for_each(make));
         }
     });
 }

@@ -16,27 +16,27 @@ use jabiru::cluster::keyring::Keyring;
 use jabiru::cluster::node::{ClusterNode, NodeId};
 use jabiru::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequestError};
 
-use crate::support::SOON;
+use crate::support::STEP_TIME_MAX;
 
 struct TestNode {
     cluster: Arc<Cluster>,
     events: ClusterEvents,
-    running: ClusterThread,
+    thread: ClusterThread,
 }
 
 /// Starts a node at a port that is free for both protocols.
 pub(crate) fn start_at_free_port(
     config: &Config,
-    ring: &Arc<Keyring>,
+    keyring: &Arc<Keyring>,
     me: &ClusterNode,
 ) -> (Arc<Cluster>, ClusterEvents, ClusterThread) {
     // the system chooses a port that is free for TCP, which may be in use for UDP
     let is_taken = |error: &ClusterStartError| {
         matches!(error, ClusterStartError::Bind { protocol: "UDP", .. })
     };
-    let mut tries = (0..100).map(|_| driver::start(config.clone(), ring, me.clone()));
+    let mut tries = (0..100).map(|_| driver::start(config.clone(), keyring, me.clone()));
     let started = tries.find(|started| !started.as_ref().is_err_and(is_taken));
-    started.expect("a free port").expect("it starts")
+    started.expect("a free port").expect("the node starts")
 }
 
 fn start(name: &str, seeds: &[&TestNode], cookie: &str) -> TestNode {
@@ -52,20 +52,20 @@ fn start(name: &str, seeds: &[&TestNode], cookie: &str) -> TestNode {
     let id = NodeId::new(generation, rand::random());
     let node = ClusterNode { id, name: name.parse().expect("a name") };
     let cookie = Keyring::new(cookie).expect("long enough");
-    let (cluster, events, running) = start_at_free_port(&config, &cookie, &node);
-    TestNode { cluster, events, running }
+    let (cluster, events, thread) = start_at_free_port(&config, &cookie, &node);
+    TestNode { cluster, events, thread }
 }
 
-async fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
+async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < SOON, "waited in vain: {what}");
+    while !condition() {
+        assert!(begin.elapsed() < STEP_TIME_MAX, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 async fn wait_for_count(nodes: &[&TestNode], count: usize) {
-    wait_for("all see as many nodes", || {
+    wait_for("all nodes see the expected number of members", || {
         nodes.iter().all(|one| one.cluster.members().count() == count)
     })
     .await;
@@ -84,13 +84,13 @@ async fn nodes_find_each_other_and_share_rows() {
     let c = start("c", &[&b], COOKIE);
     wait_for_count(&[&a, &b, &c], 3).await;
     b.cluster.put_row(7, row("juliet@im/balcony"));
-    let knows = |one: &TestNode| {
+    let has_row = |one: &TestNode| {
         let found = one.cluster.tables().sessions.find("juliet@im");
         found.first().map(|entry| (entry.owner, entry.number)) == Some((b.cluster.me().id, 7))
     };
-    wait_for("all know the row", || [&a, &b, &c].into_iter().all(knows)).await;
+    wait_for("all nodes have the row", || [&a, &b, &c].into_iter().all(has_row)).await;
     b.cluster.remove_row(7);
-    wait_for("nobody knows the row", || ![&a, &b, &c].into_iter().any(knows)).await;
+    wait_for("no node has the row", || ![&a, &b, &c].into_iter().any(has_row)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,10 +104,11 @@ async fn deliveries_arrive_in_order_and_are_acknowledged() {
     }
     let mut expected = 0;
     while expected < count {
-        let event = tokio::time::timeout(SOON, b.events.next()).await.expect("in time");
-        if let Some(ClusterEvent::Delivery { body, ack_duty: receipt, .. }) = event {
+        let event =
+            tokio::time::timeout(STEP_TIME_MAX, b.events.next()).await.expect("an event in time");
+        if let Some(ClusterEvent::Delivery { body, ack_duty, .. }) = event {
             assert_eq!(body, expected.to_be_bytes().as_slice());
-            receipt.acknowledge();
+            ack_duty.acknowledge();
             expected += 1;
         }
     }
@@ -119,24 +120,22 @@ async fn too_large_envelope_is_returned() {
     let mut a = start("a", &[], COOKIE);
     let mut b = start("b", &[&a], COOKIE);
     wait_for_count(&[&a, &b], 2).await;
-    let (to, filled) = (b.cluster.me().id, |length| Bytes::from(vec![b'x'; length]));
+    let (to, make_body) = (b.cluster.me().id, |length| Bytes::from(vec![b'x'; length]));
     let sizes = [1, ENVELOPE_BYTES_MAX + 1, ENVELOPE_BYTES_MAX, FRAME_BYTES_MAX * 4, 2];
     for size in sizes {
-        a.cluster.deliver(to, filled(size));
+        a.cluster.deliver(to, make_body(size));
     }
     let fits = |size: &usize| *size <= ENVELOPE_BYTES_MAX;
     for size in sizes.into_iter().filter(fits) {
         let arrived = async {
             loop {
-                if let Some(ClusterEvent::Delivery { body, ack_duty: receipt, .. }) =
-                    b.events.next().await
-                {
-                    receipt.acknowledge();
+                if let Some(ClusterEvent::Delivery { body, ack_duty, .. }) = b.events.next().await {
+                    ack_duty.acknowledge();
                     return body.len();
                 }
             }
         };
-        assert_eq!(tokio::time::timeout(SOON, arrived).await.expect("it arrives"), size);
+        assert_eq!(tokio::time::timeout(STEP_TIME_MAX, arrived).await.expect("a delivery"), size);
     }
     for size in sizes.into_iter().filter(|size| !fits(size)) {
         let returned = async {
@@ -146,7 +145,7 @@ async fn too_large_envelope_is_returned() {
                 }
             }
         };
-        let returned = tokio::time::timeout(SOON, returned).await.expect("it comes back");
+        let returned = tokio::time::timeout(STEP_TIME_MAX, returned).await.expect("a return");
         assert_eq!(returned, (size, ReturnReason::TooLarge));
     }
 }
@@ -159,13 +158,14 @@ async fn dropped_delivery_is_offered_again() {
     a.cluster.deliver(b.cluster.me().id, Bytes::from_static(b"once"));
     let mut tries = Vec::new();
     while tries.len() < 3 {
-        let event = tokio::time::timeout(SOON, b.events.next()).await.expect("in time");
-        let Some(ClusterEvent::Delivery { body, ack_duty: receipt, .. }) = event else { continue };
+        let event =
+            tokio::time::timeout(STEP_TIME_MAX, b.events.next()).await.expect("an event in time");
+        let Some(ClusterEvent::Delivery { body, ack_duty, .. }) = event else { continue };
         assert_eq!(&body[..], b"once");
-        tries.push(receipt.tries());
+        tries.push(ack_duty.tries());
         match tries.len() {
-            3 => receipt.acknowledge(),
-            _ => drop(receipt),
+            3 => ack_duty.acknowledge(),
+            _ => drop(ack_duty),
         }
     }
     assert_eq!(tries, [0, 1, 2]);
@@ -177,34 +177,35 @@ async fn requests_are_answered_or_fail() {
     let mut b = start("b", &[&a], COOKIE);
     wait_for_count(&[&a, &b], 2).await;
     let to = b.cluster.me().id;
-    let answering = tokio::spawn(async move {
+    let responder = tokio::spawn(async move {
         while let Some(event) = b.events.next().await {
-            if let ClusterEvent::NodeRequest(question) = event {
-                let body = [&question.body[..], b"!"].concat();
-                match question.topic {
-                    1 => question.answer(body.into()),
-                    3 => question.answer(vec![0; NODE_REQUEST_BYTES_MAX + 1].into()),
+            if let ClusterEvent::NodeRequest(request) = event {
+                let body = [&request.body[..], b"!"].concat();
+                match request.topic {
+                    1 => request.answer(body.into()),
+                    3 => request.answer(vec![0; NODE_REQUEST_BYTES_MAX + 1].into()),
                     _ => return b,
                 }
             }
         }
         b
     });
-    let answer = a.cluster.request(to, 1, Bytes::from_static(b"who"), SOON).await;
+    let answer = a.cluster.request(to, 1, Bytes::from_static(b"who"), STEP_TIME_MAX).await;
     assert_eq!(answer, Ok(Bytes::from_static(b"who!")));
-    let long = a.cluster.request(to, 1, vec![0; NODE_REQUEST_BYTES_MAX + 1].into(), SOON).await;
-    assert_eq!(long, Err(NodeRequestError::TooLong));
-    let long = a.cluster.request(to, 3, Bytes::new(), SOON).await;
+    let too_long =
+        a.cluster.request(to, 1, vec![0; NODE_REQUEST_BYTES_MAX + 1].into(), STEP_TIME_MAX).await;
+    assert_eq!(too_long, Err(NodeRequestError::TooLong));
+    let too_long = a.cluster.request(to, 3, Bytes::new(), STEP_TIME_MAX).await;
     assert_eq!(
-        long,
+        too_long,
         Err(NodeRequestError::TooLong),
-        "its answer is too long, and it hears so at once"
+        "a response that is too long fails the request at once"
     );
     let late = a.cluster.request(to, 2, Bytes::new(), Duration::from_millis(50)).await;
     assert_eq!(late, Err(NodeRequestError::TimedOut));
-    let nobody = a.cluster.request(NodeId::new(1, 1), 1, Bytes::new(), SOON).await;
-    assert_eq!(nobody, Err(NodeRequestError::Unreachable));
-    answering.await.expect("it answered");
+    let unknown_node = a.cluster.request(NodeId::new(1, 1), 1, Bytes::new(), STEP_TIME_MAX).await;
+    assert_eq!(unknown_node, Err(NodeRequestError::Unreachable));
+    responder.await.expect("no panic");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,33 +215,33 @@ async fn leaving_node_returns_undelivered_envelopes() {
     wait_for_count(&[&a, &b], 2).await;
     let to = b.cluster.me().id;
     a.cluster.deliver(to, Bytes::from_static(b"held"));
-    let held = loop {
-        if let Some(ClusterEvent::Delivery { ack_duty: receipt, .. }) = b.events.next().await {
-            break receipt;
+    let unacknowledged = loop {
+        if let Some(ClusterEvent::Delivery { ack_duty, .. }) = b.events.next().await {
+            break ack_duty;
         }
     };
-    b.running.leave(false).await;
-    let gone = async {
+    b.thread.leave(false).await;
+    let returned = async {
         loop {
             if let Some(ClusterEvent::Returned { body, reason, .. }) = a.events.next().await {
                 return (body, reason);
             }
         }
     };
-    let returned = tokio::time::timeout(SOON, gone).await.expect("it comes back");
+    let returned = tokio::time::timeout(STEP_TIME_MAX, returned).await.expect("a return");
     assert_eq!(returned, (Bytes::from_static(b"held"), ReturnReason::OutcomeUnknown));
     assert_eq!(a.cluster.members().count(), 1);
-    held.acknowledge();
+    unacknowledged.acknowledge();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn different_cookies_make_different_clusters() {
     let a = start("a", &[], COOKIE);
-    let stranger = start("x", &[&a], "fedcba9876543210");
+    let outsider = start("x", &[&a], "fedcba9876543210");
     let b = start("b", &[&a], COOKIE);
     wait_for_count(&[&a, &b], 2).await;
-    assert_eq!(stranger.cluster.members().count(), 1);
-    assert_eq!(stranger.cluster.peers().len(), 0);
+    assert_eq!(outsider.cluster.members().count(), 1);
+    assert_eq!(outsider.cluster.peers().len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,14 +250,14 @@ async fn restarted_node_replaces_its_former_incarnation() {
     let b = start("b", &[&former], COOKIE);
     wait_for_count(&[&former, &b], 2).await;
     let later = start("a", &[&b], COOKIE);
-    let ghost = async {
+    let replaced = async {
         loop {
             if let Some(ClusterEvent::Replaced { by }) = former.events.next().await {
                 return by;
             }
         }
     };
-    let by = tokio::time::timeout(SOON, ghost).await.expect("it is told");
+    let by = tokio::time::timeout(STEP_TIME_MAX, replaced).await.expect("a Replaced event");
     assert_eq!(by, later.cluster.me().id);
 }
 

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::deadline::{ended, printed};
+use crate::support::deadline::{wait_for_exit, wait_for_output};
 use crate::support::disk::SmallDisk;
 use crate::support::raw::Raw;
 use crate::support::{self, DOMAIN, JABIRU, Nodes, run, wait_for};
@@ -24,31 +24,31 @@ fn concurrent_changes_of_one_row_converge() {
             let node = &nodes.list[at % 3];
             let jid = format!("u{}@{DOMAIN}", at % 4);
             let socket = format!("--socket={}", node.socket());
-            let (word, rest) = match at % 5 {
+            let (subcommand, rest) = match at % 5 {
                 0 => ("remove", vec![jid]),
                 1 => ("add", vec![jid, file.clone()]),
                 _ => ("password", vec![jid, file.clone()]),
             };
             Command::new(JABIRU)
-                .args(["user", &socket, word])
+                .args(["user", &socket, subcommand])
                 .args(rest)
                 .stdin(Stdio::null())
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn()
-                .expect("it starts")
+                .expect("the process starts")
         })
         .collect();
     for mut change in changes {
         // some must fail, because the account exists already, or does not exist
-        ended(&mut change);
+        wait_for_exit(&mut change);
     }
     nodes.wait_until_all_agree();
     let lists: Vec<String> =
         nodes.list.iter().map(|node| node.jabiru(&["user", "list"], "")).collect();
     assert!(lists.windows(2).all(|pair| pair[0] == pair[1]), "{lists:?}");
     let rows = |node: &support::Node| {
-        let status = node.status().expect("it answers");
+        let status = node.status().expect("a status");
         let nodes = status["nodes"].as_array().expect("a list").clone();
         nodes.iter().map(|node| node["durable_rows"].as_u64()).collect::<Vec<_>>()
     };
@@ -64,11 +64,11 @@ fn full_disk_loses_no_changes_and_recovers() {
     let Some(disk) = SmallDisk::mount(&folder, "8m") else { return };
     nodes.list.iter_mut().for_each(support::Node::start);
     nodes.wait_until_all_agree();
-    let mut kept = Vec::new();
+    let mut added = Vec::new();
     let mut add = |node: &support::Node, user: usize| {
         let jid = format!("u{user:03}@{DOMAIN}");
         node.jabiru(&["user", "add", &jid], "secret");
-        kept.push(jid);
+        added.push(jid);
     };
     for user in 0..10 {
         add(&nodes.list[0], user);
@@ -80,23 +80,25 @@ fn full_disk_loses_no_changes_and_recovers() {
         add(&nodes.list[user % 2], *user);
         is_failing(&nodes.list[0])
     });
-    let last = last.expect("there was no room for 800 accounts");
+    let last = last.expect("the disk is full before 800 accounts");
     for user in last + 1..last + 20 {
         add(&nodes.list[user % 2], user);
     }
-    wait_for("it is not ready", || nodes.list[0].http("/readyz").starts_with("HTTP/1.1 503"));
+    wait_for("the node is not ready", || nodes.list[0].http("/readyz").starts_with("HTTP/1.1 503"));
     assert!(nodes.list[1].http("/readyz").starts_with("HTTP/1.1 200"));
-    wait_for("the other node says so", || {
+    wait_for("the other node reports the failure", || {
         nodes.list[1].verdict().is_some_and(|verdict| verdict.contains("n0 cannot keep changes"))
     });
-    disk.relieve();
-    wait_for("it is ready again", || nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200"));
+    disk.free_space();
+    wait_for("the node is ready again", || {
+        nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200")
+    });
     add(&nodes.list[0], 999);
     // the changes that n1 has stored alone are fetched at once, not at the next regular comparison
     nodes.wait_until_all_agree();
     for node in &nodes.list {
         let accounts = node.accounts();
-        let lost: Vec<&String> = kept.iter().filter(|jid| !accounts.contains(jid)).collect();
+        let lost: Vec<&String> = added.iter().filter(|jid| !accounts.contains(jid)).collect();
         assert!(lost.is_empty(), "{} has lost {lost:?}", node.name);
     }
     let log = nodes.list[0].log();
@@ -112,8 +114,12 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
         nodes.account(user, "first");
     }
     let file = nodes.folder.path().join("backup");
-    let path = file.to_str().expect("text").to_owned();
-    assert_eq!(nodes.list[0].jabiru(&["backup", &path], ""), "4 rows backed up\n", "and a secret");
+    let path = file.to_str().expect("a UTF-8 path").to_owned();
+    assert_eq!(
+        nodes.list[0].jabiru(&["backup", &path], ""),
+        "4 rows backed up\n",
+        "with the secret"
+    );
     let mode = std::fs::metadata(&file).expect("a file").permissions();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode) & 0o777, 0o600);
     // the command opens the file, so it may be one that the node cannot open
@@ -127,31 +133,34 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
     nodes.account("new", "first");
 
     // damaged and foreign files change nothing
-    let whole = std::fs::read(&file).expect("readable");
+    let backup = std::fs::read(&file).expect("readable");
     let other = nodes.folder.path().join("other");
-    let restore = |node: &support::Node, words: &[&str]| {
+    let restore = |node: &support::Node, args: &[&str]| {
         let socket = format!("--socket={}", node.socket());
-        let output = run(&[&["restore", &socket], words].concat(), "");
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+        let output = run(&[&["restore", &socket], args].concat(), "");
+        let printed = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8_lossy(&printed).into_owned())
     };
-    for (bytes, word) in [
-        (&whole[..whole.len() - 9], "damaged or not complete"),
+    for (bytes, error) in [
+        (&backup[..backup.len() - 9], "damaged or not complete"),
         (&b"a,b,c\n"[..], "no backup"),
         (&b"jabiru backup 7\nxxxx"[..], "another version"),
     ] {
         std::fs::write(&other, bytes).expect("writable");
-        let (is_done, said) = restore(&nodes.list[0], &[other.to_str().expect("text")]);
-        assert!(!is_done && said.contains(word) && said.contains("nothing was changed"), "{said}");
+        let (is_done, printed) = restore(&nodes.list[0], &[other.to_str().expect("a UTF-8 path")]);
+        assert!(
+            !is_done && printed.contains(error) && printed.contains("nothing was changed"),
+            "{printed}"
+        );
     }
-    let (is_done, said) = restore(&nodes.list[0], &["/nowhere/backup"]);
-    assert!(!is_done && said.contains("/nowhere/backup: No such file"), "{said}");
+    let (is_done, printed) = restore(&nodes.list[0], &["/nowhere/backup"]);
+    assert!(!is_done && printed.contains("/nowhere/backup: No such file"), "{printed}");
     assert_eq!(nodes.list[0].accounts(), [jid("changed"), jid("kept"), jid("new")]);
 
     // rows that were removed later stay removed, unless the operator wants all
-    let said = "0 rows restored, 3 rows left as they are; left out: 1 row removed since; \
+    let expected = "0 rows restored, 3 rows left as they are; left out: 1 row removed since; \
                 --all brings them back\n";
-    assert_eq!(restore(&nodes.list[1], &[&path]), (true, said.to_owned()));
+    assert_eq!(restore(&nodes.list[1], &[&path]), (true, expected.to_owned()));
     nodes.list.iter().for_each(|node| assert!(!node.accounts().contains(&jid("removed"))));
     let done = (true, "1 row restored, 3 rows left as they are\n".to_owned());
     assert_eq!(restore(&nodes.list[1], &[&path, "--all"]), done);
@@ -168,13 +177,14 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
     // the cluster loses all its data
     for node in &mut nodes.list {
         node.stop();
-        std::fs::remove_dir_all(node.folder.join("data")).expect("ours");
+        std::fs::remove_dir_all(node.folder.join("data")).expect("removable");
     }
     nodes.list.iter_mut().for_each(support::Node::start);
     nodes.wait_until_all_agree();
     let mut command = Command::new(JABIRU);
     command.args(["restore", &socket, "-"]).stdin(std::fs::File::open(&file).expect("a file"));
-    let output = printed(command.stdout(Stdio::piped()).spawn().expect("it starts"));
+    let output =
+        wait_for_output(command.stdout(Stdio::piped()).spawn().expect("the process starts"));
     assert_eq!(output.stdout, b"4 rows restored, 0 rows left as they are\n", "{output:?}");
     let all = [jid("changed"), jid("kept"), jid("removed")];
     nodes.list.iter().for_each(|node| assert_eq!(node.accounts(), all));
@@ -186,44 +196,44 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
 fn backup_does_not_restore_lifted_blocks_or_revoked_tokens() {
     let mut nodes = Nodes::start(1);
     nodes.account("romeo", "r0m30");
-    let wish = "<user-agent id='phone'/>\
+    let token_request = "<user-agent id='phone'/>\
         <request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>\
         <bind xmlns='urn:xmpp:bind:0'/>";
     let mut romeo = Raw::direct(&nodes.list[0]);
-    romeo.say_all(("PLAIN", b"\0romeo\0r0m30"), wish);
-    let heard = romeo.hear("</success>");
-    let (_, token) = heard.split_once(" token='").expect("a token");
-    let token = token.split('\'').next().expect("its end").to_owned();
-    let say = |romeo: &mut Raw, kind: &str, what: &str, item: &str| {
-        let ask = format!("<{what} xmlns='urn:xmpp:blocking'>{item}</{what}>");
-        romeo.say(format!("<iq type='{kind}' id='{what}'>{ask}</iq>").as_bytes());
-        romeo.hear(&format!("id='{what}'"));
+    romeo.send_sasl2(("PLAIN", b"\0romeo\0r0m30"), token_request);
+    let received = romeo.read_until("</success>");
+    let (_, token) = received.split_once(" token='").expect("a token");
+    let token = token.split('\'').next().expect("the end of the token").to_owned();
+    let send_iq = |romeo: &mut Raw, kind: &str, what: &str, item: &str| {
+        let payload = format!("<{what} xmlns='urn:xmpp:blocking'>{item}</{what}>");
+        romeo.send(format!("<iq type='{kind}' id='{what}'>{payload}</iq>").as_bytes());
+        romeo.read_until(&format!("id='{what}'"));
     };
     let tybalt = "<item jid='tybalt@localhost'/>";
-    say(&mut romeo, "set", "block", tybalt);
+    send_iq(&mut romeo, "set", "block", tybalt);
     let path = nodes.folder.path().join("backup");
-    let path = path.to_str().expect("text").to_owned();
+    let path = path.to_str().expect("a UTF-8 path").to_owned();
     nodes.list[0].jabiru(&["backup", &path], "");
-    say(&mut romeo, "set", "unblock", tybalt);
-    let said = nodes.list[0].jabiru(&["restore", &path], "");
-    assert!(said.contains("left out: blocked addresses (1)"), "{said}");
+    send_iq(&mut romeo, "set", "unblock", tybalt);
+    let output = nodes.list[0].jabiru(&["restore", &path], "");
+    assert!(output.contains("left out: blocked addresses (1)"), "{output}");
     drop(romeo);
 
     nodes.list[0].stop();
-    std::fs::remove_dir_all(nodes.list[0].folder.join("data")).expect("ours");
+    std::fs::remove_dir_all(nodes.list[0].folder.join("data")).expect("removable");
     nodes.list[0].start();
     nodes.wait_until_all_agree();
-    let said = nodes.list[0].jabiru(&["restore", &path], "");
-    assert!(!said.contains("left out"), "{said}");
+    let output = nodes.list[0].jabiru(&["restore", &path], "");
+    assert!(!output.contains("left out"), "{output}");
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "r0m30", "here");
-    romeo.say(b"<iq type='get' id='list'><blocklist xmlns='urn:xmpp:blocking'/></iq>");
-    let list = romeo.hear("</iq>");
+    romeo.send(b"<iq type='get' id='list'><blocklist xmlns='urn:xmpp:blocking'/></iq>");
+    let list = romeo.read_until("</iq>");
     assert!(list.contains("tybalt@localhost"), "{list}");
-    let mut thief = Raw::direct(&nodes.list[0]);
+    let mut token_client = Raw::direct(&nodes.list[0]);
     let device = "<user-agent id='phone'/><fast xmlns='urn:xmpp:fast:0'/>";
-    thief.redeem("romeo", &token, device);
-    thief.hear("<failure");
+    token_client.send_fast_token("romeo", &token, device);
+    token_client.read_until("<failure");
 }
 
 #[test]
@@ -239,7 +249,7 @@ fn node_away_for_too_long_drops_deleted_rows() {
     }
     nodes.wait_until_all_agree();
     // the node must have compared its rows with others, or it would not count as away
-    wait_for("it has met the others", || {
+    wait_for("the node has compared its rows with the others", || {
         nodes.list[2].log().contains("has the durable rows that the others have")
     });
     let old = nodes.list[2].folder.join("old");
@@ -255,29 +265,29 @@ fn node_away_for_too_long_drops_deleted_rows() {
         wait_for("the tombstone is gone", || rows(node) == Some(Some(1 + 3 + 1)));
     }
     // first with its own files, then with an old copy of them
-    for time in 1..=2 {
+    for round in 1..=2 {
         nodes.list[2].start();
         nodes.wait_until_all_agree();
         for node in &nodes.list {
             assert_eq!(node.accounts(), [format!("stays@{DOMAIN}")], "{}", node.name);
         }
         let log = nodes.list[2].log();
-        assert!(log.matches("given up rows of its own").count() >= time, "{log}");
+        assert!(log.matches("given up rows of its own").count() >= round, "{log}");
         nodes.list[2].stop();
-        let life = std::fs::read(data.join("generation")).expect("it has lived");
-        std::fs::remove_dir_all(&data).expect("ours");
+        let generation = std::fs::read(data.join("generation")).expect("a generation file");
+        std::fs::remove_dir_all(&data).expect("removable");
         copy(&old, &data);
-        if time == 2 {
+        if round == 2 {
             // this will be its third incarnation, and the other nodes know the second
-            std::fs::write(data.join("generation"), life).expect("writable");
+            std::fs::write(data.join("generation"), generation).expect("writable");
         }
     }
-    // by its wrong clock it was not away, but the other nodes know better
-    nodes.list[2].place.shift_clock("-1h");
+    // by its wrong clock it was not away, but the other nodes know that it was
+    nodes.list[2].placement.shift_clock("-1h");
     nodes.list[2].spawn();
-    let given_up = || nodes.list[2].log().matches("given up rows of its own").count();
-    wait_for("it has given up what was removed", || given_up() >= 3);
-    wait_for("its clock is counted", || {
+    let discard_count = || nodes.list[2].log().matches("given up rows of its own").count();
+    wait_for("the node has discarded the removed rows", || discard_count() >= 3);
+    wait_for("the wrong clock is counted", || {
         nodes.list[0].http("/metrics").lines().any(|line| line == "jabiru_cluster_clocks_off 1")
     });
     for node in &nodes.list {
@@ -288,7 +298,8 @@ fn node_away_for_too_long_drops_deleted_rows() {
 /// Copies the files of a folder, without its subfolders, which have uploaded files.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("writable");
-    let paths = std::fs::read_dir(from).expect("readable").map(|entry| entry.expect("one").path());
+    let paths =
+        std::fs::read_dir(from).expect("readable").map(|entry| entry.expect("an entry").path());
     for path in paths.filter(|path| path.is_file()) {
         std::fs::copy(&path, to.join(path.file_name().expect("a file"))).expect("copied");
     }
@@ -302,29 +313,29 @@ fn corrupted_rows_are_fetched_from_another_node() {
     // in a backup, the value of a row follows its key
     let name = format!("romeo@{DOMAIN}");
     let backup = nodes.folder.path().join("backup");
-    nodes.list[0].jabiru(&["backup", backup.to_str().expect("text")], "");
+    nodes.list[0].jabiru(&["backup", backup.to_str().expect("a UTF-8 path")], "");
     let backup = std::fs::read(&backup).expect("readable");
     let find = |text: &[u8], what: &[u8]| -> Vec<usize> {
-        let places = text.windows(what.len()).enumerate();
-        places.filter(|(_, window)| *window == what).map(|(at, _)| at).collect()
+        let offsets = text.windows(what.len()).enumerate();
+        offsets.filter(|(_, window)| *window == what).map(|(at, _)| at).collect()
     };
     let begin = find(&backup, name.as_bytes())[0] + name.len() + 10;
     nodes.list[0].stop();
     let path = nodes.list[0].folder.join("data/store.redb");
     let mut file = std::fs::read(&path).expect("readable");
-    let places = find(&file, &backup[begin..begin + 32]);
-    assert!(!places.is_empty(), "the row is nowhere");
-    places.into_iter().for_each(|at| file[at] ^= 0x01);
+    let offsets = find(&file, &backup[begin..begin + 32]);
+    assert!(!offsets.is_empty(), "the row is not in the store file");
+    offsets.into_iter().for_each(|at| file[at] ^= 0x01);
     std::fs::write(&path, file).expect("writable");
     nodes.list[0].start();
     nodes.wait_until_all_agree();
-    wait_for("the row is there again", || {
+    wait_for("the row is restored", || {
         let socket = format!("--socket={}", nodes.list[0].socket());
         String::from_utf8_lossy(&run(&["user", &socket, "list"], "").stdout).contains(&name)
     });
     let log = nodes.list[0].log();
     // the storage engine may have noticed the damage first, and returned to the commit before
-    let words = ["a row on our disk is damaged", "rows that were missed have been fetched"];
-    assert!(words.iter().any(|word| log.contains(word)), "{log}");
+    let messages = ["a row on our disk is damaged", "rows that were missed have been fetched"];
+    assert!(messages.iter().any(|message| log.contains(message)), "{log}");
     nodes.wait_until_all_agree();
 }

@@ -1,5 +1,5 @@
-//! Clients of tokio-xmpp on several nodes: they chat, and nodes are killed, frozen and started in any
-//! order.
+//! Clients of tokio-xmpp on several nodes: they chat, and nodes are killed, frozen and started in
+//! any order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ async fn clients_on_two_nodes_chat() {
         XmppClient::online(&nodes.list[0], TlsMode::StartTls, "romeo", "garden", "r0m30").await;
     let mut juliet =
         XmppClient::online(&nodes.list[1], TlsMode::Direct, "juliet", "balcony", "jul13t").await;
-    romeo.say(&juliet.jid, "Wherefore?").await;
-    let (from, text) = juliet.hear().await;
+    romeo.send_chat(&juliet.jid, "Wherefore?").await;
+    let (from, text) = juliet.next_chat().await;
     assert_eq!((from, text.as_str()), (romeo.jid.clone(), "Wherefore?"));
-    juliet.say(&romeo.jid.to_bare().into(), "Here!").await;
-    let (from, text) = romeo.hear().await;
+    juliet.send_chat(&romeo.jid.to_bare().into(), "Here!").await;
+    let (from, text) = romeo.next_chat().await;
     assert_eq!((from, text.as_str()), (juliet.jid.clone(), "Here!"));
     let mut seen = nodes.list[2].sessions();
     seen.sort();
@@ -47,23 +47,23 @@ async fn killed_node_loses_no_message() {
     // 200 sessions on the node that will be killed. Each records the bytes that its socket has
     // received: tokio-xmpp can discard them when its connection breaks, or stop reading while it is
     // sending.
-    let heard = Arc::new(std::sync::Mutex::new(BTreeMap::<String, usize>::new()));
+    let received = Arc::new(std::sync::Mutex::new(BTreeMap::<String, usize>::new()));
     let mut receivers = Vec::new();
     for number in 0..COUNT {
         let (user, resource) =
             (format!("u{}", number / PER_USER), format!("r{}", number % PER_USER));
         let mut raw = Raw::direct(&nodes.list[1]);
         raw.bind(&user, "secret", &resource);
-        raw.wait_for_ever();
-        let heard = Arc::clone(&heard);
-        let listening = std::thread::spawn(move || {
-            let words = raw.rest();
-            let texts = words.split("<body>").skip(1).filter_map(|rest| rest.split('<').next());
+        raw.clear_timeout();
+        let received = Arc::clone(&received);
+        let reader = std::thread::spawn(move || {
+            let xml = raw.read_until_closed();
+            let texts = xml.split("<body>").skip(1).filter_map(|rest| rest.split('<').next());
             for text in texts {
-                *heard.lock().expect("no panic").entry(text.to_owned()).or_default() += 1;
+                *received.lock().expect("no panic").entry(text.to_owned()).or_default() += 1;
             }
         });
-        receivers.push((address(&user, &resource), listening));
+        receivers.push((address(&user, &resource), reader));
     }
     wait_for("all sessions are seen", || nodes.list[0].sessions().len() == COUNT + 1);
 
@@ -72,62 +72,66 @@ async fn killed_node_loses_no_message() {
         let message = format!(
             "<message to='{jid}' type='chat' id='m{number}'><body>m{number}</body></message>"
         );
-        romeo.say(message.as_bytes());
+        romeo.send(message.as_bytes());
         if number == COUNT / 3 {
             nodes.list[1].kill();
         }
     }
     wait_for("the killed node is forgotten", || {
-        let status = nodes.list[0].status().expect("it answers");
+        let status = nodes.list[0].status().expect("a status");
         status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 2)
     });
     // the other nodes need not wait until it has been silent for some time
-    let lost = |line: &str| line.contains("node gone") && line.contains("refuses connections");
-    wait_for("the log says why", || nodes.list[0].log().lines().any(lost));
+    let is_gone_line =
+        |line: &str| line.contains("node gone") && line.contains("refuses connections");
+    wait_for("the log has the reason", || nodes.list[0].log().lines().any(is_gone_line));
 
     // the sockets of the killed node are closed, so nothing more arrives
-    for (_, listening) in receivers {
-        listening.join().expect("no panic");
+    for (_, reader) in receivers {
+        reader.join().expect("no panic");
     }
 
     // every message has arrived, or is stored for the next session
-    let heard = heard.lock().expect("no panic").clone();
+    let received = received.lock().expect("no panic").clone();
     let mut later: Vec<(Raw, String)> = (0..COUNT / PER_USER)
         .map(|user| {
             let mut raw = Raw::direct(&nodes.list[2 * (user % 2)]);
             raw.bind(&format!("u{user}"), "secret", "later");
-            raw.say(b"<presence/>");
+            raw.send(b"<presence/>");
             (raw, String::new())
         })
         .collect();
-    let mut kept = BTreeMap::<String, usize>::new();
-    wait_for("every message was heard, or kept", || {
-        later.iter_mut().for_each(|(raw, words)| *words += &raw.gather());
-        kept.clear();
-        let messages = later.iter().flat_map(|(_, words)| words.split("<message ").skip(1));
+    let mut stored = BTreeMap::<String, usize>::new();
+    wait_for("every message was received or stored", || {
+        later.iter_mut().for_each(|(raw, xml)| *xml += &raw.read_available());
+        stored.clear();
+        let messages = later.iter().flat_map(|(_, xml)| xml.split("<message ").skip(1));
         for message in messages.filter(|one| one.contains("</message>")) {
             let id = message.split("id='").nth(1).and_then(|rest| rest.split('\'').next());
-            *kept.entry(id.expect("all have ids").to_owned()).or_default() += 1;
+            *stored.entry(id.expect("all have ids").to_owned()).or_default() += 1;
         }
         (0..COUNT)
             .map(|number| format!("m{number}"))
-            .all(|text| heard.contains_key(&text) || kept.contains_key(&text))
+            .all(|text| received.contains_key(&text) || stored.contains_key(&text))
     });
     drop(later);
-    let back = romeo.gather();
-    assert!(!back.contains("type='error'"), "nothing came back: {back}");
-    assert!(heard.values().chain(kept.values()).all(|count| *count == 1), "twice");
-    let both: Vec<_> = heard.keys().filter(|text| kept.contains_key(*text)).collect();
+    let responses = romeo.read_available();
+    assert!(!responses.contains("type='error'"), "a message has bounced: {responses}");
+    assert!(
+        received.values().chain(stored.values()).all(|count| *count == 1),
+        "a message was duplicated"
+    );
+    let both: Vec<_> = received.keys().filter(|text| stored.contains_key(*text)).collect();
     // a message may be in both if its node was killed before it could acknowledge it, but not if it
     // was sent afterwards
     let sent_before = |text: &&&String| {
         text.trim_start_matches('m').parse::<usize>().is_ok_and(|number| number <= COUNT / 3)
     };
     assert_eq!(both.iter().filter(sent_before).count(), both.len(), "{both:?}");
-    println!("{} heard, {} kept, {} both", heard.len(), kept.len(), both.len());
+    println!("{} received, {} stored, {} both", received.len(), stored.len(), both.len());
 
     // all nodes have removed the sessions of the killed one, and it can return under its name
-    wait_for("only romeo is there", || {
+    wait_for("only romeo has a session", || {
         nodes.list[2].sessions() == [format!("romeo@{DOMAIN}/garden")]
     });
     nodes.list[1].start();
@@ -136,12 +140,12 @@ async fn killed_node_loses_no_message() {
     // receives nothing more
     let mut again = Raw::direct(&nodes.list[1]);
     again.bind("u0", "secret", "again");
-    again.say(b"<presence/>");
+    again.send(b"<presence/>");
     let mut juliet = Raw::direct(&nodes.list[0]);
     juliet.bind("u1", "secret", "new");
     let (to, body) = (address("u0", "again"), "<body>Still there?</body>");
-    juliet.say(format!("<message to='{to}' type='chat'>{body}</message>").as_bytes());
-    assert!(again.hear(body).contains(body));
+    juliet.send(format!("<message to='{to}' type='chat'>{body}</message>").as_bytes());
+    assert!(again.read_until(body).contains(body));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,17 +187,17 @@ async fn frozen_node_returns_with_its_sessions() {
         XmppClient::online(&nodes.list[0], TlsMode::StartTls, "romeo", "garden", "r0m30").await;
     let mut juliet =
         XmppClient::online(&nodes.list[1], TlsMode::Direct, "juliet", "balcony", "jul13t").await;
-    let seen = |count: usize| {
+    let others_agree_on = |count: usize| {
         let verdict = format!("{count} nodes, all agree");
         [0, 2].iter().all(|at| nodes.list[*at].verdict().as_deref() == Some(&*verdict))
     };
     nodes.list[1].signal("-STOP");
-    wait_for("the others go on without it", || seen(2));
-    romeo.say(&juliet.jid, "Do you hear me?").await;
+    wait_for("the other nodes drop the frozen one", || others_agree_on(2));
+    romeo.send_chat(&juliet.jid, "Do you hear me?").await;
     nodes.list[1].signal("-CONT");
-    wait_for("it is back", || seen(3));
+    wait_for("the frozen node is a member again", || others_agree_on(3));
     // the message was stored, and is delivered without any further action
-    assert_eq!(juliet.hear().await.1, "Do you hear me?");
-    romeo.say(&juliet.jid, "And now?").await;
-    assert_eq!(juliet.hear().await.1, "And now?");
+    assert_eq!(juliet.next_chat().await.1, "Do you hear me?");
+    romeo.send_chat(&juliet.jid, "And now?").await;
+    assert_eq!(juliet.next_chat().await.1, "And now?");
 }

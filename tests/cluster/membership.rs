@@ -10,7 +10,7 @@ use crate::support::raw::Raw;
 use crate::support::{self, Nodes, run, succeed, wait_for};
 
 /// Nodes that do not know each other.
-fn strangers(count: usize) -> Nodes {
+fn prepare_without_seeds(count: usize) -> Nodes {
     let nodes = Nodes::prepare(count, "");
     for node in &nodes.list {
         let path = node.folder.join("jabiru.toml");
@@ -28,13 +28,13 @@ fn seed(nodes: &Nodes, at: usize) -> String {
     format!("127.0.0.1:{}", nodes.list[at].ports.mesh)
 }
 
-fn add(nodes: &Nodes, at: usize, user: &str) {
+fn add_account(nodes: &Nodes, at: usize, user: &str) {
     nodes.list[at].jabiru(&["user", "add", &format!("{user}@localhost")], "secret");
 }
 
 /// Runs a command that must fail, and returns what it prints.
 #[track_caller]
-fn refused(nodes: &Nodes, at: usize, args: &[&str]) -> String {
+fn run_refused(nodes: &Nodes, at: usize, args: &[&str]) -> String {
     let socket = format!("--socket={}", nodes.list[at].socket());
     let (command, rest) = args.split_first().expect("a command");
     let output = run(&[&[*command, &socket], rest].concat(), "");
@@ -54,11 +54,11 @@ fn states(nodes: &Nodes, at: usize) -> Vec<String> {
 
 #[test]
 fn running_nodes_join_without_losing_accounts() {
-    let mut nodes = strangers(3);
+    let mut nodes = prepare_without_seeds(3);
     nodes.list.iter_mut().for_each(support::Node::start);
     for (at, user) in ["romeo", "juliet", "nurse"].into_iter().enumerate() {
-        add(&nodes, at, user);
-        wait_for("it is alone", || nodes.list[at].accounts().len() == 1);
+        add_account(&nodes, at, user);
+        wait_for("the node has only its own account", || nodes.list[at].accounts().len() == 1);
     }
     // two nodes join each other at the same time
     let (one, two) = (seed(&nodes, 0), seed(&nodes, 1));
@@ -71,7 +71,7 @@ fn running_nodes_join_without_losing_accounts() {
     nodes.list.iter().for_each(|node| assert_eq!(node.accounts(), all, "{}", node.name));
     // joining again changes nothing
     assert!(nodes.list[1].jabiru(&["join", &one], "").contains("is together with n0"));
-    assert!(refused(&nodes, 1, &["join", "127.0.0.1:9"]).contains("no other node answers"));
+    assert!(run_refused(&nodes, 1, &["join", "127.0.0.1:9"]).contains("no other node answers"));
     // nodes that have joined by a command find each other again after a restart, in any order
     nodes.list[0].kill();
     nodes.list[2].kill();
@@ -84,20 +84,20 @@ fn running_nodes_join_without_losing_accounts() {
 #[test]
 fn three_nodes_join_at_once_while_users_chat() {
     const COUNT: usize = 2_000;
-    let mut nodes = strangers(4);
+    let mut nodes = prepare_without_seeds(4);
     nodes.list.iter_mut().for_each(support::Node::start);
     for user in ["romeo", "juliet"] {
-        add(&nodes, 0, user);
+        add_account(&nodes, 0, user);
     }
     let mut juliet = Raw::direct(&nodes.list[0]);
     juliet.bind("juliet", "secret", "balcony");
-    juliet.say(b"<presence/>");
-    juliet.hear("<presence");
+    juliet.send(b"<presence/>");
+    juliet.read_until("<presence");
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "secret", "garden");
     let seed = seed(&nodes, 0);
     let list = &nodes.list;
-    let heard = std::thread::scope(|scope| {
+    let received = std::thread::scope(|scope| {
         let joins = list[1..].iter().map(|node| scope.spawn(|| node.jabiru(&["join", &seed], "")));
         let joins: Vec<_> = joins.collect();
         scope.spawn(move || {
@@ -106,18 +106,20 @@ fn three_nodes_join_at_once_while_users_chat() {
                 let message = format!(
                     "<message type='chat' id='m{number}' to='{to}'><body>{number}</body></message>"
                 );
-                romeo.say(message.as_bytes());
+                romeo.send(message.as_bytes());
             }
-            romeo.say(b"<iq type='get' id='end' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
-            assert!(!romeo.hear("id='end'").contains("type='error'"), "none came back");
+            romeo
+                .send(b"<iq type='get' id='end' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+            assert!(!romeo.read_until("id='end'").contains("type='error'"), "no message bounces");
         });
-        let heard = scope.spawn(move || juliet.hear(&format!("id='m{}'", COUNT - 1)));
+        let received = scope.spawn(move || juliet.read_until(&format!("id='m{}'", COUNT - 1)));
         for join in joins {
-            assert!(join.join().expect("it joins").contains("is together with n0"));
+            assert!(join.join().expect("no panic").contains("is together with n0"));
         }
-        heard.join().expect("all come")
+        received.join().expect("all messages arrive")
     });
-    let ids = heard.split("id='m").skip(1).filter_map(|rest| rest.split('\'').next()?.parse().ok());
+    let ids =
+        received.split("id='m").skip(1).filter_map(|rest| rest.split('\'').next()?.parse().ok());
     assert_eq!(ids.collect::<Vec<usize>>(), (0..COUNT).collect::<Vec<_>>(), "each once, in order");
     nodes.wait_until_all_agree();
     assert_eq!(nodes.list[3].accounts(), ["juliet@localhost", "romeo@localhost"]);
@@ -126,7 +128,7 @@ fn three_nodes_join_at_once_while_users_chat() {
 #[test]
 fn node_leaves_and_joins_again() {
     let mut nodes = Nodes::start(3);
-    add(&nodes, 0, "romeo");
+    add_account(&nodes, 0, "romeo");
     nodes.wait_until_all_agree();
     // two nodes remove the same node at the same time
     std::thread::scope(|scope| {
@@ -144,22 +146,21 @@ fn node_leaves_and_joins_again() {
     let store =
         std::fs::File::open(nodes.list[2].folder.join("data/store.redb")).expect("its store");
     let lock = rustix::fs::FlockOperation::NonBlockingLockExclusive;
-    rustix::fs::flock(&store, lock)
-        .expect("it can be started again as soon as the command is done");
+    rustix::fs::flock(&store, lock).expect("the store is unlocked when the command returns");
     drop(store);
-    assert_eq!(nodes.list[2].wait(), Some(0), "it stopped in good order");
+    assert_eq!(nodes.list[2].wait(), Some(0), "the node exits cleanly");
     nodes.wait_until_all_agree();
     assert_eq!(states(&nodes, 0), ["n0 serving", "n1 serving", "n2 removed"]);
     // the cluster refuses the removed node, which says so
     nodes.list[2].spawn();
-    wait_for("it says that it was removed", || {
+    wait_for("the node reports its removal", || {
         let socket = format!("--socket={}", nodes.list[2].socket());
         let printed = run(&["status", &socket], "");
         String::from_utf8_lossy(&printed.stderr).contains("n2 was removed from the cluster")
     });
     nodes.wait_until_those_agree(&[0, 1]);
-    let by = seed(&nodes, 0);
-    let printed = nodes.list[2].jabiru(&["join", &by], "");
+    let seed_address = seed(&nodes, 0);
+    let printed = nodes.list[2].jabiru(&["join", &seed_address], "");
     assert!(printed.contains("n2 is together with n0"), "{printed}");
     nodes.wait_until_all_agree();
     assert_eq!(nodes.list[2].accounts(), ["romeo@localhost"]);
@@ -170,31 +171,33 @@ fn node_leaves_and_joins_again() {
     // the last node has no other one to hand its work to
     nodes.list[1].jabiru(&["leave"], "");
     assert_eq!(nodes.list[1].wait(), Some(0));
-    assert!(refused(&nodes, 0, &["leave"]).contains("no other node serves"));
+    assert!(run_refused(&nodes, 0, &["leave"]).contains("no other node serves"));
     assert_eq!(nodes.list[0].accounts(), ["romeo@localhost"]);
 }
 
 /// Whether a connection to the port of clients is refused.
 fn refuses_clients(node: &support::Node) -> bool {
-    let tried = TcpStream::connect((node.place.host, node.ports.plain));
+    let tried = TcpStream::connect((node.placement.host, node.ports.plain));
     tried.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }
 
 #[test]
 fn removed_node_refuses_clients() {
     let mut nodes = Nodes::start(2);
-    add(&nodes, 0, "romeo");
+    add_account(&nodes, 0, "romeo");
     nodes.list[1].jabiru(&["leave"], "");
     assert_eq!(nodes.list[1].wait(), Some(0));
     nodes.list[1].spawn();
-    wait_for("it refuses clients", || nodes.list[1].listens() && refuses_clients(&nodes.list[1]));
+    wait_for("the node refuses clients", || {
+        nodes.list[1].is_listening() && refuses_clients(&nodes.list[1])
+    });
     let answer = nodes.list[1].http("/readyz");
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
     assert!(answer.ends_with("not ready: removed\n"), "{answer}");
     nodes.list[1].jabiru(&["join", &seed(&nodes, 0)], "");
     assert!(nodes.list[1].http("/readyz").ends_with("\r\nready\n"));
-    let direct = (nodes.list[1].place.host, nodes.list[1].ports.direct);
-    wait_for("it lets clients in", || TcpStream::connect(direct).is_ok());
+    let direct = (nodes.list[1].placement.host, nodes.list[1].ports.direct);
+    wait_for("the node accepts clients", || TcpStream::connect(direct).is_ok());
     Raw::direct(&nodes.list[1]).bind("romeo", "secret", "garden");
 }
 
@@ -207,21 +210,21 @@ fn stopped_node_can_be_started_at_once() {
         nodes.list[1].jabiru(&[command], "");
         let state = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         // a zombie: its parent, this test, has not read its exit code yet
-        assert!(state.contains(") Z "), "{program} {command} came back before its end: {state}");
+        assert!(state.contains(") Z "), "{program} {command} returned while the node ran: {state}");
         assert_eq!(nodes.list[1].wait(), Some(0));
         nodes.list[1].spawn();
         if command == "stop" {
-            nodes.list[1].wait_until_it_serves();
+            nodes.list[1].wait_until_serving();
             nodes.wait_until_all_agree();
         }
     }
 }
 
 /// Why a new node does not serve yet; `None`: it is ready, or does not answer.
-fn obstacle(node: &support::Node) -> Option<String> {
-    let answer = node.listens().then(|| node.http("/readyz"))?;
-    let (_, obstacle) = answer.split_once("not ready: joining: ")?;
-    Some(obstacle.to_owned())
+fn not_ready_reason(node: &support::Node) -> Option<String> {
+    let answer = node.is_listening().then(|| node.http("/readyz"))?;
+    let (_, reason) = answer.split_once("not ready: joining: ")?;
+    Some(reason.to_owned())
 }
 
 #[test]
@@ -229,7 +232,7 @@ fn new_node_serves_only_after_join_or_bootstrap() {
     let mut nodes = Nodes::prepare(3, "");
     for node in &nodes.list[1..] {
         let cookie = node.folder.join("cookie");
-        succeed(&["cookie", "--write", cookie.to_str().expect("text")], "");
+        succeed(&["cookie", "--write", cookie.to_str().expect("a UTF-8 path")], "");
         node.configure("../cookie", "cookie");
     }
     // nothing listens at the second address
@@ -242,25 +245,25 @@ fn new_node_serves_only_after_join_or_bootstrap() {
     nodes.list[2].configure(&seeds(&nodes.list[2]), &format!("seeds = [\"{second}\"]"));
     // the first node is itself a seed, and finds no other one
     nodes.list[0].start();
-    wait_for("the first serves", || nodes.list[0].http("/readyz").ends_with("\r\nready\n"));
+    wait_for("the first node serves", || nodes.list[0].http("/readyz").ends_with("\r\nready\n"));
     nodes.list[1..].iter_mut().for_each(support::Node::start);
-    for (at, place, why) in [(1, &*first, "cookie"), (2, &*second, "")] {
+    for (at, address, reason) in [(1, &*first, "cookie"), (2, &*second, "")] {
         let node = &nodes.list[at];
-        wait_for("it says what is in its way", || obstacle(node).is_some());
-        let printed = obstacle(node).expect("it still is");
-        assert!(printed.contains(place) && printed.contains(why), "{printed}");
-        wait_for("it refuses clients", || refuses_clients(node));
+        wait_for("the node reports why it is not ready", || not_ready_reason(node).is_some());
+        let printed = not_ready_reason(node).expect("the node is still not ready");
+        assert!(printed.contains(address) && printed.contains(reason), "{printed}");
+        wait_for("the node refuses clients", || refuses_clients(node));
         let status = refused_status(node);
-        assert!(status.contains("does not serve yet") && status.contains(place), "{status}");
+        assert!(status.contains("does not serve yet") && status.contains(address), "{status}");
         assert!(node.log().contains("this node does not serve yet"));
         node.jabiru(&["bootstrap"], "");
         assert!(node.http("/readyz").ends_with("\r\nready\n"));
-        wait_for("it lets clients in", || !refuses_clients(node));
+        wait_for("the node accepts clients", || !refuses_clients(node));
     }
     // a node that has served once serves alone after a restart
     nodes.list[1].kill();
     nodes.list[1].start();
-    wait_for("it serves", || nodes.list[1].http("/readyz").ends_with("\r\nready\n"));
+    wait_for("the node serves", || nodes.list[1].http("/readyz").ends_with("\r\nready\n"));
 }
 
 /// Runs `jabiru status`, which must fail, and returns what it prints.
@@ -273,39 +276,39 @@ fn refused_status(node: &support::Node) -> String {
 #[test]
 fn lost_node_is_reported_until_it_returns_or_is_removed() {
     let mut nodes = Nodes::start(3);
-    let counted = |nodes: &Nodes, count: usize| {
+    let metric_is = |nodes: &Nodes, count: usize| {
         let line = format!("jabiru_cluster_nodes_gone {count}");
         nodes.list[0].http("/metrics").lines().any(|one| one == line)
     };
-    wait_for("none is counted", || counted(&nodes, 0));
+    wait_for("no node counts as gone", || metric_is(&nodes, 0));
     nodes.list[2].kill();
-    wait_for("it is counted", || counted(&nodes, 1));
+    wait_for("the node counts as gone", || metric_is(&nodes, 1));
     nodes.wait_until_those_agree(&[0, 1]);
     let status = refused_status(&nodes.list[0]);
     let line = status.lines().find(|line| line.starts_with("n2 ")).expect("a line").to_owned();
     assert!(line.split_whitespace().nth(1) == Some("gone"), "{status}");
     assert!(status.contains("n2 has been gone for"), "{status}");
     assert!(status.contains("`jabiru leave n2`"), "{status}");
-    wait_for("it is in the log", || {
+    wait_for("a warning is logged", || {
         let log = nodes.list[0].log();
         log.lines().any(|line| line.contains("WARN") && line.contains("jabiru leave n2"))
     });
     nodes.list[2].start();
     nodes.wait_until_all_agree();
-    wait_for("none is counted", || counted(&nodes, 0));
-    wait_for("all is well", || run_command(&nodes.list[0], &["status"]).0 == 0);
+    wait_for("no node counts as gone", || metric_is(&nodes, 0));
+    wait_for("the status reports no problem", || run_command(&nodes.list[0], &["status"]).0 == 0);
     nodes.list[2].kill();
-    wait_for("it is counted", || counted(&nodes, 1));
+    wait_for("the node counts as gone", || metric_is(&nodes, 1));
     nodes.list[0].jabiru(&["leave", "n2"], "");
-    wait_for("all is well", || run_command(&nodes.list[0], &["status"]).0 == 0);
+    wait_for("the status reports no problem", || run_command(&nodes.list[0], &["status"]).0 == 0);
 }
 
 #[test]
 fn removed_dead_node_cannot_return_by_itself() {
     let mut nodes = Nodes::start(3);
     nodes.list[2].kill();
-    wait_for("it is gone", || states(&nodes, 0) == ["n0 serving", "n1 serving", "n2 gone"]);
-    assert!(refused(&nodes, 0, &["leave", "n9"]).contains("no node n9 is known; there are n0"));
+    wait_for("the node is gone", || states(&nodes, 0) == ["n0 serving", "n1 serving", "n2 gone"]);
+    assert!(run_refused(&nodes, 0, &["leave", "n9"]).contains("no node n9 is known; there are n0"));
     let printed = nodes.list[1].jabiru(&["leave", "n2"], "");
     assert!(printed.contains("n2 was gone, and is removed"), "{printed}");
     // it starts while the others are down, so it learns of its removal later
@@ -313,7 +316,7 @@ fn removed_dead_node_cannot_return_by_itself() {
     others.iter_mut().for_each(support::Node::kill);
     nodes.list[0].start();
     others.iter_mut().for_each(support::Node::start);
-    assert_eq!(nodes.list[0].wait(), Some(1), "it ends: {}", nodes.list[0].log());
+    assert_eq!(nodes.list[0].wait(), Some(1), "the node exits: {}", nodes.list[0].log());
     assert!(nodes.list[0].log().contains("this node was removed from the cluster"));
     nodes.list.splice(..0, others);
     nodes.wait_until_all_agree();
@@ -322,7 +325,7 @@ fn removed_dead_node_cannot_return_by_itself() {
 #[test]
 fn second_node_with_the_same_name_is_refused() {
     let mut nodes = Nodes::start(2);
-    let before = nodes.list[0].status().expect("it runs")["nodes"].clone();
+    let before = nodes.list[0].status().expect("a status")["nodes"].clone();
     // a copy of a machine with its disk
     let copy = nodes.folder.path().join("copy");
     copy_all(&nodes.list[1].folder, &copy);
@@ -347,7 +350,7 @@ fn second_node_with_the_same_name_is_refused() {
     fs::write(copy.join("jabiru.toml"), text).expect("writable");
     let config = copy.join("jabiru.toml");
     let begin = Instant::now();
-    let refused = run(&["serve", "-c", config.to_str().expect("text")], "");
+    let refused = run(&["serve", "-c", config.to_str().expect("a UTF-8 path")], "");
     let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1), "{printed}");
     assert!(printed.contains("another node of the cluster has this name, and runs"), "{printed}");
@@ -356,14 +359,14 @@ fn second_node_with_the_same_name_is_refused() {
         "{printed}"
     );
     println!("refused after {:?}", begin.elapsed());
-    let after = nodes.list[0].status().expect("it runs")["nodes"].clone();
+    let after = nodes.list[0].status().expect("a status")["nodes"].clone();
     let ids = |nodes: &serde_json::Value| {
         let nodes = nodes.as_array().cloned().unwrap_or_default();
         nodes.iter().map(|node| (node["node"].clone(), node["state"].clone())).collect::<Vec<_>>()
     };
     assert_eq!(ids(&before), ids(&after));
     let events = nodes.list[0].jabiru(&["events"], "");
-    assert!(!events.contains("was started anew"), "nobody was disturbed: {events}");
+    assert!(!events.contains("was started anew"), "a node was replaced: {events}");
     // a node that has died can be started again at once, with the same data
     nodes.list[1].kill();
     nodes.list[1].start();
@@ -397,7 +400,7 @@ fn cookie_is_changed_without_downtime() {
     {
         for (at, file) in files.iter().enumerate() {
             fs::write(file, text).expect("written");
-            wait_for("it is read", || cookies_read(&nodes.list[at]) == step + 1);
+            wait_for("the cookie file is read", || cookies_read(&nodes.list[at]) == step + 1);
             nodes.wait_until_all_agree();
             // a node that starts during the change is accepted
             if at == 1 {
@@ -408,12 +411,18 @@ fn cookie_is_changed_without_downtime() {
             assert_eq!(salts(&nodes), salt, "cookies of step {step}, at {at}");
         }
     }
-    assert_eq!(before, [nodes.list[0].id(), nodes.list[2].id()], "they never stopped");
+    assert_eq!(
+        before,
+        [nodes.list[0].id(), nodes.list[2].id()],
+        "the other nodes have not restarted"
+    );
     // the old cookie is no longer accepted
     nodes.list[1].kill();
     fs::write(&files[1], &old).expect("written");
     nodes.list[1].start();
-    wait_for("it stays alone", || nodes.list[1].log().contains("does not have our cookie"));
+    wait_for("the old cookie is refused", || {
+        nodes.list[1].log().contains("does not have our cookie")
+    });
     nodes.wait_until_those_agree(&[0, 2]);
 }
 
@@ -422,7 +431,7 @@ fn status_reports_different_configurations() {
     let mut nodes = Nodes::prepare(2, "");
     nodes.list[1].configure("[sasl]", "[register]\nenabled = true\n[sasl]");
     nodes.list.iter_mut().for_each(support::Node::start);
-    wait_for("it is named", || {
+    wait_for("the difference is reported", || {
         let verdict = nodes.list[0].verdict().unwrap_or_default();
         verdict == "2 nodes: n1 has another configuration than n0: register"
     });
@@ -466,26 +475,26 @@ fn copy_all(from: &std::path::Path, to: &std::path::Path) {
 #[test]
 fn silent_seed_is_reported() {
     let mut nodes = Nodes::prepare(2, "");
-    let host = nodes.list[0].place.host;
+    let host = nodes.list[0].placement.host;
     let silent = std::net::TcpListener::bind((host, 0)).expect("a free port");
     let seed = silent.local_addr().expect("bound").to_string();
     drop(silent);
     nodes.list[0].configure("seeds = [", &format!("seeds = [\"{seed}\", "));
     nodes.list.iter_mut().for_each(support::Node::start);
     nodes.wait_until_all_agree();
-    let counted = |nodes: &Nodes, count: usize| {
+    let metric_is = |nodes: &Nodes, count: usize| {
         let line = format!("jabiru_cluster_seeds_silent {count}");
         nodes.list[0].http("/metrics").lines().any(|one| one == line)
     };
-    wait_for("it is counted", || counted(&nodes, 1));
-    wait_for("the other node shows it", || {
+    wait_for("the seed counts as silent", || metric_is(&nodes, 1));
+    wait_for("the other node reports the seed", || {
         let status = run_command(&nodes.list[1], &["status"]).1;
         status.contains(&seed) && status.contains("a seed of n0")
     });
-    wait_for("it is in the log", || {
+    wait_for("a warning is logged", || {
         nodes.list[0].log().lines().any(|line| line.contains("WARN") && line.contains(&seed))
     });
-    let there = std::net::TcpListener::bind(&seed).expect("it is free");
-    wait_for("it is there", || counted(&nodes, 0));
-    drop(there);
+    let listener = std::net::TcpListener::bind(&seed).expect("a free port");
+    wait_for("the seed no longer counts as silent", || metric_is(&nodes, 0));
+    drop(listener);
 }

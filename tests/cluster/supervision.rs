@@ -10,7 +10,7 @@ const SM: &str = "urn:xmpp:sm:3";
 /// Starts nodes with two accounts. The first node panics at the place that `fault` names.
 fn start(count: usize, fault: &str) -> Nodes {
     let mut nodes = Nodes::prepare(count, "");
-    nodes.list[0].place.environment.push(("JABIRU_FAULT".into(), fault.into()));
+    nodes.list[0].placement.environment.push(("JABIRU_FAULT".into(), fault.into()));
     nodes.list.iter_mut().for_each(support::Node::start);
     nodes.wait_until_all_agree();
     nodes.account("romeo", "r0m30");
@@ -18,24 +18,24 @@ fn start(count: usize, fault: &str) -> Nodes {
     nodes
 }
 
-/// Sends its presence, and has not read the answer.
-fn enter(nodes: &Nodes, at: usize, user: &str, password: &str) -> Raw {
+/// Logs in, enables stream management and sends presence. Does not read the responses.
+fn log_in(nodes: &Nodes, at: usize, user: &str, password: &str) -> Raw {
     let mut raw = Raw::direct(&nodes.list[at]);
     raw.bind(user, password, "r");
-    raw.say(format!("<enable xmlns='{SM}'/><presence/>").as_bytes());
+    raw.send(format!("<enable xmlns='{SM}'/><presence/>").as_bytes());
     raw
 }
 
 fn online(nodes: &Nodes, at: usize, user: &str, password: &str) -> Raw {
-    let mut raw = enter(nodes, at, user, password);
-    raw.hear("<presence");
+    let mut raw = log_in(nodes, at, user, password);
+    raw.read_until("<presence");
     raw
 }
 
-fn say(from: &mut Raw, word: &str) {
+fn send_to_romeo(from: &mut Raw, text: &str) {
     let to = "romeo@localhost";
-    from.say(
-        format!("<message to='{to}' type='chat' id='{word}'><body>{word}</body></message>")
+    from.send(
+        format!("<message to='{to}' type='chat' id='{text}'><body>{text}</body></message>")
             .as_bytes(),
     );
 }
@@ -52,13 +52,13 @@ fn panic_on_a_delivery_of_another_node_retries_it() {
     let nodes = start(2, "write:boom:2");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 1, "juliet", "jul13t");
-    say(&mut juliet, "boom");
-    say(&mut juliet, "after");
-    let mut heard = romeo.hear("<body>boom");
-    if !heard.contains("<body>after") {
-        heard = romeo.hear_on(heard, "<body>after");
+    send_to_romeo(&mut juliet, "boom");
+    send_to_romeo(&mut juliet, "after");
+    let mut received = romeo.read_until("<body>boom");
+    if !received.contains("<body>after") {
+        received = romeo.read_more_until(received, "<body>after");
     }
-    assert_eq!(heard.matches("<body>boom").count(), 1, "{heard}");
+    assert_eq!(received.matches("<body>boom").count(), 1, "{received}");
     assert_eq!(metric(&nodes, 0, "jabiru_delivery_abandoned_total"), 2.0);
     assert_eq!(metric(&nodes, 0, "jabiru_panics_total"), 2.0);
     assert!(nodes.list[0].log().contains("planned again"));
@@ -69,12 +69,12 @@ fn message_that_always_panics_is_returned() {
     let nodes = start(2, "write:boom:1000");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 1, "juliet", "jul13t");
-    say(&mut juliet, "boom");
-    let error = juliet.hear("</error>");
+    send_to_romeo(&mut juliet, "boom");
+    let error = juliet.read_until("</error>");
     assert!(error.contains("id='boom'") && error.contains("<internal-server-error"), "{error}");
-    say(&mut juliet, "after");
-    let heard = romeo.hear("<body>after");
-    assert!(!heard.contains("<body>boom"), "{heard}");
+    send_to_romeo(&mut juliet, "after");
+    let received = romeo.read_until("<body>after");
+    assert!(!received.contains("<body>boom"), "{received}");
 }
 
 #[test]
@@ -82,10 +82,10 @@ fn message_is_retried_when_the_connection_of_its_sender_panics() {
     let nodes = start(1, "write:boom:1");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
-    say(&mut juliet, "boom");
-    assert!(romeo.hear("<body>boom").contains("id='boom'"));
+    send_to_romeo(&mut juliet, "boom");
+    assert!(romeo.read_until("<body>boom").contains("id='boom'"));
     // juliet's connection ends with the task, and so does her session
-    juliet.rest();
+    juliet.read_until_closed();
     wait_for("her session is gone", || nodes.list[0].sessions() == ["romeo@localhost/r"]);
 }
 
@@ -93,13 +93,13 @@ fn message_is_retried_when_the_connection_of_its_sender_panics() {
 fn message_is_stored_after_a_panic_of_the_storing_task() {
     let nodes = start(1, "store:boom:1");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
-    say(&mut juliet, "boom");
-    juliet.say(format!("<r xmlns='{SM}'/>").as_bytes());
-    juliet.hear("h='2'");
+    send_to_romeo(&mut juliet, "boom");
+    juliet.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    juliet.read_until("h='2'");
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "r0m30", "r");
-    romeo.say(b"<presence/>");
-    assert!(romeo.hear("<body>boom").contains("<delay"));
+    romeo.send(b"<presence/>");
+    assert!(romeo.read_until("<body>boom").contains("<delay"));
 }
 
 #[test]
@@ -108,24 +108,24 @@ fn message_without_stream_management_is_retried_after_a_panic() {
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = Raw::direct(&nodes.list[0]);
     juliet.bind("juliet", "jul13t", "r");
-    say(&mut juliet, "boom");
-    assert!(romeo.hear("<body>boom").contains("id='boom'"));
+    send_to_romeo(&mut juliet, "boom");
+    assert!(romeo.read_until("<body>boom").contains("id='boom'"));
 }
 
 #[test]
 fn stored_message_that_always_panics_is_skipped() {
     let nodes = start(1, "stored:boom:1000000");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
-    for word in ["boom", "after"] {
-        say(&mut juliet, word);
+    for text in ["boom", "after"] {
+        send_to_romeo(&mut juliet, text);
     }
-    juliet.say(format!("<r xmlns='{SM}'/>").as_bytes());
-    juliet.hear("h='3'");
-    let mut romeo = enter(&nodes, 0, "romeo", "r0m30");
-    let heard = romeo.hear("<body>after");
-    assert!(!heard.contains("<body>boom"), "{heard}");
-    say(&mut juliet, "later");
-    romeo.hear("<body>later");
+    juliet.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    juliet.read_until("h='3'");
+    let mut romeo = log_in(&nodes, 0, "romeo", "r0m30");
+    let received = romeo.read_until("<body>after");
+    assert!(!received.contains("<body>boom"), "{received}");
+    send_to_romeo(&mut juliet, "later");
+    romeo.read_until("<body>later");
     assert_eq!(metric(&nodes, 0, "jabiru_panics_total"), 3.0);
     assert!(nodes.list[0].jabiru(&["offline", "romeo@localhost"], "").contains("juliet@localhost"));
 }
@@ -136,16 +136,16 @@ fn panic_in_a_session_ends_only_that_session() {
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
     // romeo has received the message, but has not acknowledged it
-    say(&mut juliet, "word");
-    romeo.hear("<body>word");
-    romeo.say(b"<message to='juliet@localhost' type='chat'><body>boom</body></message>");
-    romeo.rest();
+    send_to_romeo(&mut juliet, "word");
+    romeo.read_until("<body>word");
+    romeo.send(b"<message to='juliet@localhost' type='chat'><body>boom</body></message>");
+    romeo.read_until_closed();
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "r0m30", "other");
-    romeo.say(b"<presence/>");
-    romeo.hear("<body>word");
-    say(&mut juliet, "after");
-    romeo.hear("<body>after");
+    romeo.send(b"<presence/>");
+    romeo.read_until("<body>word");
+    send_to_romeo(&mut juliet, "after");
+    romeo.read_until("<body>after");
 }
 
 #[test]

@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::support::SOON;
+use crate::support::STEP_TIME_MAX;
 use crate::support::component::{header, proof};
 use crate::support::deadline::Deadline;
 use crate::support::raw::Raw;
 
-/// Time after which an unanswered request counts as lost. Noticing a killed node takes less.
+/// Time after which an unanswered request counts as lost. Detecting a killed node is faster.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
 /// What each client does.
@@ -41,14 +41,14 @@ impl Tally {
         self.connected.load(Ordering::Relaxed)
     }
 
-    pub fn begin_again(&self) {
-        self.seen.lock().expect("whole").clear();
+    pub fn reset(&self) {
+        self.seen.lock().expect("no panic").clear();
     }
 
     /// Number of requests that each instance has received.
     pub fn shares(&self) -> BTreeMap<String, usize> {
         let mut shares = BTreeMap::new();
-        for ((instance, _), seen) in &*self.seen.lock().expect("whole") {
+        for ((instance, _), seen) in &*self.seen.lock().expect("no panic") {
             *shares.entry(instance.clone()).or_default() += seen.len();
         }
         shares
@@ -56,15 +56,15 @@ impl Tally {
 
     /// The numbers of a client's requests in the order in which an instance has received them.
     pub fn seen(&self, instance: &str, client: &str) -> Vec<usize> {
-        let seen = self.seen.lock().expect("whole");
+        let seen = self.seen.lock().expect("no panic");
         seen.get(&(instance.to_owned(), client.to_owned())).cloned().unwrap_or_default()
     }
 }
 
 /// A component instance. When its stream ends, it connects to the next node.
 pub struct Instance {
-    breaks: Arc<AtomicBool>,
-    ends: Arc<AtomicBool>,
+    disconnect: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -76,66 +76,67 @@ impl Instance {
         first: usize,
         tally: &Arc<Tally>,
     ) -> Instance {
-        let (breaks, ends) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        let (disconnect, stop) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
         let (name, to) = (name.to_owned(), to.to_owned());
         let (ports, tally) = (ports.to_vec(), Arc::clone(tally));
-        let (broken, ended) = (Arc::clone(&breaks), Arc::clone(&ends));
+        let (should_disconnect, should_stop) = (Arc::clone(&disconnect), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             let mut at = first;
-            while !ended.load(Ordering::Relaxed) {
-                if let Some(tcp) = enter(&to, ports[at % ports.len()]) {
+            while !should_stop.load(Ordering::Relaxed) {
+                if let Some(tcp) = connect(&to, ports[at % ports.len()]) {
                     tally.connected.fetch_add(1, Ordering::Relaxed);
                     // each connection counts as an instance of its own
-                    answer(&format!("{name}.{at}"), tcp, &tally, &broken, &ended);
+                    answer(&format!("{name}.{at}"), tcp, &tally, &should_disconnect, &should_stop);
                     tally.connected.fetch_sub(1, Ordering::Relaxed);
                 }
                 at += 1;
             }
         });
-        Instance { breaks, ends, thread: Some(thread) }
+        Instance { disconnect, stop, thread: Some(thread) }
     }
 
     /// Closes the connection, as a crash would: what the instance has not read is lost.
-    pub fn break_off(&mut self) {
-        self.breaks.store(true, Ordering::Relaxed);
+    pub fn disconnect(&mut self) {
+        self.disconnect.store(true, Ordering::Relaxed);
     }
 }
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-fn enter(to: &str, port: u16) -> Option<TcpStream> {
+fn connect(to: &str, port: u16) -> Option<TcpStream> {
     let Ok(mut tcp) = TcpStream::connect(("127.0.0.1", port)) else {
         std::thread::sleep(Duration::from_millis(20));
         return None;
     };
     tcp.set_nodelay(true).ok()?;
     tcp.write_all(header(to).as_bytes()).ok()?;
-    let mut heard = String::new();
-    hear(&mut tcp, &mut heard, "'>")?;
-    tcp.write_all(format!("<handshake>{}</handshake>", proof(&heard, "s3cret")).as_bytes()).ok()?;
-    heard.clear();
-    hear(&mut tcp, &mut heard, "/>")?;
-    if !heard.contains("<handshake") {
+    let mut received = String::new();
+    read_until(&mut tcp, &mut received, "'>")?;
+    tcp.write_all(format!("<handshake>{}</handshake>", proof(&received, "s3cret")).as_bytes())
+        .ok()?;
+    received.clear();
+    read_until(&mut tcp, &mut received, "/>")?;
+    if !received.contains("<handshake") {
         return None;
     }
     tcp.set_read_timeout(Some(Duration::from_millis(20))).ok()?;
     Some(tcp)
 }
 
-fn hear(tcp: &mut TcpStream, heard: &mut String, end: &str) -> Option<()> {
-    let deadline = Deadline::after(SOON);
+fn read_until(tcp: &mut TcpStream, received: &mut String, end: &str) -> Option<()> {
+    let deadline = Deadline::after(STEP_TIME_MAX);
     let mut byte = [0];
-    while !heard.ends_with(end) {
+    while !received.ends_with(end) {
         deadline.limit(tcp).ok()?;
         tcp.read_exact(&mut byte).ok()?;
-        heard.push(char::from(byte[0]));
+        received.push(char::from(byte[0]));
     }
     Some(())
 }
@@ -146,11 +147,17 @@ fn attribute<'a>(tag: &'a str, name: &str) -> Option<&'a str> {
     tag.get(begin..)?.split('\'').next()
 }
 
-fn answer(name: &str, mut tcp: TcpStream, tally: &Tally, broken: &AtomicBool, ended: &AtomicBool) {
+fn answer(
+    name: &str,
+    mut tcp: TcpStream,
+    tally: &Tally,
+    should_disconnect: &AtomicBool,
+    should_stop: &AtomicBool,
+) {
     let mut waiting = String::new();
     let mut buffer = [0; 16_384];
-    while !ended.load(Ordering::Relaxed) {
-        if broken.swap(false, Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
+        if should_disconnect.swap(false, Ordering::Relaxed) {
             return;
         }
         match tcp.read(&mut buffer) {
@@ -163,13 +170,13 @@ fn answer(name: &str, mut tcp: TcpStream, tally: &Tally, broken: &AtomicBool, en
         while let Some(at) = waiting.find("</iq>") {
             let rest = waiting.split_off(at + "</iq>".len());
             let request = std::mem::replace(&mut waiting, rest);
-            let word = |name| attribute(&request, name).expect("it has one");
-            let (from, to, id) = (word("from"), word("to"), word("id"));
+            let value = |name| attribute(&request, name).expect("an attribute");
+            let (from, to, id) = (value("from"), value("to"), value("id"));
             let client = from.split('@').next().expect("a name").to_owned();
             let key = (name.to_owned(), client);
             // the server also asks for the features of the instance
             let Ok(number) = id.parse() else { continue };
-            tally.seen.lock().expect("whole").entry(key).or_default().push(number);
+            tally.seen.lock().expect("no panic").entry(key).or_default().push(number);
             answers.push_str(&format!(
                 "<iq type='result' from='{to}' to='{from}' id='{id}'><by xmlns='u' name='{name}'/></iq>"
             ));
@@ -181,53 +188,53 @@ fn answer(name: &str, mut tcp: TcpStream, tally: &Tally, broken: &AtomicBool, en
 }
 
 /// A client, and the results of its requests.
-pub struct Person {
+pub struct Requester {
     pub name: String,
     raw: Raw,
-    heard: String,
+    received: String,
     sent: usize,
     answers: BTreeMap<usize, usize>,
     errors: BTreeSet<usize>,
-    by: BTreeSet<String>,
-    cut_off: bool,
+    instances: BTreeSet<String>,
+    is_disconnected: bool,
     /// The unanswered requests, each with the time at which it was sent.
     waiting: BTreeMap<usize, Instant>,
     /// Requests that count as lost.
     lost: BTreeSet<usize>,
 }
 
-impl Person {
-    pub fn online(address: SocketAddr, name: &str, password: &str) -> Person {
+impl Requester {
+    pub fn online(address: SocketAddr, name: &str, password: &str) -> Requester {
         let mut raw = Raw::direct_at(address);
         raw.bind(name, password, "r");
-        raw.patience(Duration::from_millis(20));
-        let (name, heard) = (name.to_owned(), String::new());
-        let (answers, errors, by) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        Person {
+        raw.set_timeout(Duration::from_millis(20));
+        let (name, received) = (name.to_owned(), String::new());
+        let (answers, errors, instances) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        Requester {
             name,
             raw,
-            heard,
+            received,
             sent: 0,
             answers,
             errors,
-            by,
-            cut_off: false,
+            instances,
+            is_disconnected: false,
             waiting: BTreeMap::new(),
             lost: BTreeSet::new(),
         }
     }
 
-    pub fn begin_again(&mut self) {
+    pub fn reset(&mut self) {
         self.sent = 0;
         self.answers.clear();
         self.errors.clear();
-        self.by.clear();
+        self.instances.clear();
         self.waiting.clear();
         self.lost.clear();
     }
 
-    pub fn was_cut_off(&self) -> bool {
-        self.cut_off
+    pub fn is_disconnected(&self) -> bool {
+        self.is_disconnected
     }
 
     pub fn answered(&self) -> usize {
@@ -239,10 +246,10 @@ impl Person {
     }
 
     /// Number of requests with more than one answer or error.
-    pub fn twice(&self) -> usize {
-        let more =
+    pub fn duplicates(&self) -> usize {
+        let repeated =
             self.answers.iter().filter(|(id, count)| **count > 1 || self.errors.contains(*id));
-        more.count()
+        repeated.count()
     }
 
     /// Number of requests with neither an answer nor an error.
@@ -251,38 +258,39 @@ impl Person {
     }
 
     pub fn only_instance(&self) -> Option<String> {
-        let is_alone = self.by.len() == 1 && self.errors.is_empty();
-        self.by.first().filter(|_| is_alone).cloned()
+        let is_single = self.instances.len() == 1 && self.errors.is_empty();
+        self.instances.first().filter(|_| is_single).cloned()
     }
 
     fn run(&mut self, plan: &Plan, done: &AtomicUsize) {
-        while !self.cut_off && (self.sent < plan.count || !self.waiting.is_empty()) {
-            let mut words = String::new();
+        while !self.is_disconnected && (self.sent < plan.count || !self.waiting.is_empty()) {
+            let mut requests = String::new();
             while self.sent < plan.count && self.waiting.len() < plan.window {
                 let (id, to) = (self.sent, plan.to);
-                words.push_str(&format!("<iq type='get' id='{id}' to='{to}'><q xmlns='u'/></iq>"));
+                requests
+                    .push_str(&format!("<iq type='get' id='{id}' to='{to}'><q xmlns='u'/></iq>"));
                 self.waiting.insert(id, Instant::now());
                 self.sent += 1;
             }
-            self.raw.say(words.as_bytes());
-            self.cut_off = !self.raw.more(&mut self.heard);
+            self.raw.send(requests.as_bytes());
+            self.is_disconnected = !self.raw.read_more(&mut self.received);
             let before = self.waiting.len();
-            self.take();
+            self.parse_responses();
             self.waiting.retain(|id, since| {
-                let is_young = since.elapsed() < LOST_AFTER;
-                if !is_young {
+                let is_pending = since.elapsed() < LOST_AFTER;
+                if !is_pending {
                     self.lost.insert(*id);
                 }
-                is_young
+                is_pending
             });
             done.fetch_add(before - self.waiting.len(), Ordering::Relaxed);
         }
     }
 
-    fn take(&mut self) {
-        while let Some(at) = self.heard.find("</iq>") {
-            let rest = self.heard.split_off(at + "</iq>".len());
-            let answer = std::mem::replace(&mut self.heard, rest);
+    fn parse_responses(&mut self) {
+        while let Some(at) = self.received.find("</iq>") {
+            let rest = self.received.split_off(at + "</iq>".len());
+            let answer = std::mem::replace(&mut self.received, rest);
             let id = attribute(&answer, "id").and_then(|id| id.parse().ok()).expect("a number");
             self.waiting.remove(&id);
             self.lost.remove(&id);
@@ -291,20 +299,22 @@ impl Person {
                 continue;
             }
             *self.answers.entry(id).or_default() += 1;
-            self.by.extend(attribute(&answer, "name").map(str::to_owned));
+            self.instances.extend(attribute(&answer, "name").map(str::to_owned));
         }
     }
 }
 
-/// Lets all clients send their requests at the same time. `meanwhile` is called with the number of
-/// answered requests.
-pub fn all(people: &mut [Person], plan: &Plan, mut meanwhile: impl FnMut(usize)) {
+/// Runs all clients in parallel. `on_progress` is called repeatedly with the number of requests
+/// that are answered or lost.
+pub fn run_all(requesters: &mut [Requester], plan: &Plan, mut on_progress: impl FnMut(usize)) {
     let done = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            people.iter_mut().map(|person| scope.spawn(|| person.run(plan, &done))).collect();
+        let threads: Vec<_> = requesters
+            .iter_mut()
+            .map(|requester| scope.spawn(|| requester.run(plan, &done)))
+            .collect();
         while threads.iter().any(|thread| !thread.is_finished()) {
-            meanwhile(done.load(Ordering::Relaxed));
+            on_progress(done.load(Ordering::Relaxed));
             std::thread::sleep(Duration::from_millis(2));
         }
     });

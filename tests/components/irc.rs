@@ -43,7 +43,7 @@ impl Irc {
             format!(
                 "hostname=irc.localhost\npassword={secret}\nxmpp_server_ip={}\nport={}\n\
                  db_name={}\nlog_file={}\nlog_level=0\nidentd_port=0\n",
-                node.place.host,
+                node.placement.host,
                 node.ports.component,
                 database.display(),
                 log.display()
@@ -61,7 +61,7 @@ impl Irc {
 
     fn run(&mut self, command: &mut Command) {
         let quiet = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.children.push(quiet.spawn().expect("it is installed"));
+        self.children.push(quiet.spawn().expect("ngircd and biboumi are installed"));
     }
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::crowd::{self, Instance, Person, Plan, Tally};
+use crate::crowd::{self, Instance, Plan, Requester, Tally};
 use crate::support::{self, Nodes};
 
 /// Default number of requests.
@@ -39,66 +39,66 @@ fn requests_are_answered_once_while_instances_and_a_node_are_killed() {
             Instance::start((&name, &to), &ports, number % 3, &tally)
         })
         .collect();
-    support::wait_for("all instances are there", || tally.connected() == INSTANCES);
+    support::wait_for("all instances are connected", || tally.connected() == INSTANCES);
 
     // a random choice gives all instances the same share
     let plan = Plan { to: "even.localhost", count: stanzas() * 2 / CLIENTS, window: 50 };
-    let mut people: Vec<Person> = (0..CLIENTS)
+    let mut requesters: Vec<Requester> = (0..CLIENTS)
         .map(|number| {
             let node = &nodes.list[number % 3];
-            let address = (node.place.host, node.ports.direct).into();
-            Person::online(address, &format!("user{number}"), "s3cret")
+            let address = (node.placement.host, node.ports.direct).into();
+            Requester::online(address, &format!("user{number}"), "s3cret")
         })
         .collect();
-    crowd::all(&mut people, &plan, |_| {});
+    crowd::run_all(&mut requesters, &plan, |_| {});
     let mean = (plan.count * CLIENTS / INSTANCES) as f64;
     let shares: BTreeMap<String, usize> = tally.shares();
     assert_eq!(shares.values().sum::<usize>(), plan.count * CLIENTS);
     for (instance, share) in &shares {
-        let off = (*share as f64 - mean).abs() / mean;
+        let deviation = (*share as f64 - mean).abs() / mean;
         // with few requests, four standard deviations more are allowed
-        let may = 0.1 + 4.0 / mean.sqrt() * f64::from(u8::from(mean < 3_000.0));
-        assert!(off < may, "{instance} has {share} of {mean}: {shares:?}");
+        let deviation_max = 0.1 + 4.0 / mean.sqrt() * f64::from(u8::from(mean < 3_000.0));
+        assert!(deviation < deviation_max, "{instance} has {share} of {mean}: {shares:?}");
     }
-    for person in &people {
-        assert_eq!((person.bounced(), person.twice()), (0, 0), "{}", person.name);
+    for requester in &requesters {
+        assert_eq!((requester.bounced(), requester.duplicates()), (0, 0), "{}", requester.name);
     }
 
     // all requests of one user go to one instance, while some instances are killed
-    tally.begin_again();
-    people.iter_mut().for_each(Person::begin_again);
+    tally.reset();
+    requesters.iter_mut().for_each(Requester::reset);
     let plan = Plan { to: "x@gw.localhost", count: stanzas() / CLIENTS, window: 10 };
-    let all = plan.count * CLIENTS;
+    let total = plan.count * CLIENTS;
     let mut step = 0;
-    crowd::all(&mut people, &plan, |done| {
-        let due = [1, 2, 3, 4, 5, 6].map(|part| all * part / 9);
+    crowd::run_all(&mut requesters, &plan, |done| {
+        let due = [1, 2, 3, 4, 5, 6].map(|part| total * part / 9);
         if step < due.len() && done >= due[step] {
             match step {
                 2 => nodes.list[2].kill(),
                 5 => nodes.list[2].spawn(),
-                _ => instances[step].break_off(),
+                _ => instances[step].disconnect(),
             }
             step += 1;
         }
     });
     assert_eq!(step, 6, "all faults have happened");
-    let (mut answered, mut bounced, mut twice, mut alone) = (0, 0, 0, 0);
-    for person in people.iter().filter(|person| !person.was_cut_off()) {
-        assert_eq!(person.missing(), 0, "{} waits for ever", person.name);
-        answered += person.answered();
-        bounced += person.bounced();
-        twice += person.twice();
-        if let Some(instance) = person.only_instance() {
-            alone += 1;
-            let seen = tally.seen(&instance, &person.name);
+    let (mut answered, mut bounced, mut duplicates, mut with_one_instance) = (0, 0, 0, 0);
+    for requester in requesters.iter().filter(|requester| !requester.is_disconnected()) {
+        assert_eq!(requester.missing(), 0, "{} has unanswered requests", requester.name);
+        answered += requester.answered();
+        bounced += requester.bounced();
+        duplicates += requester.duplicates();
+        if let Some(instance) = requester.only_instance() {
+            with_one_instance += 1;
+            let seen = tally.seen(&instance, &requester.name);
             let is_in_order = !seen.is_empty() && seen.is_sorted_by(|one, next| one < next);
-            assert!(is_in_order, "{} at {instance}: {seen:?}", person.name);
+            assert!(is_in_order, "{} at {instance}: {seen:?}", requester.name);
         }
     }
     println!(
-        "{answered} answered, {bounced} bounced, {twice} twice; {alone} clients with one instance"
+        "{answered} answered, {bounced} bounced, {duplicates} twice; {with_one_instance} clients with one instance"
     );
-    assert!(alone > CLIENTS / 4, "most instances lived");
-    assert_eq!(twice, 0, "nothing is answered twice");
+    assert!(with_one_instance > CLIENTS / 4, "too few clients kept one instance");
+    assert_eq!(duplicates, 0, "requests were answered twice");
     assert!(bounced * 100 <= answered, "{bounced} bounced");
 }

@@ -9,10 +9,10 @@ const REQUESTS: usize = 200;
 
 /// Answers all requests that have arrived.
 fn answer(instance: &mut Component) {
-    while instance.has("</iq>") {
-        let request = instance.hear("</iq>");
+    while instance.has_received("</iq>") {
+        let request = instance.read_until("</iq>");
         let id = request.rsplit(" id='").next().and_then(|rest| rest.split('\'').next());
-        instance.say(&result(id.expect("an id")));
+        instance.send(&result(id.expect("an id")));
     }
 }
 
@@ -26,39 +26,39 @@ fn requests_are_answered_once_when_the_node_of_an_instance_is_killed() {
     nodes.account("romeo", "r0m30");
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "r0m30", "orchard");
-    romeo.patience(std::time::Duration::from_millis(20));
+    romeo.set_timeout(std::time::Duration::from_millis(20));
     for round in 0..3 {
         let mut far = Component::online(&nodes.list[1], "gw.localhost/far", "s3cret");
         wait_for_components(&nodes, 1);
         let ids: Vec<String> = (0..REQUESTS).map(|number| format!("{round}.{number}.")).collect();
         let get =
             |id: &str| format!("<iq type='get' id='{id}' to='gw.localhost'><q xmlns='u'/></iq>");
-        romeo.say(ids.iter().map(|id| get(id)).collect::<String>().as_bytes());
+        romeo.send(ids.iter().map(|id| get(id)).collect::<String>().as_bytes());
         for id in &ids {
-            far.hear(&format!(" id='{id}'"));
+            far.read_until(&format!(" id='{id}'"));
         }
         let mut near = Component::online(&nodes.list[0], "gw.localhost/near", "s3cret");
         wait_for_components(&nodes, 2);
-        far.say(&ids.iter().map(|id| result(id)).collect::<String>());
+        far.send(&ids.iter().map(|id| result(id)).collect::<String>());
         nodes.list[1].kill();
-        let mut heard = String::new();
+        let mut received = String::new();
         wait_for("each request is answered", || {
             answer(&mut near);
-            assert!(romeo.more(&mut heard), "romeo stays");
-            ids.iter().all(|id| heard.contains(&format!(" id='{id}'")))
+            assert!(romeo.read_more(&mut received), "romeo stays connected");
+            ids.iter().all(|id| received.contains(&format!(" id='{id}'")))
         });
         // errors for the same requests would arrive before this
         wait_for("the node is gone", || {
             nodes.list[0].verdict().as_deref() == Some("1 node, alone")
         });
-        romeo.say(get("last").as_bytes());
-        wait_for("the last one is answered", || {
+        romeo.send(get("last").as_bytes());
+        wait_for("the last request is answered", || {
             answer(&mut near);
-            romeo.more(&mut heard) && heard.contains(" id='last'")
+            romeo.read_more(&mut received) && received.contains(" id='last'")
         });
-        assert!(!heard.contains("type='error'"), "{heard}");
+        assert!(!received.contains("type='error'"), "{received}");
         for id in &ids {
-            assert_eq!(heard.matches(&format!(" id='{id}'")).count(), 1, "{id}: {heard}");
+            assert_eq!(received.matches(&format!(" id='{id}'")).count(), 1, "{id}: {received}");
         }
         drop((far, near));
         nodes.list[1].start();

@@ -17,10 +17,10 @@ fn privileged_component_acts_for_accounts() {
     nodes.account("juliet", "jul13t");
     let mut romeo = Raw::direct(&nodes.list[1]);
     romeo.bind("romeo", "r0m30", "orchard");
-    romeo.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq><presence/>");
-    romeo.hear("<presence from='romeo@localhost/orchard'");
-    let mut wire = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
-    let response = wire.hear("</privilege></message>");
+    romeo.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq><presence/>");
+    romeo.read_until("<presence from='romeo@localhost/orchard'");
+    let mut component = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    let response = component.read_until("</privilege></message>");
     assert!(
         response.contains(
             "<perm access='roster' type='both'/><perm access='message' type='outgoing'/>"
@@ -34,27 +34,29 @@ fn privileged_component_acts_for_accounts() {
              to='romeo@localhost/orchard' type='chat'><body>hi</body></message></forwarded></privilege></message>"
         )
     };
-    wire.say(&message("juliet@localhost"));
-    let heard = romeo.hear("<body>hi</body>");
-    assert!(heard.contains("from='juliet@localhost'"), "{heard}");
-    wire.say(&message("juliet@elsewhere.example"));
-    assert!(wire.hear("</message>").contains("<forbidden "));
+    component.send(&message("juliet@localhost"));
+    let received = romeo.read_until("<body>hi</body>");
+    assert!(received.contains("from='juliet@localhost'"), "{received}");
+    component.send(&message("juliet@elsewhere.example"));
+    assert!(component.read_until("</message>").contains("<forbidden "));
     // on every home node
     for (at, user) in ["romeo", "juliet"].into_iter().enumerate() {
         let query =
             "<query xmlns='jabber:iq:roster'><item jid='nurse@localhost' name='N'/></query>";
-        wire.say(&format!(
+        component.send(&format!(
             "<iq from='gw.localhost' to='{user}@localhost' type='set' id='s{at}'>{query}</iq>"
         ));
-        wire.hear(&format!("from='{user}@localhost' to='gw.localhost' id='s{at}' type='result'/>"));
-        wire.say(&format!("<iq from='gw.localhost' to='{user}@localhost' type='get' id='g{at}'><query xmlns='jabber:iq:roster'/></iq>"));
-        let roster = wire.hear("</iq>");
+        component.read_until(&format!(
+            "from='{user}@localhost' to='gw.localhost' id='s{at}' type='result'/>"
+        ));
+        component.send(&format!("<iq from='gw.localhost' to='{user}@localhost' type='get' id='g{at}'><query xmlns='jabber:iq:roster'/></iq>"));
+        let roster = component.read_until("</iq>");
         assert!(
             roster.contains("<item jid='nurse@localhost' subscription='none' name='N'/>"),
             "{roster}"
         );
     }
-    romeo.hear("jid='nurse@localhost'");
+    romeo.read_until("jid='nurse@localhost'");
     let private = |kind: &str, inside: &str| {
         format!(
             "<iq from='gw.localhost' to='juliet@localhost' type='{kind}' id='p'><privileged_iq \
@@ -62,44 +64,44 @@ fn privileged_component_acts_for_accounts() {
              <query xmlns='jabber:iq:private'>{inside}</query></iq></privileged_iq></iq>"
         )
     };
-    wire.say(&private("set", "<a xmlns='u'>kept</a>"));
-    wire.hear("type='result'/></forwarded></privilege></iq>");
-    wire.say(&private("get", "<a xmlns='u'/>"));
-    let answer = wire.hear("</privilege></iq>");
+    component.send(&private("set", "<a xmlns='u'>kept</a>"));
+    component.read_until("type='result'/></forwarded></privilege></iq>");
+    component.send(&private("get", "<a xmlns='u'/>"));
+    let answer = component.read_until("</privilege></iq>");
     assert!(answer.contains("<a xmlns='u'>kept</a>"), "{answer}");
     // the component may also send a request in juliet's name to another user
-    let asked = private("get", "<a xmlns='u'/>");
-    wire.say(&asked.replace(" id='x'", " id='x' to='romeo@localhost/orchard'"));
-    let heard = romeo.hear("<query xmlns='jabber:iq:private'><a xmlns='u'/></query></iq>");
-    let (_, question) = heard.rsplit_once("<iq ").expect("a question");
-    assert!(question.contains("from='juliet@localhost"), "{question}");
+    let request = private("get", "<a xmlns='u'/>");
+    component.send(&request.replace(" id='x'", " id='x' to='romeo@localhost/orchard'"));
+    let received = romeo.read_until("<query xmlns='jabber:iq:private'><a xmlns='u'/></query></iq>");
+    let (_, forwarded) = received.rsplit_once("<iq ").expect("a request");
+    assert!(forwarded.contains("from='juliet@localhost"), "{forwarded}");
     let value = |name: &str| {
-        let (_, rest) = question.split_once(&format!("{name}='")).expect("an attribute");
+        let (_, rest) = forwarded.split_once(&format!("{name}='")).expect("an attribute");
         rest.split('\'').next().expect("a value").to_owned()
     };
     let (id, from) = (value("id"), value("from"));
-    romeo.say(
+    romeo.send(
         format!(
             "<iq type='result' id='{id}' to='{from}'><query xmlns='jabber:iq:private'>\
              <a xmlns='u'>his</a></query></iq>"
         )
         .as_bytes(),
     );
-    let answer = wire.hear("</privilege></iq>");
+    let answer = component.read_until("</privilege></iq>");
     assert!(answer.contains("<a xmlns='u'>his</a>"), "{answer}");
     // a component without privileges gets only errors
     let mut other = Component::online(&nodes.list[2], "other.gw", "s3cret");
-    let stranger = |stanza: String| stanza.replace("from='gw.localhost'", "from='other.gw'");
-    other.say(&stranger(private("get", "<a xmlns='u'/>")));
-    let answer = other.hear("id='p' type='error'");
+    let from_other = |stanza: String| stanza.replace("from='gw.localhost'", "from='other.gw'");
+    other.send(&from_other(private("get", "<a xmlns='u'/>")));
+    let answer = other.read_until("id='p' type='error'");
     assert!(!answer.contains("kept"), "{answer}");
-    other.say("<iq from='other.gw' to='romeo@localhost' type='get' id='g'><query xmlns='jabber:iq:roster'/></iq>");
-    let answer = other.hear("type='error'");
+    other.send("<iq from='other.gw' to='romeo@localhost' type='get' id='g'><query xmlns='jabber:iq:roster'/></iq>");
+    let answer = other.read_until("type='error'");
     assert!(!answer.contains("nurse"), "{answer}");
-    other.say(&stranger(message("juliet@localhost")));
-    other.say("<iq from='other.gw' to='localhost' type='get' id='last'><ping xmlns='urn:xmpp:ping'/></iq>");
-    other.hear("id='last' type='result'");
-    assert!(!romeo.gather().contains("<body>hi</body>"));
+    other.send(&from_other(message("juliet@localhost")));
+    other.send("<iq from='other.gw' to='localhost' type='get' id='last'><ping xmlns='urn:xmpp:ping'/></iq>");
+    other.read_until("id='last' type='result'");
+    assert!(!romeo.read_available().contains("<body>hi</body>"));
 }
 
 #[test]
@@ -111,14 +113,17 @@ fn delegated_namespaces_are_answered_by_the_component() {
     nodes.account("juliet", "jul13t");
     let mut romeo = Raw::direct(&nodes.list[1]);
     romeo.bind("romeo", "r0m30", "orchard");
-    let ask = |id: &str, to: &str, kind: &str| {
+    let request = |id: &str, to: &str, kind: &str| {
         format!("<iq type='{kind}' id='{id}'{to}><q xmlns='u:one'><x/></q></iq>")
     };
-    romeo.say(ask("0", " to='localhost'", "get").as_bytes());
-    assert!(romeo.hear("</iq>").contains("<service-unavailable "), "nobody is there");
-    let mut wire = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    romeo.send(request("0", " to='localhost'", "get").as_bytes());
+    assert!(
+        romeo.read_until("</iq>").contains("<service-unavailable "),
+        "no component is connected"
+    );
+    let mut component = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
     wait_for_components(&nodes, 1);
-    wire.hear(
+    component.read_until(
         "<delegation xmlns='urn:xmpp:delegation:2'><delegated namespace='u:one'/></delegation>",
     );
     let forwarded = |inner: &str| {
@@ -126,87 +131,91 @@ fn delegated_namespaces_are_answered_by_the_component() {
             "<delegation xmlns='urn:xmpp:delegation:2'><forwarded xmlns='urn:xmpp:forward:0'>{inner}</forwarded></delegation>"
         )
     };
-    features_are_nested(&mut wire, &mut romeo);
-    let (me, mut ids) = ("romeo@localhost/orchard", Vec::new());
-    for (id, to, whom, kind) in [
+    check_nested_features(&mut component, &mut romeo);
+    let (sender, mut ids) = ("romeo@localhost/orchard", Vec::new());
+    for (id, to, recipient, kind) in [
         ("1", " to='localhost'", "localhost", "get"),
         ("2", "", "romeo@localhost", "set"),
         ("3", " to='juliet@localhost'", "juliet@localhost", "get"),
         ("4", " to='localhost'", "localhost", "set"),
     ] {
-        romeo.say(ask(id, to, kind).as_bytes());
-        let asked = wire.hear("</delegation></iq>");
+        romeo.send(request(id, to, kind).as_bytes());
+        let delegated = component.read_until("</delegation></iq>");
         let inner = format!(
-            "<iq xmlns='jabber:client' from='{me}' to='{whom}' id='{id}' type='{kind}'><q xmlns='u:one'><x/></q></iq>"
+            "<iq xmlns='jabber:client' from='{sender}' to='{recipient}' id='{id}' type='{kind}'><q xmlns='u:one'><x/></q></iq>"
         );
-        assert!(asked.ends_with(&format!("{}</iq>", forwarded(&inner))), "{asked}");
-        let wrapped = asked.split("id='jd.").nth(1).and_then(|rest| rest.split('\'').next());
-        ids.push(format!("jd.{}", wrapped.expect("an id of ours")));
+        assert!(delegated.ends_with(&format!("{}</iq>", forwarded(&inner))), "{delegated}");
+        let wrapped = delegated.split("id='jd.").nth(1).and_then(|rest| rest.split('\'').next());
+        ids.push(format!("jd.{}", wrapped.expect("an id assigned by the server")));
         let answer = format!(
-            "<iq xmlns='jabber:client' from='{whom}' to='{me}' id='{id}' type='result'><a xmlns='u:one'/></iq>"
+            "<iq xmlns='jabber:client' from='{recipient}' to='{sender}' id='{id}' type='result'><a xmlns='u:one'/></iq>"
         );
-        wire.say(&format!(
+        component.send(&format!(
             "<iq from='gw.localhost' to='localhost' id='{}' type='result'>{}</iq>",
-            ids.last().expect("one"),
+            ids.last().expect("an id"),
             forwarded(&answer)
         ));
-        let heard = romeo.hear("</iq>");
-        let expected =
-            format!("<iq from='{whom}' to='{me}' id='{id}' type='result'><a xmlns='u:one'/></iq>");
-        assert_eq!(heard, expected);
+        let received = romeo.read_until("</iq>");
+        let expected = format!(
+            "<iq from='{recipient}' to='{sender}' id='{id}' type='result'><a xmlns='u:one'/></iq>"
+        );
+        assert_eq!(received, expected);
     }
     // the component sends an invalid answer or an error, or disconnects
-    romeo.say(ask("5", " to='localhost'", "get").as_bytes());
-    let asked = wire.hear("</delegation></iq>");
-    let id = asked.split(" id='").nth(1).and_then(|rest| rest.split('\'').next()).expect("an id");
+    romeo.send(request("5", " to='localhost'", "get").as_bytes());
+    let delegated = component.read_until("</delegation></iq>");
+    let id =
+        delegated.split(" id='").nth(1).and_then(|rest| rest.split('\'').next()).expect("an id");
     let forged = forwarded(&format!(
-        "<iq xmlns='jabber:client' from='localhost' to='{me}' id='f' type='result'><a xmlns='u:one'/></iq>"
+        "<iq xmlns='jabber:client' from='localhost' to='{sender}' id='f' type='result'><a xmlns='u:one'/></iq>"
     ));
-    wire.say(&format!(
+    component.send(&format!(
         "<iq from='gw.localhost' to='localhost' id='jd.{}' type='result'>{forged}</iq>",
         "0".repeat(80)
     ));
-    wire.say(&format!("<iq from='gw.localhost' to='localhost' id='{id}' type='error'/>"));
-    let heard = romeo.hear("</iq>");
+    component.send(&format!("<iq from='gw.localhost' to='localhost' id='{id}' type='error'/>"));
+    let received = romeo.read_until("</iq>");
     assert!(
-        heard.contains("id='5' type='error'") && heard.contains("<service-unavailable "),
-        "{heard}"
+        received.contains("id='5' type='error'") && received.contains("<service-unavailable "),
+        "{received}"
     );
-    romeo.say(ask("6", " to='localhost'", "get").as_bytes());
-    wire.hear("</delegation></iq>");
-    drop(wire);
-    let heard = romeo.hear("</iq>");
+    romeo.send(request("6", " to='localhost'", "get").as_bytes());
+    component.read_until("</delegation></iq>");
+    drop(component);
+    let received = romeo.read_until("</iq>");
     assert!(
-        heard.contains("id='6' type='error'") && heard.contains("<service-unavailable "),
-        "{heard}"
+        received.contains("id='6' type='error'") && received.contains("<service-unavailable "),
+        "{received}"
     );
 }
 
 /// The server adds the features that the component reports to its own, and to those of the
 /// accounts.
 #[track_caller]
-fn features_are_nested(wire: &mut Component, romeo: &mut Raw) {
-    let (info, asks) = ("http://jabber.org/protocol/disco#info", "jabiru-nested ");
-    for (node, says) in [
+fn check_nested_features(component: &mut Component, romeo: &mut Raw) {
+    let (info, id_prefix) = ("http://jabber.org/protocol/disco#info", "jabiru-nested ");
+    for (node, features) in [
         ("urn:xmpp:delegation:2::u:one", "<feature var='u:one'/><feature var='u:host'/>"),
         (
             "urn:xmpp:delegation:2:bare:u:one",
             "<identity category='pubsub' type='pep'/><feature var='u:mine'/>",
         ),
     ] {
-        wire.hear(&format!(
-            "id='{asks}{node}' type='get'><query xmlns='{info}' node='{node}'/></iq>"
+        component.read_until(&format!(
+            "id='{id_prefix}{node}' type='get'><query xmlns='{info}' node='{node}'/></iq>"
         ));
         // the namespace `u:other` is not delegated, so this answer is ignored
-        for id in [format!("{asks}urn:xmpp:delegation:2::u:other"), format!("{asks}{node}")] {
-            let says = if id.ends_with("other") { "<feature var='u:bad'/>" } else { says };
-            wire.say(&format!(
+        for id in
+            [format!("{id_prefix}urn:xmpp:delegation:2::u:other"), format!("{id_prefix}{node}")]
+        {
+            let features = if id.ends_with("other") { "<feature var='u:bad'/>" } else { features };
+            component.send(&format!(
                 "<iq from='gw.localhost' to='localhost' id='{id}' type='result'>\
-                 <query xmlns='{info}' node='{node}'>{says}</query></iq>"
+                 <query xmlns='{info}' node='{node}'>{features}</query></iq>"
             ));
         }
     }
-    for (to, has, lacks) in [
+    for (to, expected, unexpected) in [
         ("localhost", vec!["<feature var='u:one'/>", "<feature var='u:host'/>"], "u:mine"),
         (
             "romeo@localhost",
@@ -214,13 +223,13 @@ fn features_are_nested(wire: &mut Component, romeo: &mut Raw) {
             "u:host",
         ),
     ] {
-        wait_for("its features are there", || {
-            romeo.say(
+        wait_for("the component's features are listed", || {
+            romeo.send(
                 format!("<iq type='get' to='{to}' id='i'><query xmlns='{info}'/></iq>").as_bytes(),
             );
-            let heard = romeo.hear("</iq>");
-            assert!(!heard.contains(lacks) && !heard.contains("u:bad"), "{heard}");
-            has.iter().all(|one| heard.contains(one))
+            let received = romeo.read_until("</iq>");
+            assert!(!received.contains(unexpected) && !received.contains("u:bad"), "{received}");
+            expected.iter().all(|one| received.contains(one))
         });
     }
 }
@@ -233,8 +242,8 @@ const OBSERVER: &str = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\
 fn available(node: &Node, user: &str) -> Raw {
     let mut raw = Raw::direct(node);
     raw.bind(user, "secret", "r");
-    raw.say(b"<presence/>");
-    raw.hear(&format!("<presence from='{user}@localhost/r' to='{user}@localhost"));
+    raw.send(b"<presence/>");
+    raw.read_until(&format!("<presence from='{user}@localhost/r' to='{user}@localhost"));
     raw
 }
 
@@ -246,34 +255,37 @@ fn privileged_component_receives_presence() {
     nodes.account("juliet", "secret");
     let mut romeo = available(&nodes.list[1], "romeo");
     let mut other = Component::online(&nodes.list[1], "other.gw", "s3cret");
-    let mut wire = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
-    let response = wire.hear("</privilege></message>");
+    let mut component = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    let response = component.read_until("</privilege></message>");
     assert!(response.contains("<perm access='presence' type='managed_entity'/>"), "{response}");
     // users who were available before the component connected
-    wire.hear("<presence from='romeo@localhost/r' to='gw.localhost'/>");
-    romeo.say(b"<presence><show>away</show></presence>");
-    wire.hear("<presence from='romeo@localhost/r' to='gw.localhost'><show>away</show></presence>");
+    component.read_until("<presence from='romeo@localhost/r' to='gw.localhost'/>");
+    romeo.send(b"<presence><show>away</show></presence>");
+    component.read_until(
+        "<presence from='romeo@localhost/r' to='gw.localhost'><show>away</show></presence>",
+    );
     // the server adds the hash of a new avatar to the last presence
-    romeo.say(
+    romeo.send(
         b"<iq type='set' id='avatar'><vCard xmlns='vcard-temp'><PHOTO><TYPE>image/png</TYPE>\
           <BINVAL>QQ==</BINVAL></PHOTO></vCard></iq>",
     );
-    wire.hear("<photo>6dcd4ce23d88e2ee9568ba546c007c63d9131c1b</photo></x></presence>");
+    component.read_until("<photo>6dcd4ce23d88e2ee9568ba546c007c63d9131c1b</photo></x></presence>");
     // presence that is addressed to one contact is not sent to the component
-    romeo.say(b"<presence to='juliet@localhost'><status>you</status></presence>");
+    romeo.send(b"<presence to='juliet@localhost'><status>you</status></presence>");
     let _juliet = available(&nodes.list[2], "juliet");
-    let heard = wire.hear("<presence from='juliet@localhost/r' to='gw.localhost'/>");
-    assert!(!heard.contains("you"), "{heard}");
+    let received = component.read_until("<presence from='juliet@localhost/r' to='gw.localhost'/>");
+    assert!(!received.contains("you"), "{received}");
     nodes.list[2].kill();
-    wire.hear("<presence from='juliet@localhost/r' to='gw.localhost' type='unavailable'/>");
+    component
+        .read_until("<presence from='juliet@localhost/r' to='gw.localhost' type='unavailable'/>");
     drop(romeo);
-    let heard =
-        wire.hear("<presence from='romeo@localhost/r' to='gw.localhost' type='unavailable'/>");
-    assert_eq!(heard.matches("unavailable").count(), 1, "{heard}");
+    let received = component
+        .read_until("<presence from='romeo@localhost/r' to='gw.localhost' type='unavailable'/>");
+    assert_eq!(received.matches("unavailable").count(), 1, "{received}");
     // a component without this privilege receives no presence
-    other.say("<iq from='other.gw' to='localhost' type='get' id='last'><ping xmlns='urn:xmpp:ping'/></iq>");
-    let heard = other.hear("id='last' type='result'");
-    assert!(!heard.contains("<presence"), "{heard}");
+    other.send("<iq from='other.gw' to='localhost' type='get' id='last'><ping xmlns='urn:xmpp:ping'/></iq>");
+    let received = other.read_until("id='last' type='result'");
+    assert!(!received.contains("<presence"), "{received}");
 }
 
 #[test]
@@ -284,57 +296,61 @@ fn instances_share_the_presence_of_users() {
     );
     let nodes = Nodes::start_with(2, &extra);
     let users: Vec<String> = (0..12).map(|number| format!("user{number}")).collect();
-    let mut raws = Vec::new();
+    let mut clients = Vec::new();
     for (at, user) in users.iter().enumerate() {
         nodes.account(user, "secret");
-        raws.push(available(&nodes.list[at % 2], user));
+        clients.push(available(&nodes.list[at % 2], user));
     }
-    let mut all_say = |status: &str| {
+    let mut send_status = |status: &str| {
         let presence = format!("<presence><status>{status}</status></presence>");
-        raws.iter_mut().for_each(|raw| raw.say(presence.as_bytes()));
+        clients.iter_mut().for_each(|raw| raw.send(presence.as_bytes()));
     };
-    let said = |user: &str, status: &str| {
+    let status_presence = |user: &str, status: &str| {
         let tag = format!("<presence from='{user}@localhost/r' to='gw.localhost'>");
         format!("{tag}<status>{status}</status></presence>")
     };
-    let hears = |instance: &mut Component, users: &[&String], status: &str| {
+    let wait_for_status = |instance: &mut Component, users: &[&String], status: &str| {
         for user in users {
-            let words = said(user, status);
-            wait_for(&words, || instance.has(&words));
+            let expected = status_presence(user, status);
+            wait_for(&expected, || instance.has_received(&expected));
         }
     };
     let mut one = Component::online(&nodes.list[0], "gw.localhost/one", "s3cret");
     for user in &users {
-        let words = format!("<presence from='{user}@localhost/r' to='gw.localhost'/>");
-        wait_for(&words, || one.has(&words));
+        let expected = format!("<presence from='{user}@localhost/r' to='gw.localhost'/>");
+        wait_for(&expected, || one.has_received(&expected));
     }
     let mut two = Component::online(&nodes.list[1], "gw.localhost/two", "s3cret");
     wait_for_components(&nodes, 2);
-    all_say("1");
-    let mut of_two = Vec::new();
+    send_status("1");
+    let mut users_of_two = Vec::new();
     for user in &users {
-        let words = said(user, "1");
-        wait_for(&words, || one.has(&words) || two.has(&words));
-        let is_of_two = two.has(&words);
-        assert_ne!(is_of_two, one.has(&words), "{user} is the one's or the other's");
-        of_two.extend(is_of_two.then_some(user));
+        let expected = status_presence(user, "1");
+        wait_for(&expected, || one.has_received(&expected) || two.has_received(&expected));
+        let is_on_two = two.has_received(&expected);
+        assert_ne!(
+            is_on_two,
+            one.has_received(&expected),
+            "{user} belongs to exactly one instance"
+        );
+        users_of_two.extend(is_on_two.then_some(user));
     }
-    assert!((1..users.len()).contains(&of_two.len()), "{of_two:?}");
+    assert!((1..users.len()).contains(&users_of_two.len()), "{users_of_two:?}");
     // an instance is notified of users that are reassigned to it, even if they send nothing
     nodes.list[0].jabiru(&["component", "drain", "gw.localhost", "two"], "");
-    hears(&mut one, &of_two, "1");
+    wait_for_status(&mut one, &users_of_two, "1");
     wait_for_state(&nodes, "two", "draining");
-    all_say("2");
-    hears(&mut one, &users.iter().collect::<Vec<_>>(), "2");
+    send_status("2");
+    wait_for_status(&mut one, &users.iter().collect::<Vec<_>>(), "2");
     nodes.list[0].jabiru(&["component", "undrain", "gw.localhost", "two"], "");
-    hears(&mut two, &of_two, "2");
+    wait_for_status(&mut two, &users_of_two, "2");
     wait_for_state(&nodes, "two", "serving");
-    all_say("3");
-    hears(&mut two, &of_two, "3");
+    send_status("3");
+    wait_for_status(&mut two, &users_of_two, "3");
     drop(two);
-    hears(&mut one, &of_two, "3");
+    wait_for_status(&mut one, &users_of_two, "3");
     let mut two = Component::online(&nodes.list[1], "gw.localhost/two", "s3cret");
-    hears(&mut two, &of_two, "3");
+    wait_for_status(&mut two, &users_of_two, "3");
 }
 
 #[test]
@@ -343,13 +359,13 @@ fn component_of_a_frozen_node_receives_the_presence_that_it_has_missed() {
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");
     let mut romeo = available(n1, "romeo");
-    let mut wire = Component::online(n0, "gw.localhost", "s3cret");
-    wire.hear("<presence from='romeo@localhost/r' to='gw.localhost'/>");
+    let mut component = Component::online(n0, "gw.localhost", "s3cret");
+    component.read_until("<presence from='romeo@localhost/r' to='gw.localhost'/>");
     n0.signal("-STOP");
-    wait_for("the other gives it up", || n1.verdict().as_deref() == Some("1 node, alone"));
-    romeo.say(b"<presence><show>away</show></presence>");
-    romeo.hear("<show>away</show>");
+    wait_for("n1 considers n0 failed", || n1.verdict().as_deref() == Some("1 node, alone"));
+    romeo.send(b"<presence><show>away</show></presence>");
+    romeo.read_until("<show>away</show>");
     n0.signal("-CONT");
-    let heard = wire.hear("<show>away</show></presence>");
-    assert!(heard.contains("<show>away</show>"), "the stream has ended: {heard}");
+    let received = component.read_until("<show>away</show></presence>");
+    assert!(received.contains("<show>away</show>"), "the stream has ended: {received}");
 }

@@ -15,29 +15,29 @@ fn legacy_and_native_bookmarks_are_one_list() {
          <conference jid='one@rooms'/></storage>"
     );
     let items = format!("<items node='{OLD}'><item id='current'>{storage}</item></items>");
-    let moved = format!(
+    let export = format!(
         "<server-data xmlns='urn:xmpp:pie:0'><host jid='localhost'>\
          <user name='romeo' password='secret'>\
          <pubsub xmlns='http://jabber.org/protocol/pubsub'>{items}</pubsub></user></host></server-data>"
     );
     let file = nodes.folder.path().join("moved.xml");
-    std::fs::write(&file, moved).expect("writable");
-    nodes.list[0].jabiru(&["import", file.to_str().expect("text")], "");
-    let has_all = |heard: &str, rooms: &[&str]| {
-        assert!(heard.contains("url='http://example.org'"), "{heard}");
-        rooms.iter().for_each(|room| assert!(heard.contains(room), "{heard}"));
+    std::fs::write(&file, export).expect("writable");
+    nodes.list[0].jabiru(&["import", file.to_str().expect("UTF-8")], "");
+    let assert_has_all = |received: &str, rooms: &[&str]| {
+        assert!(received.contains("url='http://example.org'"), "{received}");
+        rooms.iter().for_each(|room| assert!(received.contains(room), "{received}"));
     };
-    let ask = format!("<query xmlns='jabber:iq:private'><storage xmlns='{OLD}'/></query>");
+    let query = format!("<query xmlns='jabber:iq:private'><storage xmlns='{OLD}'/></query>");
     let mut old = log_in(&nodes.list[0], "romeo", "old");
-    old.say(&format!("<iq type='get' id='a'>{ask}</iq>"));
-    has_all(&old.hear("</iq>"), &["one@rooms"]);
+    old.send(&format!("<iq type='get' id='a'>{query}</iq>"));
+    assert_has_all(&old.read_until("</iq>"), &["one@rooms"]);
     let mut new = online(&nodes.list[0], "romeo", "new");
     let item = format!("<item id='two@rooms'><conference xmlns='{NEW}'/></item>");
     let publish = format!("<publish node='{NEW}'>{item}</publish>");
-    new.say(&format!(
+    new.send(&format!(
         "<iq type='set' id='b'><pubsub xmlns='http://jabber.org/protocol/pubsub'>{publish}</pubsub></iq>"
     ));
-    new.hear("id='b'");
-    old.say(&format!("<iq type='get' id='c'>{ask}</iq>"));
-    has_all(&old.hear("</iq>"), &["one@rooms", "two@rooms"]);
+    new.read_until("id='b'");
+    old.send(&format!("<iq type='get' id='c'>{query}</iq>"));
+    assert_has_all(&old.read_until("</iq>"), &["one@rooms", "two@rooms"]);
 }

@@ -3,8 +3,8 @@
 use crate::client::online;
 use crate::support::{Nodes, wait_for};
 
-fn carbons(wish: &str) -> String {
-    format!("<{wish} xmlns='urn:xmpp:carbons:2'/>")
+fn carbons(action: &str) -> String {
+    format!("<{action} xmlns='urn:xmpp:carbons:2'/>")
 }
 
 #[test]
@@ -20,77 +20,78 @@ fn received_and_sent_messages_are_copied() {
     tablet.fail("set", "", &carbons("dance"), "bad-request");
     tablet.fail("set", "romeo@localhost", &carbons("enable"), "forbidden");
     tablet.succeed("set", "", &carbons("enable"));
-    let mut heard = String::new();
-    wait_for("all nodes know it", || {
-        romeo.chat("juliet@localhost/balcony", "hello");
-        heard += &tablet.raw.gather();
-        heard.contains("<received xmlns='urn:xmpp:carbons:2'>")
+    let mut received = String::new();
+    wait_for("all nodes know that carbons are enabled", || {
+        romeo.send_chat("juliet@localhost/balcony", "hello");
+        received += &tablet.raw.read_available();
+        received.contains("<received xmlns='urn:xmpp:carbons:2'>")
     });
-    tablet.before(&mut romeo, "juliet@localhost/tablet");
+    tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
 
-    romeo.chat("juliet@localhost/balcony", "received once");
-    let heard = tablet.before(&mut romeo, "juliet@localhost/tablet");
-    assert_eq!(heard.matches("received once").count(), 1, "{heard}");
+    romeo.send_chat("juliet@localhost/balcony", "received once");
+    let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
+    assert_eq!(received.matches("received once").count(), 1, "{received}");
     assert!(
-        heard.contains(
+        received.contains(
             "<message from='juliet@localhost' to='juliet@localhost/tablet' type='chat'>\
              <received xmlns='urn:xmpp:carbons:2'><forwarded xmlns='urn:xmpp:forward:0'>\
              <message xmlns='jabber:client' from='romeo@localhost/garden' \
              to='juliet@localhost/balcony' type='chat'><body>received once</body></message>\
              </forwarded></received></message>"
         ),
-        "{heard}"
+        "{received}"
     );
-    balcony.chat("romeo@localhost", "sent once");
-    let heard = tablet.before(&mut balcony, "juliet@localhost/tablet");
+    balcony.send_chat("romeo@localhost", "sent once");
+    let received = tablet.read_until_marker(&mut balcony, "juliet@localhost/tablet");
     assert!(
-        heard.contains(
+        received.contains(
             "<message from='juliet@localhost' to='juliet@localhost/tablet' type='chat'>\
              <sent xmlns='urn:xmpp:carbons:2'><forwarded xmlns='urn:xmpp:forward:0'>\
              <message xmlns='jabber:client' from='juliet@localhost/balcony' \
              to='romeo@localhost' type='chat'><body>sent once</body></message>"
         ),
-        "{heard}"
+        "{received}"
     );
     // neither the recipient of a message nor its sender gets a copy
-    romeo.chat("juliet@localhost", "to all");
-    let heard = tablet.before(&mut romeo, "juliet@localhost/tablet");
-    assert!(heard.contains("to all") && !heard.contains("carbons"), "{heard}");
-    tablet.chat("romeo@localhost", "from the tablet");
-    let heard = tablet.before(&mut romeo, "juliet@localhost/tablet");
-    assert!(!heard.contains("from the tablet"), "{heard}");
+    romeo.send_chat("juliet@localhost", "to all");
+    let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
+    assert!(received.contains("to all") && !received.contains("carbons"), "{received}");
+    tablet.send_chat("romeo@localhost", "from the tablet");
+    let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
+    assert!(!received.contains("from the tablet"), "{received}");
     // a client that has not enabled copies gets none
-    let heard = phone.before(&mut romeo, "juliet@localhost/phone");
-    assert!(heard.contains("to all") && !heard.contains("carbons"), "{heard}");
+    let received = phone.read_until_marker(&mut romeo, "juliet@localhost/phone");
+    assert!(received.contains("to all") && !received.contains("carbons"), "{received}");
 
-    romeo.say(
+    romeo.send(
         "<message to='juliet@localhost/balcony' type='chat'><body>secret</body>\
          <private xmlns='urn:xmpp:carbons:2'/></message>",
     );
-    romeo
-        .say("<message to='juliet@localhost/balcony' type='groupchat'><body>room</body></message>");
-    let heard = tablet.before(&mut romeo, "juliet@localhost/tablet");
-    assert!(!heard.contains("secret") && !heard.contains("room"), "{heard}");
-    let heard = balcony.before(&mut romeo, "juliet@localhost/balcony");
-    assert!(heard.contains("<body>secret</body></message>"), "{heard}");
+    romeo.send(
+        "<message to='juliet@localhost/balcony' type='groupchat'><body>room</body></message>",
+    );
+    let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
+    assert!(!received.contains("secret") && !received.contains("room"), "{received}");
+    let received = balcony.read_until_marker(&mut romeo, "juliet@localhost/balcony");
+    assert!(received.contains("<body>secret</body></message>"), "{received}");
 
     // a client cannot forge copies
     let forged = "<received xmlns='urn:xmpp:carbons:2'><forwarded xmlns='urn:xmpp:forward:0'>\
                   <message xmlns='jabber:client' from='nurse@localhost'/></forwarded></received>";
     for to in ["juliet@localhost/tablet", "juliet@localhost"] {
-        romeo.say(&format!("<message to='{to}' id='forged' type='chat'>{forged}</message>"));
-        romeo.hear("id='forged' type='error'");
-        let refused = romeo.hear("</message>");
+        romeo.send(&format!("<message to='{to}' id='forged' type='chat'>{forged}</message>"));
+        romeo.read_until("id='forged' type='error'");
+        let refused = romeo.read_until("</message>");
         assert!(refused.contains("<not-acceptable"), "{refused}");
     }
-    let heard = tablet.before(&mut romeo, "juliet@localhost/tablet");
-    assert!(!heard.contains("nurse"), "{heard}");
+    let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
+    assert!(!received.contains("nurse"), "{received}");
 
     tablet.succeed("set", "", &carbons("disable"));
-    let mut heard = String::new();
-    wait_for("all nodes know that it wants no more", || {
-        romeo.chat("juliet@localhost/balcony", "hello");
-        heard = tablet.before(&mut romeo, "juliet@localhost/tablet");
-        !heard.contains("carbons")
+    let mut received = String::new();
+    wait_for("all nodes know that carbons are disabled", || {
+        romeo.send_chat("juliet@localhost/balcony", "hello");
+        received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
+        !received.contains("carbons")
     });
 }

@@ -13,24 +13,24 @@ fn contacts_see_the_last_activity() {
     let mut juliet = online(&nodes.list[1], "juliet", "balcony");
     let mut nurse = online(&nodes.list[2], "nurse", "kitchen");
     befriend(&mut romeo, &mut juliet);
-    let ask = "<query xmlns='jabber:iq:last'/>";
-    let heard = romeo.succeed("get", "juliet@localhost", ask);
-    assert!(heard.contains("<query xmlns='jabber:iq:last' seconds='0'/>"), "{heard}");
-    nurse.fail("get", "juliet@localhost", ask, "forbidden");
-    romeo.fail("set", "juliet@localhost", ask, "bad-request");
-    juliet.say("<presence type='unavailable'><status>Farewell!</status></presence>");
-    let mut heard = String::new();
-    wait_for("it is known on all nodes", || {
-        heard = romeo.ask("get", "juliet@localhost", ask);
-        heard.contains("Farewell!")
+    let query = "<query xmlns='jabber:iq:last'/>";
+    let response = romeo.succeed("get", "juliet@localhost", query);
+    assert!(response.contains("<query xmlns='jabber:iq:last' seconds='0'/>"), "{response}");
+    nurse.fail("get", "juliet@localhost", query, "forbidden");
+    romeo.fail("set", "juliet@localhost", query, "bad-request");
+    juliet.send("<presence type='unavailable'><status>Farewell!</status></presence>");
+    let mut response = String::new();
+    wait_for("the last activity has the status text", || {
+        response = romeo.request("get", "juliet@localhost", query);
+        response.contains("Farewell!")
     });
-    assert!(heard.contains(" type='result'"), "{heard}");
-    let seconds = heard.split("seconds='").nth(1).and_then(|rest| rest.split('\'').next());
+    assert!(response.contains(" type='result'"), "{response}");
+    let seconds = response.split("seconds='").nth(1).and_then(|rest| rest.split('\'').next());
     let seconds: u64 = seconds.and_then(|text| text.parse().ok()).expect("seconds");
-    assert!(seconds < 60, "{heard}");
-    let heard = romeo.succeed("get", "localhost", ask);
-    assert!(heard.contains("seconds='"), "{heard}");
-    nurse.fail("get", "nobody@localhost", ask, "service-unavailable");
+    assert!(seconds < 60, "{response}");
+    let response = romeo.succeed("get", "localhost", query);
+    assert!(response.contains("seconds='"), "{response}");
+    nurse.fail("get", "nobody@localhost", query, "service-unavailable");
     let mut tybalt = log_in(&nodes.list[0], "tybalt", "street");
-    tybalt.fail("get", "", ask, "item-not-found");
+    tybalt.fail("get", "", query, "item-not-found");
 }

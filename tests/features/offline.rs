@@ -1,5 +1,5 @@
-//! Offline messages: every node stores them, and the first client that logs in, at any node, gets each
-//! once.
+//! Offline messages: every node stores them, and the first client that logs in, at any node, gets
+//! each once.
 
 use std::collections::BTreeMap;
 
@@ -12,37 +12,37 @@ pub(crate) fn log_in(node: &Node, user: &str, resource: &str) -> Raw {
     raw
 }
 
-pub(crate) fn say(raw: &mut Raw, to: &str, from: usize, until: usize) {
+pub(crate) fn send_numbered(raw: &mut Raw, to: &str, from: usize, until: usize) {
     for number in from..until {
         let body = format!("<body>m{number}</body>");
-        raw.say(
+        raw.send(
             format!("<message to='{to}' type='chat' id='m{number}'>{body}</message>").as_bytes(),
         );
     }
 }
 
 /// How often each message has arrived.
-fn heard(words: &str) -> BTreeMap<usize, usize> {
-    let mut heard = BTreeMap::new();
-    for message in words.split("<message ").skip(1).filter(|one| one.contains("</message>")) {
+fn count_arrivals(received: &str) -> BTreeMap<usize, usize> {
+    let mut counts = BTreeMap::new();
+    for message in received.split("<message ").skip(1).filter(|one| one.contains("</message>")) {
         let id = message.split("id='m").nth(1).and_then(|rest| rest.split('\'').next());
-        let number = id.and_then(|id| id.parse().ok()).expect("all have ids");
-        *heard.entry(number).or_default() += 1;
+        let number = id.and_then(|id| id.parse().ok()).expect("an id");
+        *counts.entry(number).or_default() += 1;
     }
-    heard
+    counts
 }
 
-/// Reads until so many messages have arrived, and checks that each has arrived once.
+/// Reads until `count` messages have arrived, and checks that each has arrived once.
 #[track_caller]
-fn hear_all(raw: &mut Raw, count: usize) -> String {
-    let mut words = String::new();
-    wait_for(&format!("{count} messages are heard"), || {
-        words += &raw.gather();
-        heard(&words).len() == count
+fn read_all(raw: &mut Raw, count: usize) -> String {
+    let mut received = String::new();
+    wait_for(&format!("{count} messages have arrived"), || {
+        received += &raw.read_available();
+        count_arrivals(&received).len() == count
     });
-    words += &raw.gather();
-    assert!(heard(&words).values().all(|times| *times == 1), "one came twice");
-    words
+    received += &raw.read_available();
+    assert!(count_arrivals(&received).values().all(|times| *times == 1), "a message arrived twice");
+    received
 }
 
 #[test]
@@ -54,16 +54,16 @@ fn offline_messages_arrive_once_and_in_order_on_any_node() {
     }
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
     for at in 0..3 {
-        say(&mut romeo, &format!("j{at}@localhost"), 0, COUNT);
+        send_numbered(&mut romeo, &format!("j{at}@localhost"), 0, COUNT);
         let mut juliet = log_in(&nodes.list[at], &format!("j{at}"), "balcony");
         // now some messages are stored, and some are in transit
-        juliet.say(b"<presence/>");
-        let words = hear_all(&mut juliet, COUNT);
-        let order: Vec<_> = words.match_indices("<body>m").map(|(at, _)| at).collect();
+        juliet.send(b"<presence/>");
+        let received = read_all(&mut juliet, COUNT);
+        let order: Vec<_> = received.match_indices("<body>m").map(|(at, _)| at).collect();
         assert_eq!(order.len(), COUNT);
-        juliet.say(b"<presence type='unavailable'/>");
-        juliet.say(b"<presence/>");
-        assert!(!juliet.gather().contains("<message"), "they are given once");
+        juliet.send(b"<presence type='unavailable'/>");
+        juliet.send(b"<presence/>");
+        assert!(!juliet.read_available().contains("<message"), "a message was delivered again");
     }
 }
 
@@ -77,23 +77,23 @@ fn flood_leaves_room_for_messages_of_contacts() {
     nodes.list[0].jabiru(&[&friend[..], &["--subscription", "both"]].concat(), "");
     for (user, first) in [("spammer", 0), ("another", 30)] {
         let mut spammer = log_in(&nodes.list[0], user, "r");
-        say(&mut spammer, "juliet@localhost", first, first + 30);
+        send_numbered(&mut spammer, "juliet@localhost", first, first + 30);
         let mut refused = String::new();
-        wait_for("what is too much comes back", || {
-            refused += &spammer.gather();
+        wait_for("messages over the limit are returned", || {
+            refused += &spammer.read_available();
             refused.matches("<resource-constraint ").count() >= if first == 0 { 20 } else { 30 }
         });
     }
     let mut romeo = log_in(&nodes.list[0], "romeo", "r");
-    say(&mut romeo, "juliet@localhost", 100, 105);
+    send_numbered(&mut romeo, "juliet@localhost", 100, 105);
     let mut juliet = log_in(&nodes.list[0], "juliet", "r");
-    juliet.say(b"<presence/>");
-    let words = hear_all(&mut juliet, 15);
-    assert!(numbers(&words).ends_with(&[100, 101, 102, 103, 104]), "{words}");
+    juliet.send(b"<presence/>");
+    let received = read_all(&mut juliet, 15);
+    assert!(numbers(&received).ends_with(&[100, 101, 102, 103, 104]), "{received}");
 }
 
 /// The numbers of the messages in this text, in order.
-pub(crate) fn numbers(words: &str) -> Vec<usize> {
+pub(crate) fn numbers(received: &str) -> Vec<usize> {
     let number = |one: &str| one.split('<').next().and_then(|number| number.parse().ok());
-    words.split("<body>m").skip(1).map(|one| number(one).expect("a number")).collect()
+    received.split("<body>m").skip(1).map(|one| number(one).expect("a number")).collect()
 }

@@ -19,25 +19,25 @@ fn limits_and_removal_with_the_account() {
         let item = format!("<item id='{}'><a xmlns='u'>{text}</a></item>", id(number));
         pubsub(&format!("<publish node='{node}'>{item}</publish>"))
     };
-    let many = "<publish-options><x xmlns='jabber:x:data' type='submit'>\
+    let options = "<publish-options><x xmlns='jabber:x:data' type='submit'>\
                 <field var='pubsub#max_items'><value>max</value></field></x></publish-options>";
-    let first = publish("n", 0, "").replace("</pubsub>", &format!("{many}</pubsub>"));
+    let first = publish("n", 0, "").replace("</pubsub>", &format!("{options}</pubsub>"));
     romeo.succeed("set", "", &first);
     for number in 1..=100 {
         romeo.succeed("set", "", &publish("n", number, ""));
     }
-    let there = romeo.succeed("get", "", &pubsub("<items node='n'/>"));
-    assert_eq!(there.matches("<item ").count(), 100);
-    assert!(!there.contains(&id(0)) && there.contains(&id(1)), "the oldest has made room");
+    let items = romeo.succeed("get", "", &pubsub("<items node='n'/>"));
+    assert_eq!(items.matches("<item ").count(), 100);
+    assert!(!items.contains(&id(0)) && items.contains(&id(1)), "the oldest item is deleted");
     romeo.fail("set", "", &publish("n", 1, &"x".repeat(50)), "not-acceptable");
     romeo.fail("set", "", &publish("m", 1, ""), "resource-constraint");
     for number in 101..=200 {
         let text = "x".repeat(20);
-        let answer = romeo.ask("set", "", &publish("n", number, &text));
+        let answer = romeo.request("set", "", &publish("n", number, &text));
         if answer.contains("<resource-constraint ") {
             break;
         }
-        assert!(number < 200, "all together are too many");
+        assert!(number < 200, "`bytes_max` is not enforced");
     }
     // a new account with the same name does not get the old data
     nodes.list[0].jabiru(&["user", "remove", "romeo@localhost"], "");
@@ -45,6 +45,6 @@ fn limits_and_removal_with_the_account() {
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
     romeo.fail("get", "", &pubsub("<items node='n'/>"), "item-not-found");
     romeo.succeed("set", "", &publish("n", 7, ""));
-    let there = romeo.succeed("get", "", &pubsub("<items node='n'/>"));
-    assert_eq!(there.matches("<item ").count(), 1);
+    let items = romeo.succeed("get", "", &pubsub("<items node='n'/>"));
+    assert_eq!(items.matches("<item ").count(), 1);
 }

@@ -30,25 +30,25 @@ fn private_xml_is_stored_within_limits() {
     garden.fail("set", "", "<all xmlns='jabber:iq:private'/>", "bad-request");
     garden.fail("get", "", &query(""), "bad-request");
     garden.fail("get", "", &query("<a xmlns='u'/><b xmlns='u'/>"), "bad-request");
-    let nothing = "<storage xmlns='storage:rosternotes'/>";
-    let heard = phone.succeed("get", "", &query(nothing));
-    assert!(heard.contains(&query(nothing)), "{heard}");
+    let empty = "<storage xmlns='storage:rosternotes'/>";
+    let response = phone.succeed("get", "", &query(empty));
+    assert!(response.contains(&query(empty)), "{response}");
     garden.succeed("set", "", &query(&format!("{remarks}{notes}")));
     for client in [&mut garden, &mut phone] {
-        let heard = client.succeed("get", "", &query(nothing));
-        assert!(heard.contains(&query(remarks)), "{heard}");
-        let heard = client.succeed("get", "", &query("<notes xmlns='notes'/>"));
-        assert!(heard.contains(&query(notes)), "{heard}");
+        let response = client.succeed("get", "", &query(empty));
+        assert!(response.contains(&query(remarks)), "{response}");
+        let response = client.succeed("get", "", &query("<notes xmlns='notes'/>"));
+        assert!(response.contains(&query(notes)), "{response}");
     }
-    let more = |name: &str, bytes: usize| {
+    let sized = |name: &str, bytes: usize| {
         query(&format!("<{name} xmlns='more'>{}</{name}>", "x".repeat(bytes)))
     };
-    phone.fail("set", "", &more("a", 1_024), "resource-constraint");
-    phone.succeed("set", "", &more("a", 1));
-    phone.fail("set", "", &more("b", 1), "resource-constraint");
-    phone.succeed("set", "", &more("a", 2));
-    phone.succeed("set", "", &query(nothing));
-    phone.succeed("set", "", &more("b", 1));
-    let heard = garden.succeed("get", "", &query(nothing));
-    assert!(heard.contains(&query(nothing)), "{heard}");
+    phone.fail("set", "", &sized("a", 1_024), "resource-constraint");
+    phone.succeed("set", "", &sized("a", 1));
+    phone.fail("set", "", &sized("b", 1), "resource-constraint");
+    phone.succeed("set", "", &sized("a", 2));
+    phone.succeed("set", "", &query(empty));
+    phone.succeed("set", "", &sized("b", 1));
+    let response = garden.succeed("get", "", &query(empty));
+    assert!(response.contains(&query(empty)), "{response}");
 }

@@ -7,96 +7,96 @@ use std::thread;
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 
-use crate::client::{Client, all_see, online};
+use crate::client::{Client, online, wait_for_sessions};
 use crate::support::disk::SmallDisk;
-use crate::support::resumption::{Person, stanzas, words};
+use crate::support::resumption::{ResumableClient, message_numbers, stanzas};
 use crate::support::{Nodes, wait_for};
 
 /// Number of messages that each client sends while a node is killed.
-const SAID: usize = 200;
+const MESSAGE_COUNT: usize = 200;
 
 /// Number of messages that a client sends before it waits until it has received them itself.
-const TOGETHER: usize = 5;
+const BATCH_SIZE: usize = 5;
 
 /// Number of messages that a client sends while another occupant changes its node again and again.
-const SAID_DURING_MOVES: usize = 2_000;
+const MESSAGE_COUNT_DURING_MOVES: usize = 2_000;
 
 /// The address of a room whose home node is the node with this index, as long as that node runs.
 pub(super) fn room_at(node: usize, nodes: &Nodes) -> String {
-    room_through(&[node], nodes)
+    room_with_home_nodes(&[node], nodes)
 }
 
 /// The address of a room whose home node is the first of these nodes, and the next one when that
 /// node is lost.
-fn room_through(order: &[usize], nodes: &Nodes) -> String {
+fn room_with_home_nodes(order: &[usize], nodes: &Nodes) -> String {
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
-    let is_there = |room: &String| {
-        let mut left: Vec<&NodeName> = names.iter().collect();
+    let has_these_homes = |room: &String| {
+        let mut remaining: Vec<&NodeName> = names.iter().collect();
         order.iter().all(|node| {
-            let is_home = home_node(room.as_bytes(), left.iter().copied()) == names.get(*node);
-            left.retain(|name| Some(*name) != names.get(*node));
+            let is_home = home_node(room.as_bytes(), remaining.iter().copied()) == names.get(*node);
+            remaining.retain(|name| Some(*name) != names.get(*node));
             is_home
         })
     };
     let mut rooms = (0..).map(|number| format!("hall{number}@conference.localhost"));
-    rooms.find(is_there).expect("one of them is there")
+    rooms.find(has_these_homes).expect("a room with these home nodes")
 }
 
 pub(super) fn enter(client: &mut Client, room: &str, nick: &str) -> String {
     let x = "<x xmlns='http://jabber.org/protocol/muc'><history maxstanzas='0'/></x>";
-    client.say(&format!("<presence to='{room}/{nick}'>{x}</presence>"));
-    client.hear("<subject") + &client.hear("</message>")
+    client.send(&format!("<presence to='{room}/{nick}'>{x}</presence>"));
+    client.read_until("<subject") + &client.read_until("</message>")
 }
 
-/// Sends the messages of one client, `TOGETHER` at a time, and returns all that the client receives
-/// meanwhile.
-fn talk(client: &mut Client, room: &str, nick: &str, said: &AtomicUsize) -> String {
-    let mut heard = String::new();
-    for first in (0..SAID).step_by(TOGETHER) {
-        for number in first..first + TOGETHER {
+/// Sends the messages of one client, `BATCH_SIZE` at a time, and returns all that the client
+/// receives meanwhile.
+fn send_messages(client: &mut Client, room: &str, nick: &str, sent: &AtomicUsize) -> String {
+    let mut received = String::new();
+    for first in (0..MESSAGE_COUNT).step_by(BATCH_SIZE) {
+        for number in first..first + BATCH_SIZE {
             let body = format!("<body>{nick} {number}.</body>");
-            client.say(&format!(
+            client.send(&format!(
                 "<message to='{room}' type='groupchat' id='{number}'>{body}</message>"
             ));
         }
-        heard += &client.hear(&format!("{nick} {}.</body>", first + TOGETHER - 1));
-        said.fetch_add(TOGETHER, Ordering::Relaxed);
+        received += &client.read_until(&format!("{nick} {}.</body>", first + BATCH_SIZE - 1));
+        sent.fetch_add(BATCH_SIZE, Ordering::Relaxed);
     }
-    heard
+    received
 }
 
 /// The bodies of all received messages, in order.
-fn bodies(heard: &str) -> Vec<&str> {
-    let after = heard.split("<body>").skip(1);
+fn bodies(received: &str) -> Vec<&str> {
+    let after = received.split("<body>").skip(1);
     after.filter_map(|text| text.split_once("</body>")).map(|(body, _)| body).collect()
 }
 
-/// Lets both clients send their messages, and calls `happens` when half of them are sent. Returns
+/// Lets both clients send their messages, and calls `event` when half of them are sent. Returns
 /// what the first client has received.
-fn talk_while(people: &mut [(Client, &str); 2], room: &str, happens: impl FnOnce()) -> String {
-    let said = AtomicUsize::new(0);
-    let [(one, first), (two, second)] = people;
-    let (mut heard, mut also_heard) = thread::scope(|scope| {
-        let one = scope.spawn(|| talk(one, room, first, &said));
-        let two = scope.spawn(|| talk(two, room, second, &said));
-        wait_for("half is said", || said.load(Ordering::Relaxed) > SAID);
-        happens();
-        (one.join().expect("it talks on"), two.join().expect("it talks on"))
+fn send_during(clients: &mut [(Client, &str); 2], room: &str, event: impl FnOnce()) -> String {
+    let sent = AtomicUsize::new(0);
+    let [(one, first), (two, second)] = clients;
+    let (mut received, mut also_received) = thread::scope(|scope| {
+        let one = scope.spawn(|| send_messages(one, room, first, &sent));
+        let two = scope.spawn(|| send_messages(two, room, second, &sent));
+        wait_for("half of the messages are sent", || sent.load(Ordering::Relaxed) > MESSAGE_COUNT);
+        event();
+        (one.join().expect("no panic"), two.join().expect("no panic"))
     });
     // each client may get messages of the other after its own last one
-    one.say(&format!("<message to='{room}' type='groupchat'><body>the end</body></message>"));
-    heard += &one.hear("the end</body>");
-    also_heard += &two.hear("the end</body>");
-    let (said, also_heard) = (bodies(&heard), bodies(&also_heard));
-    assert_eq!(said, also_heard, "all hear the same in the same order");
-    assert_eq!(said.len(), 2 * SAID + 1, "each word, once");
+    one.send(&format!("<message to='{room}' type='groupchat'><body>the end</body></message>"));
+    received += &one.read_until("the end</body>");
+    also_received += &two.read_until("the end</body>");
+    let (delivered, also_delivered) = (bodies(&received), bodies(&also_received));
+    assert_eq!(delivered, also_delivered, "both receive the same messages in the same order");
+    assert_eq!(delivered.len(), 2 * MESSAGE_COUNT + 1, "each message arrives once");
     for nick in [first, second] {
-        let own = said.iter().filter_map(|body| body.strip_prefix(&format!("{nick} ")));
-        let expected: Vec<String> = (0..SAID).map(|number| format!("{number}.")).collect();
-        assert_eq!(own.collect::<Vec<_>>(), expected, "what one says stays in order");
+        let own = delivered.iter().filter_map(|body| body.strip_prefix(&format!("{nick} ")));
+        let expected: Vec<String> = (0..MESSAGE_COUNT).map(|number| format!("{number}.")).collect();
+        assert_eq!(own.collect::<Vec<_>>(), expected, "each sender's messages stay in order");
     }
-    heard + &one.hear("</message>")
+    received + &one.read_until("</message>")
 }
 
 #[test]
@@ -109,50 +109,50 @@ fn room_survives_the_loss_of_its_home_node() {
     let mut ann = online(&nodes.list[1], "ann", "a");
     let mut bob = online(&nodes.list[2], "bob", "b");
     let mut cyd = online(&nodes.list[0], "cyd", "c");
-    all_see(&nodes, 3);
+    wait_for_sessions(&nodes, 3);
     assert!(enter(&mut ann, &room, "Ann").contains("<status code='201'/>"));
     let instant = "<query xmlns='http://jabber.org/protocol/muc#owner'>\
                    <x xmlns='jabber:x:data' type='submit'/></query>";
     ann.succeed("set", &room, instant);
-    ann.say(&format!("<message to='{room}' type='groupchat'><subject>Verona</subject></message>"));
+    ann.send(&format!("<message to='{room}' type='groupchat'><subject>Verona</subject></message>"));
     enter(&mut bob, &room, "Bob");
     enter(&mut cyd, &room, "Cyd");
-    ann.hear(&format!("from='{room}/Cyd'"));
-    bob.hear(&format!("from='{room}/Cyd'"));
+    ann.read_until(&format!("from='{room}/Cyd'"));
+    bob.read_until(&format!("from='{room}/Cyd'"));
 
-    let mut people = [(ann, "Ann"), (bob, "Bob")];
-    talk_while(&mut people, &room, || nodes.list[0].kill());
+    let mut clients = [(ann, "Ann"), (bob, "Bob")];
+    send_during(&mut clients, &room, || nodes.list[0].kill());
     // only the occupant who was connected to the lost node has left
-    let [(ann, _), (bob, _)] = &mut people;
+    let [(ann, _), (bob, _)] = &mut clients;
     let mut dan = online(&nodes.list[1], "cyd", "d");
-    let there = enter(&mut dan, &room, "Dan");
-    assert_eq!(there.matches("<presence").count(), 3, "{there}");
+    let on_entry = enter(&mut dan, &room, "Dan");
+    assert_eq!(on_entry.matches("<presence").count(), 3, "{on_entry}");
     for part in ["/Ann'", "/Bob'", "affiliation='owner' role='moderator'", "<subject>Verona<"] {
-        assert!(there.contains(part), "{part} in {there}");
+        assert!(on_entry.contains(part), "{part} in {on_entry}");
     }
     for client in [&mut *ann, &mut *bob] {
-        client.hear(&format!("from='{room}/Dan'"));
+        client.read_until(&format!("from='{room}/Dan'"));
     }
-    dan.say(&format!("<presence to='{room}/Dan' type='unavailable'/>"));
+    dan.send(&format!("<presence to='{room}/Dan' type='unavailable'/>"));
     for client in [&mut *ann, &mut *bob] {
-        client.hear("type='unavailable'");
-        client.hear("</presence>");
+        client.read_until("type='unavailable'");
+        client.read_until("</presence>");
     }
     ann.succeed("get", &format!("{room}/Ann"), "<ping xmlns='urn:xmpp:ping'/>");
     // the room has another home node, which is lost as well
-    let left: Vec<NodeName> =
+    let remaining: Vec<NodeName> =
         nodes.list[1..].iter().map(|node| node.name.parse().expect("a name")).collect();
-    let now = home_node(room.as_bytes(), &left).expect("there are two").as_str().to_owned();
-    let now = nodes.list.iter().position(|node| node.name == now).expect("one of them");
-    let (stays, goes) = if now == 1 { (1, 0) } else { (0, 1) };
-    nodes.list[now].kill();
-    let (client, nick) = &mut people[stays];
-    let gone = client.hear("type='unavailable'") + &client.hear("</presence>");
+    let home = home_node(room.as_bytes(), &remaining).expect("a home node").as_str().to_owned();
+    let home = nodes.list.iter().position(|node| node.name == home).expect("a node of this name");
+    let (survivor, lost) = if home == 1 { (1, 0) } else { (0, 1) };
+    nodes.list[home].kill();
+    let (client, nick) = &mut clients[survivor];
+    let gone = client.read_until("type='unavailable'") + &client.read_until("</presence>");
     assert!(gone.contains("<status code='333'/>"), "{gone}");
-    client.say(&format!("<message to='{room}' type='groupchat'><body>alone</body></message>"));
-    client.hear("alone</body>");
+    client.send(&format!("<message to='{room}' type='groupchat'><body>alone</body></message>"));
+    client.read_until("alone</body>");
     client.succeed("get", &format!("{room}/{nick}"), "<ping xmlns='urn:xmpp:ping'/>");
-    drop(people[goes].0.raw.gather());
+    drop(clients[lost].0.raw.read_available());
 }
 
 /// A phone resumes its session at one node after the other. The room's home node is a third one,
@@ -166,45 +166,48 @@ fn occupant_that_changes_nodes_receives_each_message_once() {
     let mut ann = online(&nodes.list[2], "ann", "a");
     enter(&mut ann, &room, "Ann");
     ann.succeed("set", &room, INSTANT);
-    let mut phone = Person::online(&nodes, 0, "phone");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
     let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
-    phone.raw.say(format!("<presence to='{room}/Phone'>{x}</presence>").as_bytes());
-    phone.hear("<subject");
+    phone.raw.send(format!("<presence to='{room}/Phone'>{x}</presence>").as_bytes());
+    phone.read_until("<subject");
 
-    let say = |ann: &mut Client, number: usize| {
+    let send_message = |ann: &mut Client, number: usize| {
         let body = format!("<body>word {number}.</body>");
-        ann.say(&format!("<message to='{room}' type='groupchat'>{body}</message>"));
+        ann.send(&format!("<message to='{room}' type='groupchat'>{body}</message>"));
     };
-    let (said, mut heard) = (AtomicUsize::new(0), String::new());
+    let (sent, mut received) = (AtomicUsize::new(0), String::new());
     thread::scope(|scope| {
         scope.spawn(|| {
-            for number in 1..=SAID_DURING_MOVES {
-                say(&mut ann, number);
-                if number % TOGETHER == 0 {
-                    ann.hear(&format!("word {number}.</body>"));
-                    said.store(number, Ordering::Relaxed);
+            for number in 1..=MESSAGE_COUNT_DURING_MOVES {
+                send_message(&mut ann, number);
+                if number % BATCH_SIZE == 0 {
+                    ann.read_until(&format!("word {number}.</body>"));
+                    sent.store(number, Ordering::Relaxed);
                 }
             }
         });
         for at in [1, 0].into_iter().cycle() {
-            // the phone stays until it has received what was said while it moved
-            let next = words(&heard).len().max(said.load(Ordering::Relaxed)) + 1;
-            if next > SAID_DURING_MOVES {
+            // the phone stays until it has received what was sent while it moved
+            let next = message_numbers(&received).len().max(sent.load(Ordering::Relaxed)) + 1;
+            if next > MESSAGE_COUNT_DURING_MOVES {
                 break;
             }
-            phone.hear(&format!("<body>word {next}."));
+            phone.read_until(&format!("<body>word {next}."));
             // a message that has arrived only in part does not count
-            let end = phone.heard.rfind("</message>").map_or(0, |at| at + "</message>".len());
-            phone.had -= stanzas(&phone.heard.split_off(end));
-            heard += &phone.heard;
-            let resumed = phone.come_back(&nodes, at);
+            let end = phone.received.rfind("</message>").map_or(0, |at| at + "</message>".len());
+            phone.handled -= stanzas(&phone.received.split_off(end));
+            received += &phone.received;
+            let resumed = phone.resume(&nodes, at);
             assert!(resumed.starts_with("<resumed"), "{resumed}");
         }
     });
-    say(&mut ann, SAID_DURING_MOVES + 1);
-    phone.hear(&format!("<body>word {}.", SAID_DURING_MOVES + 1));
-    heard += &phone.heard;
-    assert_eq!(words(&heard), (1..=SAID_DURING_MOVES + 1).collect::<Vec<_>>());
+    send_message(&mut ann, MESSAGE_COUNT_DURING_MOVES + 1);
+    phone.read_until(&format!("<body>word {}.", MESSAGE_COUNT_DURING_MOVES + 1));
+    received += &phone.received;
+    assert_eq!(
+        message_numbers(&received),
+        (1..=MESSAGE_COUNT_DURING_MOVES + 1).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -225,20 +228,20 @@ fn rooms_move_when_nodes_start_and_stop() {
     let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
     ann.succeed("set", &room, &query);
     enter(&mut bob, &room, "Bob");
-    let mut say = |words: &str| {
-        bob.say(&format!("<message to='{room}' type='groupchat'><body>{words}</body></message>"));
+    let mut send_message = |text: &str| {
+        bob.send(&format!("<message to='{room}' type='groupchat'><body>{text}</body></message>"));
         for client in [&mut bob, &mut ann] {
-            let heard = client.hear(&format!("{words}</body>"));
-            assert!(!heard.contains("unavailable"), "{heard}");
+            let received = client.read_until(&format!("{text}</body>"));
+            assert!(!received.contains("unavailable"), "{received}");
         }
     };
-    say("one");
+    send_message("one");
     nodes.list[0].start();
     nodes.wait_until_all_agree();
-    say("two");
+    send_message("two");
     nodes.list[0].stop();
     nodes.wait_until_those_agree(&[1, 2]);
-    say("three");
+    send_message("three");
     // the room has no occupants, and is only on the disks
     drop((ann, bob));
     for node in &mut nodes.list[1..] {
@@ -246,8 +249,8 @@ fn rooms_move_when_nodes_start_and_stop() {
     }
     nodes.list[2].start();
     let mut bob = online(&nodes.list[2], "bob", "b");
-    let there = enter(&mut bob, &room, "Bob");
-    assert!(there.contains("affiliation='none' role='participant'"), "{there}");
+    let on_entry = enter(&mut bob, &room, "Bob");
+    assert!(on_entry.contains("affiliation='none' role='participant'"), "{on_entry}");
     let rooms = "<query xmlns='http://jabber.org/protocol/disco#items'/>";
     let rooms = bob.succeed("get", "conference.localhost", rooms);
     assert!(rooms.contains(&room), "{rooms}");
@@ -270,12 +273,12 @@ fn persistent_rooms_without_occupants_count_for_the_limit_of_their_owner() {
     for room in [&first, &second] {
         enter(&mut ann, room, "Ann");
         ann.succeed("set", room, &persistent);
-        ann.say(&format!("<presence to='{room}/Ann' type='unavailable'/>"));
-        ann.hear("type='unavailable'");
+        ann.send(&format!("<presence to='{room}/Ann' type='unavailable'/>"));
+        ann.read_until("type='unavailable'");
     }
     let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
-    ann.say(&format!("<presence to='{third}/Ann'>{x}</presence>"));
-    ann.hear("<resource-constraint");
+    ann.send(&format!("<presence to='{third}/Ann'>{x}</presence>"));
+    ann.read_until("<resource-constraint");
     ann.succeed("set", &first, &owner_query("<destroy/>"));
     enter(&mut ann, &third, "Ann");
 }
@@ -296,7 +299,7 @@ fn owner_gets_an_error_if_the_disk_cannot_store_the_avatar() {
         let room = format!("hall{number}@conference.localhost");
         enter(&mut ann, &room, "Ann");
         ann.succeed("set", &room, INSTANT);
-        let answer = ann.ask("set", &room, &vcard);
+        let answer = ann.request("set", &room, &vcard);
         answer.contains(" type='error'").then_some((room, answer))
     });
     let (room, answer) = refused.expect("12 MB do not fit on this disk");
@@ -314,36 +317,36 @@ pub(super) fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a s
 }
 
 /// The id that the room has assigned to each message, and the message's body.
-fn named(heard: &str) -> Vec<(&str, &str)> {
-    let messages = heard.split("<message ").filter(|message| message.contains("<body>"));
-    let named = messages.map(|message| {
+fn ids_and_bodies(received: &str) -> Vec<(&str, &str)> {
+    let messages = received.split("<message ").filter(|message| message.contains("<body>"));
+    let pairs = messages.map(|message| {
         let id = between(message, "<stanza-id xmlns='urn:xmpp:sid:0'", "/>");
-        let id = id.and_then(|id| between(id, " id='", "'")).expect("a name");
-        (id, between(message, "<body>", "</body>").expect("words"))
+        let id = id.and_then(|id| between(id, " id='", "'")).expect("an id");
+        (id, between(message, "<body>", "</body>").expect("a text"))
     });
-    named.collect()
+    pairs.collect()
 }
 
 /// Reads the whole archive of a room, page by page. Returns the id and the text of each message.
-fn read(client: &mut Client, room: &str) -> Vec<(String, String)> {
+fn read_archive(client: &mut Client, room: &str) -> Vec<(String, String)> {
     let (mut all, mut after) = (Vec::new(), String::new());
     loop {
         let set =
             format!("<set xmlns='http://jabber.org/protocol/rsm'><max>100</max>{after}</set>");
         let query = format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>");
         let end = client.succeed("set", room, &query);
-        let page = std::mem::take(&mut client.heard);
+        let page = std::mem::take(&mut client.received);
         all.extend(page.split("<result ").skip(1).map(|result| {
-            let id = between(result, " id='", "'").expect("a name");
-            let words = between(result, "<body>", "</body>").or(between(result, "<subject>", "<"));
-            (id.to_owned(), words.expect("words").to_owned())
+            let id = between(result, " id='", "'").expect("an id");
+            let text = between(result, "<body>", "</body>").or(between(result, "<subject>", "<"));
+            (id.to_owned(), text.expect("a text").to_owned())
         }));
         if end.contains("complete='true'") {
-            let count = between(&end, "<count>", "<").expect("how many there are");
+            let count = between(&end, "<count>", "<").expect("a count");
             assert_eq!(count, all.len().to_string(), "{end}");
             return all;
         }
-        after = format!("<after>{}</after>", between(&end, "<last>", "<").expect("the last one"));
+        after = format!("<after>{}</after>", between(&end, "<last>", "<").expect("the last id"));
     }
 }
 
@@ -353,31 +356,34 @@ fn room_archive_is_complete_after_nodes_were_killed() {
     for user in ["ann", "bob", "cyd"] {
         nodes.account(user, "secret");
     }
-    let room = room_through(&[0, 1], &nodes);
+    let room = room_with_home_nodes(&[0, 1], &nodes);
     let mut ann = online(&nodes.list[2], "ann", "a");
     let mut bob = online(&nodes.list[3], "bob", "b");
-    all_see(&nodes, 2);
-    assert!(enter(&mut ann, &room, "Ann").contains("<status code='170'/>"), "all must know");
+    wait_for_sessions(&nodes, 2);
+    assert!(
+        enter(&mut ann, &room, "Ann").contains("<status code='170'/>"),
+        "the room announces its archive"
+    );
     ann.succeed("set", &room, INSTANT);
     enter(&mut bob, &room, "Bob");
-    ann.say(&format!("<message to='{room}' type='groupchat'><subject>Verona</subject></message>"));
-    bob.hear("<subject>Verona</subject>");
-    let mut people = [(ann, "Ann"), (bob, "Bob")];
-    let mut heard = talk_while(&mut people, &room, || nodes.list[0].kill());
-    heard += &talk_while(&mut people, &room, || nodes.list[1].kill());
+    ann.send(&format!("<message to='{room}' type='groupchat'><subject>Verona</subject></message>"));
+    bob.read_until("<subject>Verona</subject>");
+    let mut clients = [(ann, "Ann"), (bob, "Bob")];
+    let mut received = send_during(&mut clients, &room, || nodes.list[0].kill());
+    received += &send_during(&mut clients, &room, || nodes.list[1].kill());
     // the first node returns, and becomes the room's home node again
-    heard += &talk_while(&mut people, &room, || nodes.list[0].start());
+    received += &send_during(&mut clients, &room, || nodes.list[0].start());
     nodes.wait_until_all_agree();
 
     // a user who was never in the room
     let mut cyd = online(&nodes.list[3], "cyd", "c");
-    let mut read = read(&mut cyd, &room);
-    let (_, subject) = read.remove(0);
+    let mut archived = read_archive(&mut cyd, &room);
+    let (_, subject) = archived.remove(0);
     assert_eq!(subject, "Verona");
-    let said = named(&heard);
-    let read: Vec<(&str, &str)> = read.iter().map(|(id, body)| (&**id, &**body)).collect();
-    assert_eq!(read.len(), said.len());
-    assert_eq!(read, said, "each message, once, in order, under the name that all have heard");
+    let delivered = ids_and_bodies(&received);
+    let archived: Vec<(&str, &str)> = archived.iter().map(|(id, body)| (&**id, &**body)).collect();
+    assert_eq!(archived.len(), delivered.len());
+    assert_eq!(archived, delivered, "each message is archived once, in order, with its stanza id");
 }
 
 #[test]
@@ -390,39 +396,39 @@ fn room_archive_is_readable_by_those_who_may_enter() {
     let mut ann = online(&nodes.list[1], "ann", "a");
     let mut bob = online(&nodes.list[0], "bob", "b");
     let mut cyd = online(&nodes.list[1], "cyd", "c");
-    all_see(&nodes, 3);
+    wait_for_sessions(&nodes, 3);
     enter(&mut ann, &room, "Ann");
     ann.succeed("set", &room, INSTANT);
     enter(&mut bob, &room, "Bob");
     for body in ["one", "two"] {
-        bob.say(&format!("<message to='{room}' type='groupchat'><body>{body}</body></message>"));
-        ann.hear(&format!("{body}</body>"));
+        bob.send(&format!("<message to='{room}' type='groupchat'><body>{body}</body></message>"));
+        ann.read_until(&format!("{body}</body>"));
     }
-    bob.say(&format!("<message to='{room}/Ann' type='chat'><body>hush</body></message>"));
-    ann.hear("hush</body>");
-    ann.hear("</message>");
-    assert_eq!(read(&mut cyd, &room).len(), 2, "he might enter");
+    bob.send(&format!("<message to='{room}/Ann' type='chat'><body>hush</body></message>"));
+    ann.read_until("hush</body>");
+    ann.read_until("</message>");
+    assert_eq!(read_archive(&mut cyd, &room).len(), 2, "a user who may enter can read");
 
     // only moderators see real addresses, and may select messages by them
-    let with = |who: &str| {
+    let with = |jid: &str| {
         let field =
             |name: &str, value: &str| format!("<field var='{name}'><value>{value}</value></field>");
-        let fields = field("FORM_TYPE", "urn:xmpp:mam:2") + &field("with", who);
+        let fields = field("FORM_TYPE", "urn:xmpp:mam:2") + &field("with", jid);
         let form = format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>");
         format!("<query xmlns='urn:xmpp:mam:2'>{form}</query>")
     };
     let item = "<item jid='bob@localhost/b'/>";
-    for (asker, who, count, sees) in [
+    for (requester, jid, count, shows_real_jid) in [
         ("ann", "bob@localhost", 2, true),
         ("ann", "cyd@localhost", 0, false),
         ("cyd", &format!("{room}/Bob"), 2, false),
         ("cyd", &format!("{room}/Ann"), 0, false),
     ] {
-        let client = if asker == "ann" { &mut ann } else { &mut cyd };
-        client.succeed("set", &room, &with(who));
-        let heard = std::mem::take(&mut client.heard);
-        assert_eq!(heard.matches("<result ").count(), count, "{who}: {heard}");
-        assert_eq!(heard.contains(item), sees, "{who}: {heard}");
+        let client = if requester == "ann" { &mut ann } else { &mut cyd };
+        client.succeed("set", &room, &with(jid));
+        let received = std::mem::take(&mut client.received);
+        assert_eq!(received.matches("<result ").count(), count, "{jid}: {received}");
+        assert_eq!(received.contains(item), shows_real_jid, "{jid}: {received}");
     }
     cyd.fail("set", &room, &with("bob@localhost"), "forbidden");
     let metadata = "<metadata xmlns='urn:xmpp:mam:2'/>";
@@ -445,7 +451,7 @@ fn room_archive_is_readable_by_those_who_may_enter() {
     assert!(!bob.succeed("get", &room, info).contains("urn:xmpp:mam:2"));
     bob.fail("set", &room, all, "service-unavailable");
     configure("enablearchiving", "1");
-    assert_eq!(read(&mut bob, &room).len(), 2);
+    assert_eq!(read_archive(&mut bob, &room).len(), 2);
     configure("membersonly", "1");
     bob.fail("set", &room, all, "forbidden");
 
@@ -453,5 +459,9 @@ fn room_archive_is_readable_by_those_who_may_enter() {
     ann.succeed("set", &room, end);
     cyd.fail("set", &room, all, "item-not-found");
     enter(&mut cyd, &room, "Cyd");
-    assert_eq!(read(&mut cyd, &room), [], "another room has its name");
+    assert_eq!(
+        read_archive(&mut cyd, &room),
+        [],
+        "a new room of the same name has an empty archive"
+    );
 }

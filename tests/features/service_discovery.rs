@@ -13,20 +13,27 @@ fn capabilities_and_contact_addresses_of_the_host() {
     let features = raw.authenticate("juliet", "secret");
     assert!(features.contains("<csi xmlns='urn:xmpp:csi:0'/>"), "{features}");
     let caps = features.split("<c xmlns='http://jabber.org/protocol/caps'").nth(1).expect("caps");
-    let part = |name: &str| {
+    let attribute = |name: &str| {
         let rest = caps.split(&format!(" {name}='")).nth(1).expect("an attribute");
         rest.split('\'').next().expect("its value").to_owned()
     };
-    assert_eq!(part("hash"), "sha-1");
-    let node = format!("{}#{}", part("node"), part("ver"));
+    assert_eq!(attribute("hash"), "sha-1");
+    let node = format!("{}#{}", attribute("node"), attribute("ver"));
     let mut romeo = online(&nodes.list[0], "romeo", "garden");
-    let ask = |more: &str| format!("<query xmlns='http://jabber.org/protocol/disco#info'{more}/>");
-    let plain = romeo.succeed("get", "localhost", &ask(""));
-    let by_node = romeo.succeed("get", "localhost", &ask(&format!(" node='{node}'")));
-    let inside = |answer: &str| answer.split("<identity").nth(1).expect("an identity").to_owned();
-    assert_eq!(inside(&plain), inside(&by_node), "the same on another node");
+    let info_query = |attributes: &str| {
+        format!("<query xmlns='http://jabber.org/protocol/disco#info'{attributes}/>")
+    };
+    let plain = romeo.succeed("get", "localhost", &info_query(""));
+    let by_node = romeo.succeed("get", "localhost", &info_query(&format!(" node='{node}'")));
+    let content = |answer: &str| answer.split("<identity").nth(1).expect("an identity").to_owned();
+    assert_eq!(content(&plain), content(&by_node), "the caps node has the same features");
     assert!(by_node.contains(&format!("node='{node}'")), "{by_node}");
-    romeo.fail("get", "localhost", &ask(" node='urn:jabiru:server#other'"), "item-not-found");
+    romeo.fail(
+        "get",
+        "localhost",
+        &info_query(" node='urn:jabiru:server#other'"),
+        "item-not-found",
+    );
     assert!(plain.contains("<feature var='msgoffline'/>"), "{plain}");
     let form = "<x xmlns='jabber:x:data' type='result'><field var='FORM_TYPE' type='hidden'>\
                 <value>http://jabber.org/network/serverinfo</value></field>\
@@ -36,14 +43,14 @@ fn capabilities_and_contact_addresses_of_the_host() {
     // an account answers its contacts
     let mut juliet = online(&nodes.list[1], "juliet", "balcony");
     let items = "<query xmlns='http://jabber.org/protocol/disco#items'/>";
-    for child in [ask("").as_str(), items] {
+    for child in [info_query("").as_str(), items] {
         juliet.succeed("get", "", child);
         romeo.fail("get", "juliet@localhost", child, "service-unavailable");
         romeo.fail("get", "nobody@localhost", child, "service-unavailable");
     }
     befriend(&mut romeo, &mut juliet);
-    let heard = romeo.succeed("get", "juliet@localhost", &ask(""));
-    assert!(heard.contains("<identity category='account' type='registered'"), "{heard}");
-    let heard = romeo.succeed("get", "juliet@localhost", items);
-    assert!(heard.contains(items), "{heard}");
+    let response = romeo.succeed("get", "juliet@localhost", &info_query(""));
+    assert!(response.contains("<identity category='account' type='registered'"), "{response}");
+    let response = romeo.succeed("get", "juliet@localhost", items);
+    assert!(response.contains(items), "{response}");
 }

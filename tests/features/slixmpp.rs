@@ -1,5 +1,5 @@
-//! Each feature with slixmpp, a client library of another project, on real nodes. `scripts/test` creates
-//! the Python environment.
+//! Each feature with slixmpp, a client library of another project, on real nodes. `scripts/test`
+//! creates the Python environment.
 
 use crate::support::slix::Slix;
 use crate::support::{self, DOMAIN, Nodes};
@@ -13,8 +13,8 @@ fn sasl_mechanisms_over_starttls_and_direct_tls() {
     let nodes = Nodes::start(2);
     nodes.account("romeo", "r0m30");
     let mut slix = Slix::start();
-    // its -PLUS mechanisms use tls-unique, which TLS 1.3 does not have. `c2s::pending_client` tests
-    // tls-exporter
+    // slixmpp's -PLUS mechanisms use tls-unique, which TLS 1.3 does not have. `c2s::pending_client`
+    // tests tls-exporter
     let mechanisms = ["SCRAM-SHA-256", "SCRAM-SHA-1", "PLAIN"];
     for (at, mechanism) in mechanisms.into_iter().enumerate() {
         for (tls_mode, node) in [("starttls", &nodes.list[0]), ("direct", &nodes.list[1])] {
@@ -69,8 +69,8 @@ fn http_upload_across_nodes() {
     let put = slix.wait_for("r put");
     let url = put.strip_prefix("r put ").expect("a URL");
     slix.send_command(&format!("say r {} {url}", jid("juliet", "balcony")));
-    let heard = slix.wait_for("j heard");
-    let (_, url) = heard.rsplit_once(' ').expect("a URL");
+    let line = slix.wait_for("j heard");
+    let (_, url) = line.rsplit_once(' ').expect("a URL");
     assert!(url.ends_with("/letter.txt"), "{url}");
     // from the node that juliet is connected to
     let [there, here] = [0, 1].map(|at| format!(":{}/", nodes.list[at].ports.web));
@@ -150,7 +150,7 @@ fn presence_and_offline_messages_across_nodes() {
     slix.send_command("subscribe r juliet@localhost");
     assert_eq!(slix.wait_for("r sees"), format!("r sees {juliet}"));
     assert_eq!(slix.wait_for("j sees"), format!("j sees {romeo}"));
-    support::wait_for("both see each other", || {
+    support::wait_for("the subscription is mutual", || {
         slix.send_command("roster j");
         slix.wait_for("j has romeo") == "j has romeo@localhost both"
     });
@@ -189,7 +189,9 @@ fn killed_node_loses_no_message() {
     let romeo = jid("romeo", "garden");
     slix.connect("romeo", &nodes.list[0], "starttls", &romeo, "r0m30", "SCRAM-SHA-256");
     slix.wait_for("romeo online");
-    support::wait_for("all are seen", || nodes.list[0].sessions().len() == COUNT + 1);
+    support::wait_for("the node lists all sessions", || {
+        nodes.list[0].sessions().len() == COUNT + 1
+    });
     for number in 0..COUNT {
         slix.send_command(&format!("say romeo {} m{number}", address(number)));
         if number == COUNT / 3 {
@@ -204,24 +206,30 @@ fn killed_node_loses_no_message() {
         let later = jid(&format!("u{user}"), "later");
         slix.connect(&name, &nodes.list[2], "direct", &later, "secret", "SCRAM-SHA-256");
     }
-    let fates = |number: usize, heard: &[String]| {
-        let heard_it = format!("c{number} heard {romeo} m{number}");
-        let kept = format!("later{} heard {romeo} m{number}", number / PER_USER);
-        let count = |line: &str| heard.iter().filter(|one| *one == line).count();
-        (count(&heard_it) + usize::from(number == 0), count(&kept))
+    let delivery_counts = |number: usize, lines: &[String]| {
+        let delivered_line = format!("c{number} heard {romeo} m{number}");
+        let stored_line = format!("later{} heard {romeo} m{number}", number / PER_USER);
+        let count = |line: &str| lines.iter().filter(|one| *one == line).count();
+        (count(&delivered_line) + usize::from(number == 0), count(&stored_line))
     };
-    support::wait_for("every message was heard, or kept", || {
-        slix.gather();
-        (0..COUNT).all(|number| fates(number, &slix.heard) != (0, 0))
+    support::wait_for("every message is delivered or stored", || {
+        slix.read_available();
+        (0..COUNT).all(|number| delivery_counts(number, &slix.received) != (0, 0))
     });
-    assert!(!slix.heard.iter().any(|line| line.starts_with("romeo error")), "none came back");
+    assert!(
+        !slix.received.iter().any(|line| line.starts_with("romeo error")),
+        "a message was returned"
+    );
     for number in 0..COUNT {
-        let (heard, kept) = fates(number, &slix.heard);
-        assert!(heard <= 1 && kept <= 1, "m{number}: {heard} heard, {kept} kept");
+        let (delivered, stored) = delivery_counts(number, &slix.received);
+        assert!(delivered <= 1 && stored <= 1, "m{number}: {delivered} delivered, {stored} stored");
         // a message may have arrived and be stored as well, if the node was killed before it could
         // acknowledge it
-        let in_doubt = heard + kept == 2;
-        assert!(!in_doubt || number <= COUNT / 3, "m{number} was sent after the death");
+        let is_duplicate = delivered + stored == 2;
+        assert!(
+            !is_duplicate || number <= COUNT / 3,
+            "m{number} arrived twice but was sent after the kill"
+        );
     }
     nodes.list[1].start();
     nodes.wait_until_all_agree();
@@ -282,16 +290,17 @@ fn stream_management_resumes_on_another_node() {
         slix.send_command(&format!("break r {port}"));
         slix.send_command(&format!("say j {romeo} after {round}"));
         slix.wait_for("r resumed");
-        for word in ["before", "after"] {
-            let heard = slix.wait_for("r heard");
-            assert_eq!(heard, format!("r heard {juliet} {word} {round}"));
+        for text in ["before", "after"] {
+            let line = slix.wait_for("r heard");
+            assert_eq!(line, format!("r heard {juliet} {text} {round}"));
         }
         slix.send_command(&format!("say r {juliet} still here"));
         assert_eq!(slix.wait_for("j heard"), format!("j heard {romeo} still here"));
     }
-    slix.gather();
-    let again = slix.heard.iter().find(|line| line.contains("heard") || line.contains("error"));
-    assert_eq!(again, None);
+    slix.read_available();
+    let unexpected =
+        slix.received.iter().find(|line| line.contains("heard") || line.contains("error"));
+    assert_eq!(unexpected, None);
 }
 
 #[test]
@@ -312,8 +321,8 @@ fn pep_avatars_and_keys_across_nodes() {
     slix.wait_for("j sees");
     slix.send_command("avatar r 100000");
     slix.wait_for("r did avatar");
-    let heard = slix.wait_for("j avatar");
-    let name = heard.strip_prefix("j avatar romeo@localhost ").expect("from the account");
+    let line = slix.wait_for("j avatar");
+    let name = line.strip_prefix("j avatar romeo@localhost ").expect("from the account");
     // the account's own clients are notified as well
     assert_eq!(slix.wait_for("r avatar"), format!("r avatar romeo@localhost {name}"));
     slix.send_command(&format!("picture j romeo@localhost {name}"));
@@ -340,7 +349,10 @@ fn pep_avatars_and_keys_across_nodes() {
     slix.wait_for("r did open");
     slix.send_command("read n romeo@localhost urn:xmpp:avatar:metadata");
     assert_eq!(slix.wait_for("n read"), "n read two");
-    assert!(!slix.heard.iter().any(|line| line.starts_with("n avatar")), "she is no contact");
+    assert!(
+        !slix.received.iter().any(|line| line.starts_with("n avatar")),
+        "a non-contact was notified"
+    );
 }
 
 #[test]
@@ -354,17 +366,17 @@ fn archive_is_read_in_both_directions() {
     slix.connect("j", &nodes.list[1], "direct", &juliet, "jul13t", "-");
     slix.wait_for("r online");
     slix.wait_for("j online");
-    let mut said = Vec::new();
+    let mut sent = Vec::new();
     for number in 0..4 {
         slix.send_command(&format!("say r {juliet} light {number}"));
         slix.wait_for("j heard");
         slix.send_command(&format!("say j {romeo} ay {number}"));
         slix.wait_for("r heard");
-        said.extend([format!("{romeo} light {number}"), format!("{juliet} ay {number}")]);
+        sent.extend([format!("{romeo} light {number}"), format!("{juliet} ay {number}")]);
     }
     slix.connect("new", &nodes.list[0], "direct", &jid("juliet", "new"), "jul13t", "-");
     slix.wait_for("new online");
-    for (direction, is_back) in [("forward", false), ("back", true)] {
+    for (direction, is_backward) in [("forward", false), ("back", true)] {
         slix.send_command(&format!("archive new {direction}"));
         let mut read = Vec::new();
         while let line = slix.wait_for("new archived ")
@@ -372,10 +384,10 @@ fn archive_is_read_in_both_directions() {
         {
             read.push(line.trim_start_matches("new archived ").to_owned());
         }
-        if is_back {
+        if is_backward {
             read.reverse();
         }
-        assert_eq!(read, said, "{direction}");
+        assert_eq!(read, sent, "{direction}");
     }
 }
 
@@ -392,7 +404,11 @@ fn rooms_across_nodes() {
     slix.send_command(&format!("enter romeo {room} Romeo"));
     assert_eq!(slix.wait_for("romeo entered"), format!("romeo entered {room} with Romeo about "));
     slix.send_command(&format!("enter juliet {room} Juliet"));
-    assert_eq!(slix.wait_for("juliet failed"), "juliet failed item-not-found", "it is not made");
+    assert_eq!(
+        slix.wait_for("juliet failed"),
+        "juliet failed item-not-found",
+        "the room is locked"
+    );
     slix.send_command(&format!("persist romeo {room}"));
     slix.wait_for("romeo did persist");
     slix.send_command(&format!("subject romeo {room} The ball"));
@@ -404,8 +420,8 @@ fn rooms_across_nodes() {
     assert_eq!(slix.wait_for("juliet entered"), entered);
     slix.send_command(&format!("shout juliet {room} Ay me"));
     for user in ["romeo", "juliet"] {
-        let heard = slix.wait_for(&format!("{user} room"));
-        assert_eq!(heard, format!("{user} room {room}/Juliet Ay me"));
+        let line = slix.wait_for(&format!("{user} room"));
+        assert_eq!(line, format!("{user} room {room}/Juliet Ay me"));
     }
     slix.send_command(&format!("invite juliet {room} {}", jid("nurse", "x")));
     assert_eq!(slix.wait_for("nurse invited"), format!("nurse invited {room}"));
@@ -425,9 +441,9 @@ fn rooms_across_nodes() {
     }
     slix.wait_for(&format!("juliet room {room}/Romeo 3"));
     slix.send_command(&format!("archive nurse forward {room}"));
-    for said in ["Romeo ", "Juliet Ay me", "Romeo 0", "Romeo 1", "Romeo 2", "Romeo 3"] {
+    for sent in ["Romeo ", "Juliet Ay me", "Romeo 0", "Romeo 1", "Romeo 2", "Romeo 3"] {
         let read = slix.wait_for("nurse archived ");
-        assert_eq!(read.trim_end(), format!("nurse archived {room}/{said}").trim_end());
+        assert_eq!(read.trim_end(), format!("nurse archived {room}/{sent}").trim_end());
     }
     assert_eq!(slix.wait_for("nurse archived "), "nurse archived all");
 }
@@ -456,14 +472,14 @@ fn resumed_client_stays_in_its_room() {
         slix.send_command(&format!("break r {port}"));
         slix.send_command(&format!("shout j {room} after {round}"));
         slix.wait_for("r resumed");
-        for word in ["before", "after"] {
-            assert_eq!(slix.wait_for("r room"), format!("r room {room}/Juliet {word} {round}"));
+        for text in ["before", "after"] {
+            assert_eq!(slix.wait_for("r room"), format!("r room {room}/Juliet {text} {round}"));
         }
         slix.send_command(&format!("shout r {room} still here"));
         assert_eq!(slix.wait_for("r room"), format!("r room {room}/Romeo still here"));
     }
-    slix.gather();
-    assert!(!slix.heard.iter().any(|line| line.starts_with("j misses")), "{:?}", slix.heard);
+    slix.read_available();
+    assert!(!slix.received.iter().any(|line| line.starts_with("j misses")), "{:?}", slix.received);
     slix.send_command("close r");
     assert_eq!(slix.wait_for("j misses"), format!("j misses {room}/Romeo"));
 }

@@ -12,11 +12,11 @@ fn vcard_is_readable_by_everybody_on_all_nodes() {
     let mut romeo = online(&nodes.list[0], "romeo", "garden");
     let mut nurse = online(&nodes.list[1], "nurse", "kitchen");
     let mut juliet = online(&nodes.list[2], "juliet", "balcony");
-    let ask = "<vCard xmlns='vcard-temp'/>";
-    let none = juliet.succeed("get", "", ask);
-    assert!(none.contains(ask), "{none}");
-    nurse.fail("get", "juliet@localhost", ask, "service-unavailable");
-    nurse.fail("get", "nobody@localhost", ask, "service-unavailable");
+    let query = "<vCard xmlns='vcard-temp'/>";
+    let empty = juliet.succeed("get", "", query);
+    assert!(empty.contains(query), "{empty}");
+    nurse.fail("get", "juliet@localhost", query, "service-unavailable");
+    nurse.fail("get", "nobody@localhost", query, "service-unavailable");
     let vcard =
         "<vCard xmlns='vcard-temp' xmlns:p='u'><FN p:x='1'>Juliet &amp; <![CDATA[<]]></FN></vCard>";
     romeo.fail("set", "juliet@localhost", vcard, "forbidden");
@@ -24,20 +24,20 @@ fn vcard_is_readable_by_everybody_on_all_nodes() {
     let large = format!("<vCard xmlns='vcard-temp'><FN>{}</FN></vCard>", "x".repeat(2_048));
     juliet.fail("set", "", &large, "not-acceptable");
     // a namespace prefix that is declared outside of the vCard is stored with it
-    juliet.say(
+    juliet.send(
         "<iq type='set' id='outside' xmlns:p='u'><vCard xmlns='vcard-temp'><FN p:x='1'/></vCard></iq>",
     );
-    assert!(juliet.answer("outside").contains("type='result'"));
-    let kept = juliet.succeed("get", "", ask);
-    assert!(kept.contains("xmlns:p='u'") && kept.contains("p:x='1'"), "{kept}");
+    assert!(juliet.read_response("outside").contains("type='result'"));
+    let stored = juliet.succeed("get", "", query);
+    assert!(stored.contains("xmlns:p='u'") && stored.contains("p:x='1'"), "{stored}");
     juliet.succeed("set", "", vcard);
     for client in [&mut juliet, &mut nurse, &mut romeo] {
-        let heard = client.succeed("get", "juliet@localhost", ask);
-        assert!(heard.contains(vcard), "{heard}");
+        let response = client.succeed("get", "juliet@localhost", query);
+        assert!(response.contains(vcard), "{response}");
     }
-    juliet.succeed("set", "", ask);
-    let none = juliet.succeed("get", "", ask);
-    assert!(none.contains(ask), "{none}");
-    let heard = romeo.succeed("get", "localhost", ask);
-    assert!(heard.contains("<FN>Jabiru</FN>"), "{heard}");
+    juliet.succeed("set", "", query);
+    let empty = juliet.succeed("get", "", query);
+    assert!(empty.contains(query), "{empty}");
+    let response = romeo.succeed("get", "localhost", query);
+    assert!(response.contains("<FN>Jabiru</FN>"), "{response}");
 }

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 
 use crate::servers::acceptor::{Accepted, accept, secured};
-use crate::servers::authority::{Authority, Shown};
+use crate::servers::authority::{Authority, CertificateKind};
 use crate::servers::initiator::Initiator;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};
@@ -26,10 +26,10 @@ fn fixture(rules: &str) -> Fixture {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port();
     let mut services = start(vec![Plan::new(A).rules(rules).peer(B, port)]);
-    let service = services.pop().expect("one");
+    let service = services.pop().expect("one service");
     let folder = service.nodes.folder.path().to_owned();
     let authority = Authority::read(&folder.join("tls"));
-    let theirs = authority.write(&folder.join("theirs"), B, &Shown::Valid);
+    let theirs = authority.write(&folder.join("theirs"), B, &CertificateKind::Valid);
     Fixture { service, listener, theirs }
 }
 
@@ -60,63 +60,63 @@ fn unacknowledged_stanza_is_returned_after_a_broken_connection() {
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
     let mut first = fixture.accept(SM);
-    first.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
-    first.say("<enabled xmlns='urn:xmpp:sm:3'/>");
-    first.hear("<body>0.</body></message>");
-    first.hear("<r xmlns='urn:xmpp:sm:3'/>");
+    first.read_until("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    first.send("<enabled xmlns='urn:xmpp:sm:3'/>");
+    first.read_until("<body>0.</body></message>");
+    first.read_until("<r xmlns='urn:xmpp:sm:3'/>");
     juliet.send(&message(1));
     juliet.send(&message(2));
-    let heard = first.hear("<body>2.</body></message>");
-    assert!(heard.contains("<body>1.</body>"), "{heard}");
+    let received = first.read_until("<body>2.</body></message>");
+    assert!(received.contains("<body>1.</body>"), "{received}");
     // the server acknowledges two of three messages, then the connection breaks
-    first.say("<a xmlns='urn:xmpp:sm:3' h='2'/>");
-    first.hear("<r xmlns='urn:xmpp:sm:3'/>");
+    first.send("<a xmlns='urn:xmpp:sm:3' h='2'/>");
+    first.read_until("<r xmlns='urn:xmpp:sm:3'/>");
     // a link that breaks soon after it was opened is not opened again at once, so the message is
     // returned
     drop(first);
-    juliet.hears("id='m2' type='error'");
-    juliet.hears("remote-server-timeout");
-    support::wait_for("it is tried again", || {
+    juliet.read_until("id='m2' type='error'");
+    juliet.read_until("remote-server-timeout");
+    support::wait_for("the link is tried again", || {
         juliet.send("<message to='romeo@b.example' id='again'><body>again</body></message>");
-        !juliet.heard_till_now().contains("id='again' type='error'")
+        !juliet.read_until_ping().contains("id='again' type='error'")
     });
     let mut second = fixture.accept(SM);
-    second.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
-    second.hear("<body>again</body></message>");
+    second.read_until("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    second.read_until("<body>again</body></message>");
 }
 
 /// Sends the messages `0` to `3`. The other server acknowledges two of them, then the connection
 /// breaks. Returns the next stream, on which the service has requested resumption.
-fn broken(fixture: &Fixture) -> (Person, Accepted) {
+fn break_stream(fixture: &Fixture) -> (Person, Accepted) {
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
     let mut first = fixture.accept(SM);
-    first.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
-    first.say("<enabled xmlns='urn:xmpp:sm:3' id='x&lt;1' resume='true'/>");
+    first.read_until("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    first.send("<enabled xmlns='urn:xmpp:sm:3' id='x&lt;1' resume='true'/>");
     for number in 1..4 {
         juliet.send(&message(number));
     }
-    first.hear("<body>3.</body></message>");
-    first.say("<a xmlns='urn:xmpp:sm:3' h='2'/>");
-    first.hear("<r xmlns='urn:xmpp:sm:3'/>");
+    first.read_until("<body>3.</body></message>");
+    first.send("<a xmlns='urn:xmpp:sm:3' h='2'/>");
+    first.read_until("<r xmlns='urn:xmpp:sm:3'/>");
     drop(first);
     let mut second = fixture.accept(SM);
-    second.hear("<resume xmlns='urn:xmpp:sm:3' h='0' previd='x&lt;1'/>");
+    second.read_until("<resume xmlns='urn:xmpp:sm:3' h='0' previd='x&lt;1'/>");
     (juliet, second)
 }
 
 #[test]
 fn resumed_stream_sends_only_missing_stanzas() {
     let fixture = fixture("");
-    let (mut juliet, mut second) = broken(&fixture);
-    second.say("<resumed xmlns='urn:xmpp:sm:3' previd='x&lt;1' h='3'/>");
-    let heard = second.hear("<body>3.</body></message>");
-    assert!(!heard.contains("<body>2."), "{heard}");
+    let (mut juliet, mut second) = break_stream(&fixture);
+    second.send("<resumed xmlns='urn:xmpp:sm:3' previd='x&lt;1' h='3'/>");
+    let received = second.read_until("<body>3.</body></message>");
+    assert!(!received.contains("<body>2."), "{received}");
     juliet.send(&message(4));
-    let heard = second.hear("<body>4.</body></message>");
-    assert!(!heard.contains("<enable"), "{heard}");
-    second.say("<a xmlns='urn:xmpp:sm:3' h='5'/>");
-    assert!(!juliet.heard_till_now().contains("type='error'"));
+    let received = second.read_until("<body>4.</body></message>");
+    assert!(!received.contains("<enable"), "{received}");
+    second.send("<a xmlns='urn:xmpp:sm:3' h='5'/>");
+    assert!(!juliet.read_until_ping().contains("type='error'"));
 }
 
 #[test]
@@ -125,22 +125,22 @@ fn too_high_acknowledgement_is_reported() {
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
     let mut first = fixture.accept(SM);
-    first.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
-    first.say("<enabled xmlns='urn:xmpp:sm:3'/>");
-    first.hear("<r xmlns='urn:xmpp:sm:3'/>");
-    first.say("<a xmlns='urn:xmpp:sm:3' h='7'/>");
-    first.hear("<handled-count-too-high xmlns='urn:xmpp:sm:3' h='7' send-count='1'/>");
+    first.read_until("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    first.send("<enabled xmlns='urn:xmpp:sm:3'/>");
+    first.read_until("<r xmlns='urn:xmpp:sm:3'/>");
+    first.send("<a xmlns='urn:xmpp:sm:3' h='7'/>");
+    first.read_until("<handled-count-too-high xmlns='urn:xmpp:sm:3' h='7' send-count='1'/>");
 }
 
 #[test]
 fn failed_resumption_starts_a_new_session() {
     let fixture = fixture("");
-    let (mut juliet, mut second) = broken(&fixture);
-    second.say("<failed xmlns='urn:xmpp:sm:3'/>");
-    second.hear("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
-    let heard = second.hear("<body>3.</body></message>");
-    assert!(heard.contains("<body>2.") && !heard.contains("<body>1."), "{heard}");
-    assert!(!juliet.heard_till_now().contains("type='error'"));
+    let (mut juliet, mut second) = break_stream(&fixture);
+    second.send("<failed xmlns='urn:xmpp:sm:3'/>");
+    second.read_until("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    let received = second.read_until("<body>3.</body></message>");
+    assert!(received.contains("<body>2.") && !received.contains("<body>1."), "{received}");
+    assert!(!juliet.read_until_ping().contains("type='error'"));
 }
 
 #[test]
@@ -149,21 +149,21 @@ fn stop_waits_for_acknowledgements() {
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
     let mut peer = fixture.accept(SM);
-    peer.hear("<body>0.</body></message>");
-    peer.hear("<r xmlns='urn:xmpp:sm:3'/>");
+    peer.read_until("<body>0.</body></message>");
+    peer.read_until("<r xmlns='urn:xmpp:sm:3'/>");
     std::thread::scope(|scope| {
         let stopping = scope.spawn(|| fixture.service.nodes.list[0].stop());
         // the service stops only when its message is acknowledged
-        peer.say("<a xmlns='urn:xmpp:sm:3' h='1'/>");
-        peer.hear("</stream:stream>");
+        peer.send("<a xmlns='urn:xmpp:sm:3' h='1'/>");
+        peer.read_until("</stream:stream>");
         drop(peer);
-        stopping.join().expect("it ends");
+        stopping.join().expect("no panic");
     });
 }
 
 #[test]
 fn forbidden_stanzas_end_the_stream() {
-    for words in [
+    for xml in [
         // a stanza on a stream that is only for the other direction
         "<message from='romeo@b.example' to='juliet@a.example'><body>x</body></message>",
         "<a xmlns='urn:xmpp:sm:3' h='7'/>",
@@ -174,12 +174,12 @@ fn forbidden_stanzas_end_the_stream() {
         let mut juliet = Person::online(&fixture.service, 0, "juliet");
         juliet.send(&message(0));
         let mut peer = fixture.accept(SM);
-        peer.hear("<body>0.</body></message>");
-        peer.say(words);
-        peer.hear("</stream:error></stream:stream>");
+        peer.read_until("<body>0.</body></message>");
+        peer.send(xml);
+        peer.read_until("</stream:error></stream:stream>");
         drop(peer);
-        let back = juliet.hears("id='m0' type='error'");
-        assert!(!back.contains("<body>x</body>"), "{back}");
+        let returned = juliet.read_until("id='m0' type='error'");
+        assert!(!returned.contains("<body>x</body>"), "{returned}");
     }
 }
 
@@ -196,15 +196,15 @@ fn stanza_that_is_too_large_for_the_other_server_is_returned() {
     juliet.send(&message(0));
     let limits = "<limits xmlns='urn:xmpp:stream-limits:0'><max-bytes>30000</max-bytes></limits>";
     let mut peer = fixture.accept(limits);
-    let heard = peer.hear("<body>0.</body></message>");
-    assert!(!heard.contains("too-large"), "{heard}");
-    juliet.hears("id='too-large-0' type='error'");
-    juliet.hears("<policy-violation");
+    let received = peer.read_until("<body>0.</body></message>");
+    assert!(!received.contains("too-large"), "{received}");
+    juliet.read_until("id='too-large-0' type='error'");
+    juliet.read_until("<policy-violation");
     juliet.send(&sized("too-large-1", 40_000));
     juliet.send(&sized("large", 20_000));
-    juliet.hears("id='too-large-1' type='error'");
-    let heard = peer.hear("</body></message>");
-    assert!(heard.contains("id='large'") && !heard.contains("too-large"), "{heard}");
+    juliet.read_until("id='too-large-1' type='error'");
+    let received = peer.read_until("</body></message>");
+    assert!(received.contains("id='large'") && !received.contains("too-large"), "{received}");
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn server_that_does_not_read_fills_only_its_queue() {
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
     let mut peer = fixture.accept(SM);
-    peer.hear("<body>0.</body></message>");
+    peer.read_until("<body>0.</body></message>");
     // 4 MB, far more than the sockets can buffer: what exceeds the queue is returned at once
     let large = "x".repeat(40_000);
     for number in 1..=100 {
@@ -221,12 +221,12 @@ fn server_that_does_not_read_fills_only_its_queue() {
             "<message to='romeo@b.example' id='l{number}'><body>{large}</body></message>"
         ));
     }
-    juliet.hears("id='l100' type='error'");
-    juliet.hears("<resource-constraint");
+    juliet.read_until("id='l100' type='error'");
+    juliet.read_until("<resource-constraint");
     // the queued messages are returned when the link has timed out
-    juliet.hears("<remote-server-timeout");
+    juliet.read_until("<remote-server-timeout");
     let node = &fixture.service.nodes.list[0];
-    support::wait_for("the link is given up", || node.jabiru(&["s2s"], "").contains("failed"));
+    support::wait_for("the link has failed", || node.jabiru(&["s2s"], "").contains("failed"));
     drop(peer);
 }
 
@@ -243,20 +243,20 @@ fn bidirectional_peer_speaks_for_its_domain_only() {
         let mut juliet = Person::online(&fixture.service, 0, "juliet");
         juliet.send(&message(0));
         let mut peer = fixture.accept_after("<bidi xmlns='urn:xmpp:features:bidi'/>", "");
-        peer.hear("<body>0.</body></message>");
+        peer.read_until("<body>0.</body></message>");
         let message = |from: &str, text: &str| {
             let from = if from.is_empty() { String::new() } else { format!(" from='{from}'") };
             format!("<message{from} to='{to}'><body>{text}</body></message>")
         };
         if to == juliet.jid {
-            peer.say(&message("romeo@b.example", "in"));
-            juliet.hears("<body>in</body>");
+            peer.send(&message("romeo@b.example", "in"));
+            juliet.read_until("<body>in</body>");
         }
-        peer.say(&message(from, "x"));
-        let heard = peer.hear("</stream:error></stream:stream>");
-        assert!(heard.contains(condition), "{condition}: {heard}");
+        peer.send(&message(from, "x"));
+        let received = peer.read_until("</stream:error></stream:stream>");
+        assert!(received.contains(condition), "{condition}: {received}");
         drop(peer);
-        assert!(!juliet.heard_till_now().contains("<body>x</body>"), "{from} to {to}");
+        assert!(!juliet.read_until_ping().contains("<body>x</body>"), "{from} to {to}");
     }
 }
 
@@ -278,15 +278,15 @@ fn unrelated_dialback_answers_are_ignored() {
     ] {
         let port = fixture.service.ports[0].starttls;
         let (mut initiator, _) = Initiator::secured(port, None, B, A);
-        initiator.say(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
+        initiator.send(&format!("<db:result from='{B}' to='{A}'>k</db:result>"));
         let mut theirs = secured(&fixture.listener, &fixture.theirs, (B, A), "");
-        let asked = theirs.hear("</db:verify>");
-        let id = asked.split_once(" id='").and_then(|(_, rest)| rest.split_once('\''));
-        let words = answer(id.expect("an id").0);
-        theirs.say(&words);
-        let heard = initiator.hear("<db:result");
-        let is_right = words == verify(id.expect("an id").0, B, A);
-        assert_eq!(heard.contains("type='valid'"), is_right, "{words}: {heard}");
+        let request = theirs.read_until("</db:verify>");
+        let id = request.split_once(" id='").and_then(|(_, rest)| rest.split_once('\''));
+        let xml = answer(id.expect("an id").0);
+        theirs.send(&xml);
+        let received = initiator.read_until("<db:result");
+        let is_right = xml == verify(id.expect("an id").0, B, A);
+        assert_eq!(received.contains("type='valid'"), is_right, "{xml}: {received}");
     }
     let failed = "jabiru_s2s_proof_failed_total 5";
     assert!(fixture.metrics().contains(failed), "{}", fixture.metrics());
@@ -298,36 +298,36 @@ fn idle_connection_is_closed() {
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
     let mut peer = fixture.accept("");
-    peer.hear("<body>0.</body></message>");
-    peer.hear("</stream:stream>");
+    peer.read_until("<body>0.</body></message>");
+    peer.read_until("</stream:stream>");
     drop(peer);
     let node = &fixture.service.nodes.list[0];
-    support::wait_for("there is none", || node.jabiru(&["s2s", "--json"], "").trim() == "[]");
+    support::wait_for("no stream is left", || node.jabiru(&["s2s", "--json"], "").trim() == "[]");
     // the next message opens another one
     juliet.send(&message(1));
-    fixture.accept("").hear("<body>1.</body></message>");
-    assert!(!juliet.heard_till_now().contains("type='error'"));
+    fixture.accept("").read_until("<body>1.</body></message>");
+    assert!(!juliet.read_until_ping().contains("type='error'"));
 }
 
 #[test]
 fn queued_stanzas_are_returned_after_a_timeout() {
     // the server accepts the connection, and sends nothing
-    let late = fixture("queue_time_max = '1s'");
-    let mut juliet = Person::online(&late.service, 0, "juliet");
+    let silent = fixture("queue_time_max = '1s'");
+    let mut juliet = Person::online(&silent.service, 0, "juliet");
     juliet.send(&message(0));
-    juliet.hears("id='m0' type='error'");
-    juliet.hears("<remote-server-timeout");
+    juliet.read_until("id='m0' type='error'");
+    juliet.read_until("<remote-server-timeout");
     // for a while, the service does not try again
     juliet.send(&message(1));
-    juliet.hears("id='m1' type='error'");
-    let metrics = late.metrics();
+    juliet.read_until("id='m1' type='error'");
+    let metrics = silent.metrics();
     assert!(metrics.contains("links_failed_total{reason=\"unreachable\"} 1"), "{metrics}");
     assert!(metrics.contains("s2s_manager_returned_total{reason=\"unreachable\"} 2"), "{metrics}");
-    let unwanted = fixture("block = ['b.example']");
-    let mut juliet = Person::online(&unwanted.service, 0, "juliet");
+    let blocking = fixture("block = ['b.example']");
+    let mut juliet = Person::online(&blocking.service, 0, "juliet");
     juliet.send(&message(0));
-    juliet.hears("id='m0' type='error'");
-    juliet.hears("<forbidden");
-    let metrics = unwanted.metrics();
+    juliet.read_until("id='m0' type='error'");
+    juliet.read_until("<forbidden");
+    let metrics = blocking.metrics();
     assert!(metrics.contains("s2s_manager_returned_total{reason=\"forbidden\"} 1"), "{metrics}");
 }

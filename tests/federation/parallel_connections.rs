@@ -10,16 +10,16 @@ use crate::servers::service::{Plan, Service, start};
 use crate::support::{Node, wait_for};
 
 /// Number of clients of each node.
-const EACH: usize = 4;
+const CLIENTS_PER_NODE: usize = 4;
 
 /// Number of rounds of messages after a node has stopped or died.
 const ROUNDS_AFTER: usize = 20;
 
 /// The links of a service: the name of the node, and the number of stanzas on the link.
 fn links(service: &Service) -> Vec<(String, u64)> {
-    let node = service.nodes.list.iter().find(|node| node.runs()).expect("a node runs");
-    let said = node.jabiru(&["s2s", "--json"], "");
-    let lines: Vec<serde_json::Value> = serde_json::from_str(&said).expect("JSON");
+    let node = service.nodes.list.iter().find(|node| node.is_running()).expect("a running node");
+    let output = node.jabiru(&["s2s", "--json"], "");
+    let lines: Vec<serde_json::Value> = serde_json::from_str(&output).expect("JSON");
     let open = lines.iter().filter(|line| line["direction"] == "to" && line["state"] == "open");
     let link = |line: &serde_json::Value| {
         let node = line["node"].as_str().expect("a name").to_owned();
@@ -29,16 +29,16 @@ fn links(service: &Service) -> Vec<(String, u64)> {
 }
 
 /// The numbers of one sender's messages, in order of arrival.
-pub(crate) fn numbers(heard: &str, jid: &str) -> Vec<usize> {
-    let mark = format!("<body>{jid} ");
-    heard
-        .match_indices(&mark)
-        .filter_map(|(at, _)| heard[at + mark.len()..].split_once('.'))
+pub(crate) fn numbers(received: &str, jid: &str) -> Vec<usize> {
+    let prefix = format!("<body>{jid} ");
+    received
+        .match_indices(&prefix)
+        .filter_map(|(at, _)| received[at + prefix.len()..].split_once('.'))
         .map(|(number, _)| number.parse().expect("a number"))
         .collect()
 }
 
-fn say(person: &mut Person, to: &str, number: usize) {
+fn send_numbered(person: &mut Person, to: &str, number: usize) {
     let (jid, id) = (person.jid.clone(), format!("m{number}"));
     person.send(&format!(
         "<message to='{to}' type='chat' id='{id}'><body>{jid} {number}.</body></message>"
@@ -46,38 +46,39 @@ fn say(person: &mut Person, to: &str, number: usize) {
 }
 
 /// Reads until the last message of each sender has arrived.
-fn hear_all(listener: &mut Person, mut heard: String, last: &[(String, usize)]) -> String {
+fn read_all(recipient: &mut Person, mut received: String, last: &[(String, usize)]) -> String {
     for (jid, number) in last {
-        heard = listener.raw.hear_on(heard, &format!("<body>{jid} {number}.</body>"));
+        received =
+            recipient.raw.read_more_until(received, &format!("<body>{jid} {number}.</body>"));
     }
-    heard
+    received
 }
 
 /// All clients send messages until `is_over`, and some more rounds. Returns the number of rounds,
 /// and what each client has received.
-fn talk(people: &mut [Person], to: &str, is_over: &AtomicBool) -> (usize, Vec<String>) {
+fn send_rounds(people: &mut [Person], to: &str, is_over: &AtomicBool) -> (usize, Vec<String>) {
     let (mut number, mut after) = (0, 0);
-    let mut heard = vec![String::new(); people.len()];
+    let mut received = vec![String::new(); people.len()];
     while after < ROUNDS_AFTER {
         after += usize::from(is_over.load(Ordering::Relaxed));
-        people.iter_mut().for_each(|person| say(person, to, number));
-        for (person, heard) in people.iter_mut().zip(&mut heard) {
-            heard.push_str(&person.heard_till_now());
+        people.iter_mut().for_each(|person| send_numbered(person, to, number));
+        for (person, received) in people.iter_mut().zip(&mut received) {
+            received.push_str(&person.read_until_ping());
         }
         number += 1;
     }
-    (number, heard)
+    (number, received)
 }
 
 /// What has happened to the messages while a node with one of two links stopped or died.
-struct Gone {
-    said: usize,
+struct Outcome {
+    rounds: usize,
     /// For each client: the numbers of its messages that have arrived, in order, and what it has
     /// received.
     people: Vec<(Vec<usize>, String)>,
 }
 
-fn while_a_node_goes(go: fn(&mut Node)) -> Gone {
+fn send_during_node_exit(end_node: fn(&mut Node)) -> Outcome {
     let mut services = start(vec![
         Plan::new("a.example").nodes(3).rules("links_per_pair_max = 2\nbidirectional = false"),
         Plan::new("b.example"),
@@ -87,7 +88,7 @@ fn while_a_node_goes(go: fn(&mut Node)) -> Gone {
     let mut people: Vec<Vec<Person>> = (0..3)
         .map(|node| {
             let online = |at| Person::online(&services[0], node, &format!("p{node}{at}"));
-            (0..EACH).map(online).collect()
+            (0..CLIENTS_PER_NODE).map(online).collect()
         })
         .collect();
     // all at the same time, because then more than two links may be opened, of which two stay. With
@@ -95,17 +96,17 @@ fn while_a_node_goes(go: fn(&mut Node)) -> Gone {
     let others: Vec<String> =
         (0..3).map(|number| services[1].account(&format!("away{number}"))).collect();
     for other in &others {
-        people.iter_mut().flatten().for_each(|person| say(person, other, 0));
+        people.iter_mut().flatten().for_each(|person| send_numbered(person, other, 0));
     }
-    people.iter_mut().flatten().for_each(|person| say(person, &to, 0));
+    people.iter_mut().flatten().for_each(|person| send_numbered(person, &to, 0));
     wait_for("there are two links", || links(&services[0]).len() == 2);
     for number in 1..10 {
-        people.iter_mut().flatten().for_each(|person| say(person, &to, number));
+        people.iter_mut().flatten().for_each(|person| send_numbered(person, &to, number));
     }
     let last: Vec<_> = people.iter().flatten().map(|person| (person.jid.clone(), 9)).collect();
-    let heard = hear_all(&mut romeo, String::new(), &last);
+    let received = read_all(&mut romeo, String::new(), &last);
     for (jid, _) in &last {
-        assert_eq!(numbers(&heard, jid), (0..10).collect::<Vec<_>>(), "{jid}");
+        assert_eq!(numbers(&received, jid), (0..10).collect::<Vec<_>>(), "{jid}");
     }
     let carried = links(&services[0]);
     assert_eq!(carried.len(), 2, "{carried:?}");
@@ -118,43 +119,44 @@ fn while_a_node_goes(go: fn(&mut Node)) -> Gone {
     drop(people.remove(at));
     let mut people: Vec<Person> = people.into_iter().flatten().collect();
     let is_over = AtomicBool::new(false);
-    let (said, back, heard) = thread::scope(|scope| {
-        let talking = scope.spawn(|| talk(&mut people, &to, &is_over));
-        go(&mut services[0].nodes.list[at]);
+    let (rounds, responses, received) = thread::scope(|scope| {
+        let sending = scope.spawn(|| send_rounds(&mut people, &to, &is_over));
+        end_node(&mut services[0].nodes.list[at]);
         is_over.store(true, Ordering::Relaxed);
-        let (said, back) = talking.join().expect("they have talked");
+        let (rounds, responses) = sending.join().expect("no panic");
         let last: Vec<_> = last
             .iter()
             .filter(|(jid, _)| !jid.starts_with(&format!("p{at}")))
-            .map(|(jid, _)| (jid.clone(), said - 1))
+            .map(|(jid, _)| (jid.clone(), rounds - 1))
             .collect();
-        (said, back, hear_all(&mut romeo, String::new(), &last))
+        (rounds, responses, read_all(&mut romeo, String::new(), &last))
     });
-    let people = people.iter().zip(back);
-    let people = people.map(|(person, back)| (numbers(&heard, &person.jid), back)).collect();
-    Gone { said, people }
+    let people = people.iter().zip(responses);
+    let people =
+        people.map(|(person, responses)| (numbers(&received, &person.jid), responses)).collect();
+    Outcome { rounds, people }
 }
 
 #[test]
 fn stopped_node_hands_over_its_connection_in_order() {
-    let Gone { said, people } = while_a_node_goes(Node::stop);
-    assert_eq!(people.len(), EACH * 2);
-    for (came, back) in people {
-        assert_eq!(came, (0..said).collect::<Vec<_>>());
-        assert!(!back.contains("type='error'"), "{back}");
+    let Outcome { rounds, people } = send_during_node_exit(Node::stop);
+    assert_eq!(people.len(), CLIENTS_PER_NODE * 2);
+    for (arrived, responses) in people {
+        assert_eq!(arrived, (0..rounds).collect::<Vec<_>>());
+        assert!(!responses.contains("type='error'"), "{responses}");
     }
 }
 
 #[test]
 fn killed_node_loses_no_message_of_its_connection() {
-    let Gone { said, people } = while_a_node_goes(Node::kill);
-    for (came, back) in people {
+    let Outcome { rounds, people } = send_during_node_exit(Node::kill);
+    for (arrived, responses) in people {
         // messages on the lost link may arrive twice, but the first arrivals are in order
         let mut known = BTreeSet::new();
-        assert!(came.iter().filter(|number| known.insert(**number)).is_sorted(), "{came:?}");
-        for number in 0..said {
-            let is_back = back.contains(&format!("id='m{number}' type='error'"));
-            assert!(came.contains(&number) || is_back, "{number} of {said} is lost");
+        assert!(arrived.iter().filter(|number| known.insert(**number)).is_sorted(), "{arrived:?}");
+        for number in 0..rounds {
+            let is_returned = responses.contains(&format!("id='m{number}' type='error'"));
+            assert!(arrived.contains(&number) || is_returned, "{number} of {rounds} is lost");
         }
     }
 }

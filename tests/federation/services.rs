@@ -1,7 +1,7 @@
 //! Services of this build that exchange stanzas, each with its own domain, cookie and certificate.
 
 use crate::servers;
-use crate::servers::authority::Shown;
+use crate::servers::authority::CertificateKind;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, start};
 use crate::support::component::Component;
@@ -13,13 +13,13 @@ pub(crate) const B: &str = "b.example";
 /// One stream for each direction.
 const ONE_WAY: &str = "bidirectional = false";
 
-/// Each of the two sends the other a message.
+/// Sends a message in each direction, and waits until it has arrived.
 #[track_caller]
-pub(crate) fn they_talk(one: &mut Person, other: &mut Person) {
-    one.say_to(other, "hi");
-    other.hears("hi");
-    other.say_to(one, "ho");
-    one.hears("ho");
+pub(crate) fn exchange_messages(one: &mut Person, other: &mut Person) {
+    one.send_chat(other, "hi");
+    other.read_until("hi");
+    other.send_chat(one, "ho");
+    one.read_until("ho");
 }
 
 #[test]
@@ -27,39 +27,42 @@ fn certificates_authenticate_both_servers() {
     let services = start(vec![Plan::new(A).rules(ONE_WAY), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
-    they_talk(&mut juliet, &mut romeo);
+    exchange_messages(&mut juliet, &mut romeo);
     for service in &services {
-        service.logged("a server has connected");
-        service.logged("proof=\"certificate\"");
+        service.wait_for_log("a server has connected");
+        service.wait_for_log("proof=\"certificate\"");
     }
 }
 
 #[test]
 fn dialback_without_valid_certificates() {
-    let plan = |domain| Plan::new(domain).shows(Shown::SelfSigned).rules("dialback = true");
+    let plan = |domain| {
+        Plan::new(domain).certificate(CertificateKind::SelfSigned).rules("dialback = true")
+    };
     let services = start(vec![plan(A), plan(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
-    they_talk(&mut juliet, &mut romeo);
+    exchange_messages(&mut juliet, &mut romeo);
     for service in &services {
-        service.logged("proof=\"dialback\"");
+        service.wait_for_log("proof=\"dialback\"");
     }
 }
 
 #[test]
 fn dialback_between_clusters_on_any_node() {
-    let plan =
-        |domain| Plan::new(domain).nodes(2).shows(Shown::SelfSigned).rules("dialback = true");
+    let plan = |domain| {
+        Plan::new(domain).nodes(2).certificate(CertificateKind::SelfSigned).rules("dialback = true")
+    };
     let services = start(vec![plan(A), plan(B)]);
     for (here, there) in [(0, 1), (1, 0)] {
         let mut juliet = Person::online(&services[0], here, &format!("juliet{here}"));
         let mut romeo = Person::online(&services[1], there, &format!("romeo{there}"));
-        they_talk(&mut juliet, &mut romeo);
+        exchange_messages(&mut juliet, &mut romeo);
         // so that the next streams are opened by other nodes
         services[0].nodes.list[here].jabiru(&["s2s", "close", B], "");
         for service in &services {
             let node = &service.nodes.list[here];
-            wait_for("they end", || node.jabiru(&["s2s", "--json"], "").trim() == "[]");
+            wait_for("the streams end", || node.jabiru(&["s2s", "--json"], "").trim() == "[]");
         }
     }
 }
@@ -68,42 +71,46 @@ fn dialback_between_clusters_on_any_node() {
 fn failure_of_a_server_is_known_to_all_nodes() {
     // the next try comes after the end of this test
     let ours = Plan::new(A).nodes(2).rules("retry_after_min = '1m'");
-    let services = start(vec![ours, Plan::new(B).shows(Shown::Expired)]);
+    let services = start(vec![ours, Plan::new(B).certificate(CertificateKind::Expired)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut nurse = Person::online(&services[0], 1, "nurse");
     let message = "<message to='romeo@b.example' type='chat' id='m'><body>hi</body></message>";
     juliet.send(message);
-    juliet.hears("<remote-server-timeout");
+    juliet.read_until("<remote-server-timeout");
     let [first, second] = &services[0].nodes.list[..] else { panic!("two nodes") };
-    wait_for("the other knows", || {
+    wait_for("the second node knows of the failure", || {
         nurse.send(message);
-        nurse.hears("id='m' type='error'").contains("error")
+        nurse.read_until("id='m' type='error'").contains("error")
             && second.jabiru(&["s2s"], "").contains("failed, next try in")
     });
     nurse.send(message);
-    nurse.hears("<remote-server-timeout");
+    nurse.read_until("<remote-server-timeout");
     let failed = "jabiru_s2s_manager_links_failed_total{reason=\"refused\"}";
     let tries = |node: &Node| {
         let metrics = node.http("/metrics");
         let line = metrics.lines().find_map(|line| line.strip_prefix(failed));
         line.map_or(0, |count| count.trim().parse::<u64>().expect("a number"))
     };
-    assert_eq!((tries(first), tries(second)), (1, 0), "only one has tried");
+    assert_eq!((tries(first), tries(second)), (1, 0), "only one node has tried");
 }
 
-/// Each of the two becomes a contact of the other.
+/// Subscribes two accounts to each other's presence.
 #[track_caller]
-pub(crate) fn they_befriend(one: &mut Person, other: &mut Person) {
+pub(crate) fn befriend(one: &mut Person, other: &mut Person) {
     one.send(&format!("<presence type='subscribe' to='{}'/>", other.jid));
-    other.hears(&format!("<presence from='{}' to='{}' type='subscribe'/>", one.jid, other.jid));
+    other
+        .read_until(&format!("<presence from='{}' to='{}' type='subscribe'/>", one.jid, other.jid));
     other.send(&format!("<presence type='subscribed' to='{}'/>", one.jid));
-    one.hears(&format!("<presence from='{}' to='{}' type='subscribed'/>", other.jid, one.jid));
-    one.hears(&format!("<presence from='{}/phone' to='{}'/>", other.jid, one.jid));
+    one.read_until(&format!("<presence from='{}' to='{}' type='subscribed'/>", other.jid, one.jid));
+    one.read_until(&format!("<presence from='{}/phone' to='{}'/>", other.jid, one.jid));
     other.send(&format!("<presence type='subscribe' to='{}'/>", one.jid));
-    one.hears(&format!("<presence from='{}' to='{}' type='subscribe'/>", other.jid, one.jid));
+    one.read_until(&format!("<presence from='{}' to='{}' type='subscribe'/>", other.jid, one.jid));
     one.send(&format!("<presence type='subscribed' to='{}'/>", other.jid));
-    other.hears(&format!("<presence from='{}' to='{}' type='subscribed'/>", one.jid, other.jid));
-    other.hears(&format!("<presence from='{}/phone' to='{}'/>", one.jid, other.jid));
+    other.read_until(&format!(
+        "<presence from='{}' to='{}' type='subscribed'/>",
+        one.jid, other.jid
+    ));
+    other.read_until(&format!("<presence from='{}/phone' to='{}'/>", one.jid, other.jid));
 }
 
 #[test]
@@ -111,42 +118,50 @@ fn presence_between_servers() {
     let services = start(vec![Plan::new(A), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
-    they_befriend(&mut juliet, &mut romeo);
+    befriend(&mut juliet, &mut romeo);
     juliet.send("<presence><show>away</show></presence>");
-    romeo.hears(&format!("<presence from='{}/phone' to='{}'><show>away", juliet.jid, romeo.jid));
+    romeo.read_until(&format!(
+        "<presence from='{}/phone' to='{}'><show>away",
+        juliet.jid, romeo.jid
+    ));
     // a client that connects receives the presence of its contacts on the other server
     drop(romeo);
-    juliet.hears("<presence from='romeo@b.example/phone' to='juliet@a.example' type='unavailable'");
+    juliet.read_until(
+        "<presence from='romeo@b.example/phone' to='juliet@a.example' type='unavailable'",
+    );
     let mut romeo = Person::bound(&services[1], 0, "romeo");
     romeo.send("<presence/>");
-    romeo.hears("<presence from='juliet@a.example/phone' to='romeo@b.example'><show>away");
-    juliet.hears("<presence from='romeo@b.example/phone' to='juliet@a.example'/>");
+    romeo.read_until("<presence from='juliet@a.example/phone' to='romeo@b.example'><show>away");
+    juliet.read_until("<presence from='romeo@b.example/phone' to='juliet@a.example'/>");
     // a repeated subscription request is answered with the current presence
     romeo.send("<presence type='subscribe' to='juliet@a.example'/>");
-    romeo.hears("<presence from='juliet@a.example/phone' to='romeo@b.example'><show>away");
+    romeo.read_until("<presence from='juliet@a.example/phone' to='romeo@b.example'><show>away");
     // a contact whose subscription is cancelled sees the account as unavailable
     juliet.send("<presence type='unsubscribed' to='romeo@b.example'/>");
-    romeo.hears("<presence from='juliet@a.example/phone' to='romeo@b.example' type='unavailable'");
-    romeo.hears("<presence from='juliet@a.example' to='romeo@b.example' type='unsubscribed'");
+    romeo.read_until(
+        "<presence from='juliet@a.example/phone' to='romeo@b.example' type='unavailable'",
+    );
+    romeo.read_until("<presence from='juliet@a.example' to='romeo@b.example' type='unsubscribed'");
 }
 
 #[test]
 fn privileged_component_receives_presence_of_remote_contacts() {
-    let granted = "[component.domains.\"gw.a.example\"]\nsecret = \"s3cret\"\n\
+    let privileges = "[component.domains.\"gw.a.example\"]\nsecret = \"s3cret\"\n\
         [component.domains.\"gw.a.example\".privileges]\nroster = \"get\"\npresence = \"roster\"\n";
-    let services = start(vec![Plan::new(A).nodes(2).more(granted), Plan::new(B)]);
+    let services = start(vec![Plan::new(A).nodes(2).add_config(privileges), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let mut gateway = Component::online(&services[0].nodes.list[1], "gw.a.example", "s3cret");
     // it receives no presence of people who are not contacts
     romeo.send("<presence to='juliet@a.example'><status>stranger</status></presence>");
-    they_befriend(&mut juliet, &mut romeo);
-    let heard = gateway.hear("<presence from='romeo@b.example/phone' to='gw.a.example'/>");
-    assert!(!heard.contains("stranger"), "{heard}");
+    befriend(&mut juliet, &mut romeo);
+    let received = gateway.read_until("<presence from='romeo@b.example/phone' to='gw.a.example'/>");
+    assert!(!received.contains("stranger"), "{received}");
     romeo.send("<presence><show>away</show></presence>");
-    gateway.hear("<presence from='romeo@b.example/phone' to='gw.a.example'><show>away");
+    gateway.read_until("<presence from='romeo@b.example/phone' to='gw.a.example'><show>away");
     drop(romeo);
-    gateway.hear("<presence from='romeo@b.example/phone' to='gw.a.example' type='unavailable'");
+    gateway
+        .read_until("<presence from='romeo@b.example/phone' to='gw.a.example' type='unavailable'");
 }
 
 #[test]
@@ -159,56 +174,62 @@ fn offline_messages_and_queries_between_servers() {
         "<iq type='get' to='b.example' id='d'>\
          <query xmlns='http://jabber.org/protocol/disco#info'/></iq>",
     );
-    juliet.hears("<iq from='b.example' to='juliet@a.example/phone' id='d' type='result'>");
+    juliet.read_until("<iq from='b.example' to='juliet@a.example/phone' id='d' type='result'>");
     let mut romeo = Person::bound(&services[1], 0, "romeo");
     romeo.send("<presence/>");
-    romeo.hears("<body>later</body>");
+    romeo.read_until("<body>later</body>");
     romeo.send("<iq type='set' id='v'><vCard xmlns='vcard-temp'><FN>Romeo</FN></vCard></iq>");
-    romeo.hears("id='v' type='result'");
+    romeo.read_until("id='v' type='result'");
     juliet.send("<iq type='get' to='romeo@b.example' id='v'><vCard xmlns='vcard-temp'/></iq>");
-    juliet.hears("<FN>Romeo</FN>");
+    juliet.read_until("<FN>Romeo</FN>");
     // users of other servers cannot read his private data
-    for (id, asked) in [("r", "jabber:iq:roster"), ("p", "jabber:iq:private")] {
+    for (id, namespace) in [("r", "jabber:iq:roster"), ("p", "jabber:iq:private")] {
         juliet.send(&format!(
-            "<iq type='get' to='romeo@b.example' id='{id}'><query xmlns='{asked}'/></iq>"
+            "<iq type='get' to='romeo@b.example' id='{id}'><query xmlns='{namespace}'/></iq>"
         ));
-        juliet.hears(&format!("id='{id}' type='error'"));
+        juliet.read_until(&format!("id='{id}' type='error'"));
     }
     juliet.send("<message to='nobody@b.example' type='chat' id='n'><body>?</body></message>");
-    juliet
-        .hears("<message from='nobody@b.example' to='juliet@a.example/phone' id='n' type='error'>");
+    juliet.read_until(
+        "<message from='nobody@b.example' to='juliet@a.example/phone' id='n' type='error'>",
+    );
 }
 
 /// Checks the error with which a message is returned, and the reason in the log.
 #[track_caller]
-fn refused(one: Plan, other: Plan, condition: &str, why: &str) {
+fn assert_refused(one: Plan, other: Plan, condition: &str, why: &str) {
     let services = start(vec![one, other]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     services[1].account("romeo");
     juliet.send("<message to='romeo@b.example' type='chat' id='m'><body>hi</body></message>");
-    juliet
-        .hears("<message from='romeo@b.example' to='juliet@a.example/phone' id='m' type='error'>");
-    juliet.hears(&format!("<{condition} xmlns"));
-    services[0].logged(why);
+    juliet.read_until(
+        "<message from='romeo@b.example' to='juliet@a.example/phone' id='m' type='error'>",
+    );
+    juliet.read_until(&format!("<{condition} xmlns"));
+    services[0].wait_for_log(why);
 }
 
 #[test]
 fn invalid_certificates_and_blocked_servers_are_refused() {
     let (one, timeout) = (|| Plan::new(A), "remote-server-timeout");
     let not_valid = "its certificate is not valid for its domain";
-    for shown in [Shown::SelfSigned, Shown::Expired, Shown::Other("c.example".into())] {
-        refused(one(), Plan::new(B).shows(shown), timeout, not_valid);
+    for kind in [
+        CertificateKind::SelfSigned,
+        CertificateKind::Expired,
+        CertificateKind::Other("c.example".into()),
+    ] {
+        assert_refused(one(), Plan::new(B).certificate(kind), timeout, not_valid);
     }
     // the other server refuses the certificate of this one
-    refused(
-        one().shows(Shown::Expired),
+    assert_refused(
+        one().certificate(CertificateKind::Expired),
         Plan::new(B),
         timeout,
         "your certificate does not speak for your domain",
     );
-    refused(one().rules("block = ['b.example']"), Plan::new(B), "forbidden", "");
-    refused(one().rules("allow = ['c.example']"), Plan::new(B), "forbidden", "");
-    refused(one(), Plan::new(B).rules("block = ['*.example']"), timeout, "policy-violation");
+    assert_refused(one().rules("block = ['b.example']"), Plan::new(B), "forbidden", "");
+    assert_refused(one().rules("allow = ['c.example']"), Plan::new(B), "forbidden", "");
+    assert_refused(one(), Plan::new(B).rules("block = ['*.example']"), timeout, "policy-violation");
 }
 
 #[test]
@@ -217,8 +238,8 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let mut nurse = Person::online(&services[0], 0, "nurse");
     let mut juliet = Person::online(&services[0], 1, "juliet");
-    they_talk(&mut nurse, &mut romeo);
-    they_talk(&mut juliet, &mut romeo);
+    exchange_messages(&mut nurse, &mut romeo);
+    exchange_messages(&mut juliet, &mut romeo);
     let opened = |service: &servers::service::Service| {
         service.nodes.list.iter().map(|node| node.log().matches("to a server opened").count()).sum()
     };
@@ -236,36 +257,36 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
         }
     }
     juliet.send(&format!("<message to='{}' type='chat'><body>end</body></message>", romeo.jid));
-    let heard = romeo.hears("<body>end</body>");
-    let back = juliet.heard_till_now();
-    let mut twice = 0;
+    let received = romeo.read_until("<body>end</body>");
+    let returned = juliet.read_until_ping();
+    let mut duplicates = 0;
     for number in 0..total {
         let body = format!("<body>{number}.</body>");
-        let count = heard.matches(&body).count();
-        let is_back = back.contains(&format!("id='m{number}' type='error'"));
-        assert!(count > 0 || is_back, "message {number} is lost");
-        twice += count.saturating_sub(1);
+        let count = received.matches(&body).count();
+        let is_returned = returned.contains(&format!("id='m{number}' type='error'"));
+        assert!(count > 0 || is_returned, "message {number} is lost");
+        duplicates += count.saturating_sub(1);
     }
-    assert!(twice < 100, "{twice} messages came twice");
-    let orders = heard.match_indices("<body>").map(|(at, _)| at).collect::<Vec<_>>();
-    assert!(orders.len() >= total - 1);
-    services[0].logged("to a server opened");
+    assert!(duplicates < 100, "{duplicates} messages arrived twice");
+    let positions = received.match_indices("<body>").map(|(at, _)| at).collect::<Vec<_>>();
+    assert!(positions.len() >= total - 1);
+    services[0].wait_for_log("to a server opened");
 }
 
 #[test]
 fn node_that_cannot_reach_a_server_sends_through_another() {
-    let mut plans = servers::service::prepare(vec![Plan::new(A).nodes(2), Plan::new(B)]);
+    let mut prepared = servers::service::prepare(vec![Plan::new(A).nodes(2), Plan::new(B)]);
     // the first node has a wrong address of the other server
-    let real = format!("\"127.0.0.1:{}\"", plans[1].ports[0].starttls);
+    let real = format!("\"127.0.0.1:{}\"", prepared[1].ports[0].starttls);
     let wrong = format!("\"127.0.0.1:{}\"", support::free_port());
-    plans[0].nodes.list[0].configure(&real, &wrong);
-    let services: Vec<_> = plans.drain(..).map(servers::service::Service::started).collect();
+    prepared[0].nodes.list[0].configure(&real, &wrong);
+    let services: Vec<_> = prepared.drain(..).map(servers::service::Service::started).collect();
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let mut juliet = Person::online(&services[0], 0, "juliet");
-    juliet.say_to(&romeo, "hi");
-    romeo.hears("hi");
-    juliet.say_to(&romeo, "again");
-    romeo.hears("again");
+    juliet.send_chat(&romeo, "hi");
+    romeo.read_until("hi");
+    juliet.send_chat(&romeo, "again");
+    romeo.read_until("again");
 }
 
 #[test]
@@ -278,16 +299,16 @@ fn unreachable_server_is_retried() {
     let mut juliet = Person::online(&early, 0, "juliet");
     let message = "<message to='romeo@b.example' type='chat' id='m'><body>hi</body></message>";
     juliet.send(message);
-    juliet.hears("id='m' type='error'");
-    juliet.hears("<remote-server-timeout");
+    juliet.read_until("id='m' type='error'");
+    juliet.read_until("<remote-server-timeout");
     let late = late.started();
     let mut romeo = Person::online(&late, 0, "romeo");
     // a failed link is not tried again before the end of a pause, however many messages there are
-    support::wait_for("it is tried again", || {
+    support::wait_for("the link is tried again", || {
         juliet.send(message);
-        !juliet.heard_till_now().contains("type='error'")
+        !juliet.read_until_ping().contains("type='error'")
     });
-    romeo.hears("<body>hi</body>");
+    romeo.read_until("<body>hi</body>");
 }
 
 #[test]
@@ -295,7 +316,7 @@ fn operator_lists_and_closes_streams() {
     let services = start(vec![Plan::new(A).nodes(2).rules(ONE_WAY), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
-    they_talk(&mut juliet, &mut romeo);
+    exchange_messages(&mut juliet, &mut romeo);
     let node = &services[0].nodes.list[1];
     let lines = || -> Vec<serde_json::Value> {
         serde_json::from_str(&node.jabiru(&["s2s", "--json"], "")).expect("JSON")
@@ -316,29 +337,29 @@ fn operator_lists_and_closes_streams() {
     assert!(table.contains("PROVED BY") && table.ends_with("2 streams\n"), "{table}");
     // closes the streams of all nodes; the next message opens another one
     assert_eq!(node.jabiru(&["s2s", "close", B], ""), "b.example: 2 streams end\n");
-    support::wait_for("they end", || lines().is_empty());
-    they_talk(&mut juliet, &mut romeo);
+    support::wait_for("the streams end", || lines().is_empty());
+    exchange_messages(&mut juliet, &mut romeo);
     // these commands work without a running node
     let config = node.folder.join("jabiru.toml");
-    let config = config.to_str().expect("text");
-    let said = support::succeed(&["check", "dns", B, "-c", config], "");
-    assert!(said.contains("127.0.0.1"), "{said}");
-    let said = support::succeed(&["check", "s2s", B, "-c", config], "");
-    for words in
+    let config = config.to_str().expect("UTF-8");
+    let output = support::succeed(&["check", "dns", B, "-c", config], "");
+    assert!(output.contains("127.0.0.1"), "{output}");
+    let output = support::succeed(&["check", "s2s", B, "-c", config], "");
+    for expected in
         ["connected with", "TLSv1.3", "signed by", "accepted for b.example", "by certificate"]
     {
-        assert!(said.contains(words), "{words} is not in {said}");
+        assert!(output.contains(expected), "{expected} is not in {output}");
     }
-    let silent = support::run(&["check", "s2s", "nowhere.invalid", "-c", config], "");
-    assert!(!silent.status.success());
+    let unknown = support::run(&["check", "s2s", "nowhere.invalid", "-c", config], "");
+    assert!(!unknown.status.success());
 }
 
 #[test]
 fn operator_sees_why_a_connection_failed() {
-    let services = start(vec![Plan::new(A), Plan::new(B).shows(Shown::Expired)]);
+    let services = start(vec![Plan::new(A), Plan::new(B).certificate(CertificateKind::Expired)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     juliet.send("<message to='romeo@b.example' type='chat' id='m'><body>hi</body></message>");
-    juliet.hears("<remote-server-timeout");
+    juliet.read_until("<remote-server-timeout");
     let node = &services[0].nodes.list[0];
     let table = node.jabiru(&["s2s"], "");
     assert!(table.contains("failed, next try in"), "{table}");
@@ -347,11 +368,11 @@ fn operator_sees_why_a_connection_failed() {
         "{table}"
     );
     let config = node.folder.join("jabiru.toml");
-    let said = support::run(&["check", "s2s", B, "-c", config.to_str().expect("text")], "");
-    let words = String::from_utf8_lossy(&said.stdout).into_owned();
+    let output = support::run(&["check", "s2s", B, "-c", config.to_str().expect("UTF-8")], "");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
-        words.contains("not accepted for b.example: its certificate is not valid at this time"),
-        "{words}"
+        stdout.contains("not accepted for b.example: its certificate is not valid at this time"),
+        "{stdout}"
     );
     let metrics = node.http("/metrics");
     assert!(
@@ -362,18 +383,21 @@ fn operator_sees_why_a_connection_failed() {
 
 #[test]
 fn streams_end_when_their_certificate_expires() {
-    let services = start(vec![Plan::new(A).rules(ONE_WAY), Plan::new(B).shows(Shown::Short(20))]);
+    let services = start(vec![
+        Plan::new(A).rules(ONE_WAY),
+        Plan::new(B).certificate(CertificateKind::ExpiresIn(20)),
+    ]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
-    they_talk(&mut juliet, &mut romeo);
+    exchange_messages(&mut juliet, &mut romeo);
     let lines = || -> Vec<serde_json::Value> {
-        let said = services[0].nodes.list[0].jabiru(&["s2s", "--json"], "");
-        serde_json::from_str(&said).expect("JSON")
+        let output = services[0].nodes.list[0].jabiru(&["s2s", "--json"], "");
+        serde_json::from_str(&output).expect("JSON")
     };
     assert_eq!(lines().len(), 2);
     support::wait_for("both streams end", || lines().is_empty());
     juliet.send("<message to='romeo@b.example' type='chat' id='m'><body>hi</body></message>");
-    juliet.hears("<remote-server-timeout");
+    juliet.read_until("<remote-server-timeout");
 }
 
 #[test]
@@ -381,17 +405,18 @@ fn remote_contacts_see_users_of_a_killed_node_leave_once() {
     let mut services = start(vec![Plan::new(A).nodes(3), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
-    they_befriend(&mut juliet, &mut romeo);
+    befriend(&mut juliet, &mut romeo);
     services[0].nodes.list[0].kill();
     let gone = "<presence from='juliet@a.example/phone' to='romeo@b.example' type='unavailable'/>";
-    romeo.hears(gone);
+    romeo.read_until(gone);
     // romeo is still subscribed, so he sees her at another node, after everything that was sent
     // before
     let mut juliet = Person::bound(&services[0], 1, "juliet");
     juliet.send("<presence/>");
-    let heard = romeo.hears("<presence from='juliet@a.example/phone' to='romeo@b.example'/>");
-    assert!(!heard.contains("unavailable"), "{heard}");
-    juliet.hears("<presence from='romeo@b.example/phone' to='juliet@a.example'/>");
+    let received =
+        romeo.read_until("<presence from='juliet@a.example/phone' to='romeo@b.example'/>");
+    assert!(!received.contains("unavailable"), "{received}");
+    juliet.read_until("<presence from='romeo@b.example/phone' to='juliet@a.example'/>");
 }
 
 #[test]
@@ -402,8 +427,8 @@ fn simultaneous_connections_are_reduced_to_one() {
         [Person::online(&services[0], 0, "juliet"), Person::online(&services[0], 1, "nurse")];
     let node = &services[0].nodes.list[0];
     let links = || -> usize {
-        let said = node.jabiru(&["s2s", "--json"], "");
-        let lines: Vec<serde_json::Value> = serde_json::from_str(&said).expect("JSON");
+        let output = node.jabiru(&["s2s", "--json"], "");
+        let lines: Vec<serde_json::Value> = serde_json::from_str(&output).expect("JSON");
         let opened = |line: &&serde_json::Value| {
             line["direction"].as_str().is_some_and(|direction| direction.starts_with("to"))
         };
@@ -414,18 +439,18 @@ fn simultaneous_connections_are_reduced_to_one() {
         for number in 0..total {
             for person in &mut people {
                 let body = format!("{} {round} {number}.", person.jid);
-                person.say_to(&romeo, &body);
+                person.send_chat(&romeo, &body);
             }
         }
         // every message has arrived once, in the order of its sender
-        let heard = romeo.hears_all(&people, |person| {
+        let received = romeo.read_until_all(&people, |person| {
             format!("<body>{} {round} {}.</body>", person.jid, total - 1)
         });
         for person in &people {
-            let mark = format!("<body>{} {round} ", person.jid);
-            let numbers: Vec<&str> = heard
-                .match_indices(&mark)
-                .filter_map(|(at, _)| heard[at + mark.len()..].split_once('.'))
+            let prefix = format!("<body>{} {round} ", person.jid);
+            let numbers: Vec<&str> = received
+                .match_indices(&prefix)
+                .filter_map(|(at, _)| received[at + prefix.len()..].split_once('.'))
                 .map(|(number, _)| number)
                 .collect();
             let expected: Vec<String> = (0..total).map(|number| number.to_string()).collect();
@@ -435,6 +460,6 @@ fn simultaneous_connections_are_reduced_to_one() {
         // is queued
         support::wait_for("no more than one link is left", || links() <= 1);
         support::run(&["s2s", &format!("--socket={}", node.socket()), "close", B], "");
-        support::wait_for("none is left", || links() == 0);
+        support::wait_for("no link is left", || links() == 0);
     }
 }

@@ -9,32 +9,32 @@ use crate::support::component::Component;
 use crate::support::wait_for;
 
 /// Sends a message with an id, and returns whether the other server has refused it.
-fn is_refused(from: &mut Person, to: &str, id: &str, words: &str) -> bool {
-    from.send(&format!("<message to='{to}' type='chat' id='{id}'><body>{words}</body></message>"));
+fn is_refused(from: &mut Person, to: &str, id: &str, body: &str) -> bool {
+    from.send(&format!("<message to='{to}' type='chat' id='{id}'><body>{body}</body></message>"));
     // the answer to a later request comes after the error
     let (_, domain) = to.split_once('@').expect("an account");
     from.send(&format!(
         "<iq type='get' to='{domain}' id='{id}p'><ping xmlns='urn:xmpp:ping'/></iq>"
     ));
-    let heard = from.hears(&format!("id='{id}p' type='"));
-    let is_refused = heard.contains(&format!("id='{id}' type='error'"));
+    let received = from.read_until(&format!("id='{id}p' type='"));
+    let is_refused = received.contains(&format!("id='{id}' type='error'"));
     // the text may begin with the rest of an earlier ping's answer, which may be the same error
-    let message = heard.split_once("<message").map_or("", |(_, message)| message);
-    assert_eq!(is_refused, message.contains("<policy-violation"), "{heard}");
+    let message = received.split_once("<message").map_or("", |(_, message)| message);
+    assert_eq!(is_refused, message.contains("<policy-violation"), "{received}");
     is_refused
 }
 
 #[test]
 fn messages_of_strangers_are_limited_until_answered() {
     let rules = "[abuse]\nmessages_max = 1\nlinks = false\n";
-    let services = start(vec![Plan::new(A).nodes(2).more(rules), Plan::new(B)]);
+    let services = start(vec![Plan::new(A).nodes(2).add_config(rules), Plan::new(B)]);
     // the other server is connected to the first node
     let mut juliet = Person::online(&services[0], 1, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let to = juliet.jid.clone();
     assert!(is_refused(&mut romeo, &to, "m1", "see https://spam.example"), "a link");
     assert!(!is_refused(&mut romeo, &to, "m2", "hi"), "the first contact");
-    juliet.hears("<body>hi</body>");
+    juliet.read_until("<body>hi</body>");
     assert!(is_refused(&mut romeo, &to, "m3", "hello?"));
     romeo.send(&format!(
         "<message to='{to}' type='chat'><propose xmlns='urn:xmpp:jingle-message:0' id='c'>\
@@ -42,16 +42,16 @@ fn messages_of_strangers_are_limited_until_answered() {
          <iq type='set' to='{to}/phone' id='j'>\
          <jingle xmlns='urn:xmpp:jingle:1' action='session-initiate' sid='c'/></iq>"
     ));
-    let heard = juliet.hears("action='session-initiate'");
-    assert!(heard.contains("<propose") && !heard.contains("hello?"), "{heard}");
-    juliet.say_to(&romeo, "who are you?");
-    romeo.hears("<body>who are you?</body>");
+    let received = juliet.read_until("action='session-initiate'");
+    assert!(received.contains("<propose") && !received.contains("hello?"), "{received}");
+    juliet.send_chat(&romeo, "who are you?");
+    romeo.read_until("<body>who are you?</body>");
     let mut tries = 0;
     wait_for("all nodes know that she has answered", || {
         tries += 1;
         !is_refused(&mut romeo, &to, &format!("n{tries}"), "see https://montague.example")
     });
-    juliet.hears("montague.example");
+    juliet.read_until("montague.example");
 }
 
 #[test]
@@ -61,22 +61,22 @@ fn remote_account_is_blocked_for_a_time() {
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let (to, from) = (juliet.jid.clone(), romeo.jid.clone());
     let operator = &services[0].nodes.list[1];
-    let said = operator.jabiru(&["block", &from, "--for", "1h", "--reason", "spam"], "");
-    assert_eq!(said, "romeo@b.example is blocked for 1h\n");
+    let output = operator.jabiru(&["block", &from, "--for", "1h", "--reason", "spam"], "");
+    assert_eq!(output, "romeo@b.example is blocked for 1h\n");
     let mut tries = 0;
     wait_for("all nodes know the block", || {
         tries += 1;
         is_refused(&mut romeo, &to, &format!("m{tries}"), "hi")
     });
-    juliet.say_to(&romeo, "hi");
-    juliet.hears("the administrators of this server have blocked this address");
+    juliet.send_chat(&romeo, "hi");
+    juliet.read_until("the administrators of this server have blocked this address");
     assert!(operator.jabiru(&["block"], "").contains("romeo@b.example"));
     operator.jabiru(&["unblock", &from], "");
-    wait_for("all nodes know that it has ended", || {
+    wait_for("all nodes know that the block has ended", || {
         tries += 1;
         !is_refused(&mut romeo, &to, &format!("m{tries}"), "again")
     });
-    juliet.hears("<body>again</body>");
+    juliet.read_until("<body>again</body>");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn spammer_lists_from_a_file_and_a_service() {
          spammer_lists = [{{ service = '{service}', node = 'spam' }}]\n\
          [component.domains.\"{service}\"]\nsecret = \"s3cret\"\n"
     );
-    let services = start(vec![Plan::new(A).nodes(2).more(&rules), Plan::new(B)]);
+    let services = start(vec![Plan::new(A).nodes(2).add_config(&rules), Plan::new(B)]);
     let mut component = Component::online(&services[0].nodes.list[0], service, "s3cret");
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let [mut romeo, mut tybalt] =
@@ -96,19 +96,19 @@ fn spammer_lists_from_a_file_and_a_service() {
 
     // one node subscribes and requests all items; the server also requests the features of the
     // component
-    let mut asked = component.hear("</iq>");
-    while !asked.contains("<subscribe") {
-        asked = component.hear("</iq>");
+    let mut request = component.read_until("</iq>");
+    while !request.contains("<subscribe") {
+        request = component.read_until("</iq>");
     }
-    assert!(asked.contains("jid='a.example'"), "{asked}");
-    let answer = |asked: &str, inside: &str| {
-        let id = asked.split("id='").nth(1).and_then(|rest| rest.split('\'').next());
+    assert!(request.contains("jid='a.example'"), "{request}");
+    let response = |request: &str, inside: &str| {
+        let id = request.split("id='").nth(1).and_then(|rest| rest.split('\'').next());
         let id = id.expect("an id");
         format!("<iq type='result' from='{service}' to='a.example' id='{id}'>{inside}</iq>")
     };
-    component.say(&answer(&asked, ""));
-    let asked = component.hear("</iq>");
-    assert!(asked.contains("<items"), "{asked}");
+    component.send(&response(&request, ""));
+    let request = component.read_until("</iq>");
+    assert!(request.contains("<items"), "{request}");
     let items = |items: &str| {
         let ns = "http://jabber.org/protocol/pubsub";
         format!("<pubsub xmlns='{ns}'><items node='spam'>{items}</items></pubsub>")
@@ -123,29 +123,31 @@ fn spammer_lists_from_a_file_and_a_service() {
     // an entry is removed while the server is still processing the list, so the server requests it
     // again
     let rows = || -> Vec<u64> {
-        let status = services[0].nodes.list[0].status().expect("it answers");
+        let status = services[0].nodes.list[0].status().expect("a status");
         let nodes = status["nodes"].as_array().expect("a list").iter();
         nodes.map(|node| node["durable_rows"].as_u64().unwrap_or_default()).collect()
     };
     let before = rows();
-    component.say(&retract("romeo@b.example"));
+    component.send(&retract("romeo@b.example"));
     wait_for("both nodes have stored the removal", || {
         rows().iter().zip(&before).all(|(rows, before)| rows > before)
     });
-    component.say(&answer(&asked, &items("<item id='romeo@b.example'/>")));
-    let asked = component.hear("</iq>");
-    assert!(asked.contains("<items"), "{asked}");
+    component.send(&response(&request, &items("<item id='romeo@b.example'/>")));
+    let request = component.read_until("</iq>");
+    assert!(request.contains("<items"), "{request}");
     // SHA-256 of tybalt@b.example, and an entry that would block the server itself
     let hash = "62908bbaaa099c2fc55781803e2b005c98d807e5030e29b9dd0ebcae0e73f8ba";
-    component.say(&answer(&asked, &items(&format!("<item id='{hash}'/><item id='a.example'/>"))));
+    component
+        .send(&response(&request, &items(&format!("<item id='{hash}'/><item id='a.example'/>"))));
     let mut tries = 0;
     wait_for("all nodes know the list", || {
         tries += 1;
         is_refused(&mut tybalt, &to, &format!("m{tries}"), "buy")
     });
     assert!(!is_refused(&mut romeo, &to, "m", "hi"));
-    services[0].logged("this server, its administrators and exempt addresses cannot be blocked");
-    component.say(&retract(hash));
+    services[0]
+        .wait_for_log("this server, its administrators and exempt addresses cannot be blocked");
+    component.send(&retract(hash));
     wait_for("the entry is removed", || {
         tries += 1;
         !is_refused(&mut tybalt, &to, &format!("m{tries}"), "sorry")
@@ -153,7 +155,7 @@ fn spammer_lists_from_a_file_and_a_service() {
 
     // the lists do not affect contacts
     juliet.send("<presence type='subscribe' to='romeo@b.example'/>");
-    romeo.hears("type='subscribe'");
+    romeo.read_until("type='subscribe'");
     for node in &services[0].nodes.list {
         fs::write(node.folder.join("spammers"), "# ours\nb.example\n*\n").expect("writable");
     }
@@ -163,7 +165,7 @@ fn spammer_lists_from_a_file_and_a_service() {
     });
     assert!(!is_refused(&mut romeo, &to, "m0", "hi"));
     // nor people to whom she has written, although there are no limits for non-contacts
-    juliet.say_to(&tybalt, "who are you?");
+    juliet.send_chat(&tybalt, "who are you?");
     wait_for("all nodes know that she has written to him", || {
         tries += 1;
         !is_refused(&mut tybalt, &to, &format!("m{tries}"), "Tybalt")

@@ -1,5 +1,5 @@
 //! Modules import only modules of lower layers, files of one module do not import each other in a
-//! circle, and every file says what it is for.
+//! cycle, and every file says what it is for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,7 +24,7 @@ const LAYERS: [&[&str]; 14] = [
     &["server"],
 ];
 
-/// Parts of a module that import each other in a circle, and why: the module, its parts, the reason.
+/// Parts of a module that import each other in a cycle: the module, its parts, the reason.
 /// A part is a file, or a folder with all its files.
 const CYCLES: &[(&str, &[&str], &str)] = &[
     (
@@ -93,14 +93,14 @@ fn modules_import_only_lower_layers() {
         .enumerate()
         .flat_map(|(layer, modules)| modules.iter().map(move |module| (*module, layer)))
         .collect();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in sources() {
         let own = module(&path);
         if TOP.contains(&own.as_str()) {
             continue;
         }
         let Some(layer) = layers.get(own.as_str()) else {
-            wrong.push(format!("{} is in no layer", path.display()));
+            violations.push(format!("{} is in no layer", path.display()));
             continue;
         };
         for (at, _) in text.match_indices("crate::") {
@@ -111,11 +111,11 @@ fn modules_import_only_lower_layers() {
                 .collect();
             let is_below = layers.get(other.as_str()).is_some_and(|other| other < layer);
             if other != own && !is_below {
-                wrong.push(format!("{} imports {other}", path.display()));
+                violations.push(format!("{} imports {other}", path.display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 /// The module of a file, as its parts: `features/muc/mod.rs` is `features`, `muc`.
@@ -187,8 +187,8 @@ fn paths_in(module: &[String], code: &str) -> Vec<Vec<String>> {
     paths
 }
 
-/// For each module, which of its parts import which others. A part may import its parent and its own
-/// parts: methods of one type may stand in several files.
+/// For each module, which of its parts import which others. A part may import its parent and its
+/// own parts: the methods of one type may be in several files.
 fn imports_between_parts() -> BTreeMap<String, BTreeMap<String, BTreeSet<String>>> {
     let sources = sources();
     let modules: BTreeSet<Vec<String>> =
@@ -243,19 +243,19 @@ fn parts_of_a_module_import_each_other_in_one_direction() {
         listed.any(|(_, parts, _)| cycle.iter().all(|part| parts.contains(&part.as_str())))
     };
     let new: Vec<_> = found.iter().filter(|cycle| !is_listed(cycle)).collect();
-    assert!(new.is_empty(), "new circles of imports, or larger ones: {new:#?}");
+    assert!(new.is_empty(), "new import cycles, or larger ones: {new:#?}");
     for (module, parts, reason) in CYCLES {
         let is_found = found.iter().any(|(name, cycle)| {
             name == module && cycle.iter().all(|part| parts.contains(&part.as_str()))
         });
-        assert!(is_found, "no longer a circle: {module} {parts:?} ({reason})");
+        assert!(is_found, "no longer a cycle: {module} {parts:?} ({reason})");
     }
 }
 
 #[test]
 fn every_file_has_a_description() {
     for (path, text) in sources() {
-        assert!(text.starts_with("//!"), "{} does not say what it is", path.display());
+        assert!(text.starts_with("//!"), "{} has no `//!` description", path.display());
     }
 }
 
@@ -274,10 +274,10 @@ fn every_metric_is_described_and_used() {
     let names = metrics.split("pub const ").skip(1).filter_map(|rest| rest.split(':').next());
     let names: Vec<&str> = names.collect();
     assert!(names.len() > 20, "{names:?}");
-    // a long name stands on a line of its own
+    // a long name is on a line of its own
     let compact: String = metrics.split_whitespace().collect();
     for name in names {
         assert!(compact.contains(&format!("({name},")), "{name} has no description");
-        assert!(used.contains(name), "nobody counts {name}");
+        assert!(used.contains(name), "{name} is never used");
     }
 }

@@ -22,10 +22,10 @@ fn run_command_with(node: &Node, args: &[&str], input: &str) -> (i32, String) {
 }
 
 #[track_caller]
-pub(crate) fn check(node: &Node, args: &[&str], code: i32, words: &str) {
+pub(crate) fn check(node: &Node, args: &[&str], code: i32, expected: &str) {
     let (exit, text) = run_command(node, args);
     assert_eq!(exit, code, "{args:?}: {text}");
-    assert!(text.contains(words), "{args:?}: no {words:?} in {text}");
+    assert!(text.contains(expected), "{args:?}: no {expected:?} in {text}");
 }
 
 fn log_in(node: &Node, user: &str) -> Raw {
@@ -37,23 +37,23 @@ fn log_in(node: &Node, user: &str) -> Raw {
 /// Logs in, requests the roster and becomes available.
 pub(crate) fn online(node: &Node, user: &str) -> Raw {
     let mut raw = log_in(node, user);
-    raw.say(b"<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>");
-    raw.hear("id='roster'");
-    raw.say(b"<presence/>");
-    raw.hear("<presence from=");
+    raw.send(b"<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>");
+    raw.read_until("id='roster'");
+    raw.send(b"<presence/>");
+    raw.read_until("<presence from=");
     raw
 }
 
 /// The answer to a login by PLAIN.
-fn answer_to_plain(node: &Node, user: &str, password: &str) -> String {
+fn log_in_plain(node: &Node, user: &str, password: &str) -> String {
     use base64::Engine as _;
     let mut raw = Raw::direct(node);
-    raw.say(HEADER.as_bytes());
-    raw.hear("</stream:features>");
+    raw.send(HEADER.as_bytes());
+    raw.read_until("</stream:features>");
     let plain = base64::engine::general_purpose::STANDARD.encode(format!("\0{user}\0{password}"));
     let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-    raw.say(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
-    raw.hear("/>")
+    raw.send(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
+    raw.read_until("/>")
 }
 
 #[test]
@@ -68,11 +68,11 @@ fn removed_account_leaves_nothing_behind() {
     let both = ["--subscription", "both", "--name", "Julia", "--group", "Capulet"];
     let add = [&["roster", "romeo@localhost", "add", "juliet@localhost"][..], &both].concat();
     check(n0, &add, 0, "romeo@localhost has juliet@localhost in its roster (on 2 nodes)");
-    let heard = juliet.hear("</iq>");
-    assert!(heard.contains("jid='romeo@localhost' subscription='both'"), "{heard}");
+    let received = juliet.read_until("</iq>");
+    assert!(received.contains("jid='romeo@localhost' subscription='both'"), "{received}");
     check(n1, &["roster", "romeo@localhost"], 0, "juliet@localhost  Julia  both");
     check(n0, &["send", "nurse@localhost", "romeo@localhost", "hush"], 0, "sent");
-    wait_for("it is stored", || {
+    wait_for("the message is stored", || {
         run_command(n1, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
     });
     let vcard = nodes.folder.path().join("vcard");
@@ -82,16 +82,16 @@ fn removed_account_leaves_nothing_behind() {
     check(n1, &["vcard", "romeo@localhost"], 0, "<FN>Romeo</FN>");
 
     check(n1, &["user", "remove", "romeo@localhost"], 0, "romeo@localhost removed (on 2 nodes)");
-    let last = romeo.rest();
+    let last = romeo.read_until_closed();
     assert!(last.contains("<not-authorized") && last.contains("has gone"), "{last}");
-    let mut heard = String::new();
-    wait_for("juliet knows", || {
-        heard += &juliet.gather();
-        heard.contains("type='unsubscribed'")
-            && heard.contains("jid='romeo@localhost' subscription='none'")
+    let mut received = String::new();
+    wait_for("juliet's subscription is cancelled", || {
+        received += &juliet.read_available();
+        received.contains("type='unsubscribed'")
+            && received.contains("jid='romeo@localhost' subscription='none'")
     });
     check(n0, &["user", "remove", "romeo@localhost"], 1, "romeo@localhost: there is none");
-    assert!(answer_to_plain(n0, "romeo", "secret").contains("not-authorized"));
+    assert!(log_in_plain(n0, "romeo", "secret").contains("not-authorized"));
 
     nodes.account("romeo", "secret");
     for node in [n0, n1] {
@@ -116,7 +116,7 @@ fn interrupted_removal_is_completed() {
     let both = ["add", "juliet@localhost", "--subscription", "both"];
     check(node, &[&["roster", "romeo@localhost"][..], &both].concat(), 0, "in its roster");
     check(node, &["send", "juliet@localhost", "romeo@localhost", "hush"], 0, "sent");
-    wait_for("it is stored", || {
+    wait_for("the message is stored", || {
         run_command(node, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
     });
     nodes.list[0].stop();
@@ -126,9 +126,10 @@ fn interrupted_removal_is_completed() {
             EmbeddedStore::open(&nodes.list[0].folder.join("data/store.redb")).expect("a store");
         let key = [&[1][..], b"romeo@localhost"].concat();
         let mut row =
-            DurableRow::decode(&store.get(&key).expect("readable").expect("there")).expect("a row");
+            DurableRow::decode(&store.get(&key).expect("readable").expect("an account row"))
+                .expect("a row");
         let mut value = without_field_times(&row.value.take().expect("an account")).to_vec();
-        assert_eq!(value.last(), Some(&0), "it is not leaving");
+        assert_eq!(value.last(), Some(&0), "the account is not marked as removed");
         *value.last_mut().expect("not empty") = 1;
         row.stamp.time += 1;
         row.value = Some(value.into());
@@ -137,10 +138,10 @@ fn interrupted_removal_is_completed() {
     }
     nodes.list[0].start();
     let node = &nodes.list[0];
-    wait_for("it is removed", || node.log().contains("account removed"));
+    wait_for("the account is removed", || node.log().contains("account removed"));
     check(node, &["user", "list"], 0, "juliet@localhost\n");
     let roster = || run_command(node, &["roster", "juliet@localhost", "list"]).1;
-    wait_for("juliet knows", || roster().contains("none"));
+    wait_for("juliet's subscription is cancelled", || roster().contains("none"));
     nodes.account("romeo", "secret");
     check(node, &["roster", "romeo@localhost"], 0, "0 contacts");
     check(node, &["offline", "romeo@localhost", "count"], 0, "0\n");
@@ -156,12 +157,12 @@ fn banned_account_cannot_log_in() {
     let mut romeo = online(n1, "romeo");
     let ban = ["ban", "romeo@localhost", "--reason", "spam"];
     check(n0, &ban, 0, "romeo@localhost is banned (on 2 nodes)");
-    let last = romeo.rest();
+    let last = romeo.read_until_closed();
     assert!(last.contains("<not-authorized") && last.contains("is disabled"), "{last}");
     for node in [n0, n1] {
-        assert!(answer_to_plain(node, "romeo", "secret").contains("<account-disabled/>"));
-        let wrong = answer_to_plain(node, "romeo", "wrong");
-        assert!(wrong.contains("<not-authorized/>"), "nobody learns it without the password");
+        assert!(log_in_plain(node, "romeo", "secret").contains("<account-disabled/>"));
+        let wrong = log_in_plain(node, "romeo", "wrong");
+        assert!(wrong.contains("<not-authorized/>"), "a wrong password does not reveal the ban");
     }
     check(n1, &["ban"], 0, "romeo@localhost");
     let (_, list) = run_command(n1, &["ban", "--json"]);
@@ -171,16 +172,16 @@ fn banned_account_cannot_log_in() {
     // a new password does not lift the ban, and messages are stored as for other offline accounts
     let (exit, text) = run_command_with(n0, &["user", "password", "romeo@localhost"], "secret\n");
     assert_eq!(exit, 0, "{text}");
-    assert!(answer_to_plain(n0, "romeo", "secret").contains("<account-disabled/>"));
+    assert!(log_in_plain(n0, "romeo", "secret").contains("<account-disabled/>"));
     check(n0, &["send", "juliet@localhost", "romeo@localhost", "hello"], 0, "sent");
-    wait_for("it is stored", || {
+    wait_for("the message is stored", || {
         run_command(n0, &["offline", "romeo@localhost", "count"]) == (0, "1\n".into())
     });
     check(n1, &["unban", "romeo@localhost"], 0, "may be used again (on 2 nodes)");
     check(n0, &["unban", "romeo@localhost"], 0, "romeo@localhost was not banned");
     let mut romeo = log_in(n0, "romeo");
-    romeo.say(b"<presence/>");
-    assert!(romeo.hear("</message>").contains("<body>hello</body>"));
+    romeo.send(b"<presence/>");
+    assert!(romeo.read_until("</message>").contains("<body>hello</body>"));
     check(n0, &["ban", "nobody@localhost"], 1, "nobody@localhost: there is none");
     check(n0, &["unban", "nobody@localhost"], 1, "nobody@localhost: there is none");
     check(n0, &["ban"], 0, "0 banned accounts");
@@ -195,23 +196,26 @@ fn roster_commands_change_both_sides() {
     }
     let mut romeo = online(n0, "romeo");
     let mut juliet = online(n1, "juliet");
-    let add = |which: &str| {
-        let words = ["roster", "romeo@localhost", "add", "juliet@localhost", "--subscription"];
-        check(n1, &[&words[..], &[which]].concat(), 0, "in its roster");
+    let add = |subscription: &str| {
+        let args = ["roster", "romeo@localhost", "add", "juliet@localhost", "--subscription"];
+        check(n1, &[&args[..], &[subscription]].concat(), 0, "in its roster");
     };
     add("to");
-    let mut heard = String::new();
-    wait_for("romeo sees her come", || {
-        heard += &romeo.gather();
-        heard.contains("jid='juliet@localhost' subscription='to'")
-            && heard.contains("<presence from='juliet@localhost/here'")
+    let mut received = String::new();
+    wait_for("romeo gets a roster push and juliet's presence", || {
+        received += &romeo.read_available();
+        received.contains("jid='juliet@localhost' subscription='to'")
+            && received.contains("<presence from='juliet@localhost/here'")
     });
-    let mut heard = String::new();
-    wait_for("juliet knows that he sees her", || {
-        heard += &juliet.gather();
-        heard.contains("jid='romeo@localhost' subscription='from'")
+    let mut received = String::new();
+    wait_for("juliet gets a roster push", || {
+        received += &juliet.read_available();
+        received.contains("jid='romeo@localhost' subscription='from'")
     });
-    assert!(!heard.contains("<presence from='romeo@localhost/here'"), "she does not see him");
+    assert!(
+        !received.contains("<presence from='romeo@localhost/here'"),
+        "juliet is not subscribed"
+    );
     add("to");
     let (_, list) = run_command(n0, &["roster", "juliet@localhost", "list", "--json"]);
     let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
@@ -224,11 +228,11 @@ fn roster_commands_change_both_sides() {
     let remove = ["roster", "romeo@localhost", "remove", "juliet@localhost"];
     check(n0, &remove, 0, "has juliet@localhost no longer in its roster");
     check(n0, &remove, 1, "romeo@localhost: there is no such contact");
-    wait_for("she shows herself no more", || {
+    wait_for("juliet's subscription state is none", || {
         run_command(n1, &["roster", "juliet@localhost"]).1.contains("none")
     });
     let long = "x".repeat(1_024);
-    for (args, words) in [
+    for (args, expected) in [
         (&["add", "romeo@localhost"][..], "an account cannot be its own contact"),
         (&["add", "nobody@localhost"], "nobody@localhost: there is no such account"),
         (&["add", "x"], "is not an account"),
@@ -236,7 +240,7 @@ fn roster_commands_change_both_sides() {
         (&["add", "juliet@localhost", "--name", &long], "has more than 1023 bytes"),
         (&["add", "juliet@localhost", "--group", "x", "--group", ""], "is empty or has more"),
     ] {
-        check(n0, &[&["roster", "romeo@localhost"], args].concat(), 1, words);
+        check(n0, &[&["roster", "romeo@localhost"], args].concat(), 1, expected);
     }
     check(n0, &["roster", "nobody@localhost"], 1, "nobody@localhost: there is no such account");
 }
@@ -251,7 +255,7 @@ fn offline_messages_are_counted_and_deleted() {
     for text in ["one", "two"] {
         check(n0, &["send", "juliet@localhost/a", "romeo@localhost", text], 0, "sent");
     }
-    wait_for("they are stored", || {
+    wait_for("the messages are stored", || {
         run_command(n1, &["offline", "romeo@localhost", "count"]) == (0, "2\n".into())
     });
     let (_, list) = run_command(n1, &["offline", "romeo@localhost", "list", "--json"]);
@@ -265,14 +269,14 @@ fn offline_messages_are_counted_and_deleted() {
     check(n0, &["offline", "nobody@localhost"], 1, "there is no such account");
     check(n0, &["offline", "nobody@localhost", "clear"], 1, "there is no such account");
     let mut romeo = log_in(n0, "romeo");
-    romeo.say(b"<presence/>");
-    romeo.hear("<presence from=");
-    assert!(!romeo.gather().contains("<message"), "they are gone");
+    romeo.send(b"<presence/>");
+    romeo.read_until("<presence from=");
+    assert!(!romeo.read_available().contains("<message"), "the messages are deleted");
 
     let file = nodes.folder.path().join("file");
     let path = file.to_str().expect("text");
     let long = " ".repeat(1 << 20);
-    for (content, words) in [
+    for (content, expected) in [
         (long.as_str(), "at most 1 MiB"),
         ("", "not a vCard"),
         ("<vCard/>", "not a vCard"),
@@ -280,7 +284,7 @@ fn offline_messages_are_counted_and_deleted() {
         ("<x xmlns='vcard-temp'/>", "not a vCard"),
     ] {
         fs::write(&file, content).expect("writable");
-        check(n0, &["vcard", "romeo@localhost", "set", path], 1, words);
+        check(n0, &["vcard", "romeo@localhost", "set", path], 1, expected);
     }
     fs::write(&file, "<vCard xmlns='vcard-temp'/>").expect("writable");
     check(n0, &["vcard", "nobody@localhost", "set", path], 1, "there is no such account");
@@ -297,31 +301,43 @@ fn send_and_announce_reach_other_nodes() {
     let mut romeo = online(n0, "romeo");
     let mut juliet = online(n1, "juliet");
     check(n0, &["send", "romeo@localhost", "juliet@localhost", "a < b"], 0, "sent");
-    let heard = juliet.hear("</message>");
-    assert!(heard.contains("from='romeo@localhost'") && heard.contains("a &lt; b"), "{heard}");
+    let received = juliet.read_until("</message>");
+    assert!(
+        received.contains("from='romeo@localhost'") && received.contains("a &lt; b"),
+        "{received}"
+    );
     check(n1, &["send", "localhost", "romeo@localhost/here", "x", "--type", "headline"], 0, "sent");
-    assert!(romeo.hear("</message>").contains("type='headline'"));
+    assert!(romeo.read_until("</message>").contains("type='headline'"));
     let stanza = "<iq type='get' id='v' from='juliet@localhost/here' to='localhost'>\
                   <query xmlns='jabber:iq:version'/></iq>\n";
     let (exit, text) = run_command_with(n0, &["send", "--stanza", "-"], stanza);
     assert_eq!(exit, 0, "{text}");
-    assert!(juliet.hear("</iq>").contains("Jabiru"), "the answer goes to whoever seemed to ask");
+    assert!(
+        juliet.read_until("</iq>").contains("Jabiru"),
+        "the response goes to the `from` address"
+    );
     let info = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
     let stanza = format!(
         "<iq type='get' id='u' from='juliet@localhost/here' to='upload.localhost'>{info}</iq>"
     );
     let (exit, text) = run_command_with(n0, &["send", "--stanza", "-"], &stanza);
     assert_eq!(exit, 0, "{text}");
-    assert!(juliet.hear("</iq>").contains("category='store'"), "it is a service of the server");
+    assert!(juliet.read_until("</iq>").contains("category='store'"), "the upload service answers");
 
     check(n1, &["announce", "--subject", "Note", "we stop at ten"], 0, "said to 2 sessions");
     for client in [&mut romeo, &mut juliet] {
-        let heard = client.hear("</message>");
-        assert!(heard.contains("type='headline'") && heard.contains("from='localhost'"), "{heard}");
-        assert!(heard.contains("<subject>Note</subject><body>we stop at ten</body>"), "{heard}");
+        let received = client.read_until("</message>");
+        assert!(
+            received.contains("type='headline'") && received.contains("from='localhost'"),
+            "{received}"
+        );
+        assert!(
+            received.contains("<subject>Note</subject><body>we stop at ten</body>"),
+            "{received}"
+        );
     }
     check(n1, &["announce", "--domain", "other.localhost", "hello"], 0, "said to 0 sessions");
-    for (args, words) in [
+    for (args, expected) in [
         (&["announce", "--domain", "elsewhere", "x"][..], "\"elsewhere\" is not served here"),
         (&["announce", ""], "there is no text"),
         (&["send", "@", "juliet@localhost", "x"], "is not an address"),
@@ -332,7 +348,7 @@ fn send_and_announce_reach_other_nodes() {
         (&["send", "romeo@localhost", "nobody@localhost", "x"], "there is no such account"),
         (&["send", "romeo@localhost", "juliet@localhost", "\u{7}"], "control characters"),
     ] {
-        check(n0, args, 1, words);
+        check(n0, args, 1, expected);
     }
     check(n0, &["send", "romeo@localhost"], 2, "required");
     for stanza in ["", "<x/>", "<message>", "<message/><message/>"] {
@@ -351,11 +367,11 @@ fn ban_reaches_a_node_that_was_frozen() {
     nodes.account("romeo", "secret");
     let mut romeo = online(n1, "romeo");
     n1.signal("-STOP");
-    wait_for("the others give it up", || n0.verdict().as_deref() == Some("1 node, alone"));
+    wait_for("n0 considers n1 failed", || n0.verdict().as_deref() == Some("1 node, alone"));
     let banned = run_command(n0, &["ban", "romeo@localhost"]);
     n1.signal("-CONT");
     assert_eq!(banned, (0, "romeo@localhost is banned (on 1 node)\n".into()));
-    let last = romeo.rest();
+    let last = romeo.read_until_closed();
     assert!(last.contains("<not-authorized") && last.contains("is disabled"), "{last}");
     nodes.wait_until_all_agree();
     check(n1, &["ban"], 0, "1 banned account");
@@ -373,7 +389,7 @@ fn scram_sha_512_is_prepared_only_if_configured() {
             node.configure("[sasl]", &format!("[sasl]\n{setting}"));
             node.start();
         }
-        assert!(Raw::direct(node).is_admitted("romeo", "secret"));
+        assert!(Raw::direct(node).can_log_in("romeo", "secret"));
         let listed = run_command(node, &["user", "list", "--without-scram-sha-512"]);
         assert_eq!(listed, (0, lacking.into()), "{setting:?}");
     }
@@ -386,15 +402,15 @@ fn scram_sha_512_works_once_the_account_has_keys() {
     let nodes = Nodes::start_with(2, mechanisms);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     let lacking = |node: &Node| run_command(node, &["user", "list", "--without-scram-sha-512"]);
-    let strong = |node: &Node, user: &str, password: &str| {
+    let log_in_sha_512 = |node: &Node, user: &str, password: &str| {
         let mechanism = (HashFunction::Sha512, "SCRAM-SHA-512");
         Raw::direct(node).scram_by(mechanism, DOMAIN, (user, password), "here");
     };
     nodes.account("romeo", "secret");
-    strong(n1, "romeo", "secret");
+    log_in_sha_512(n1, "romeo", "secret");
     let (exit, text) = run_command_with(n1, &["user", "password", "romeo@localhost"], "other");
     assert_eq!(exit, 0, "{text}");
-    strong(n0, "romeo", "other");
+    log_in_sha_512(n0, "romeo", "other");
 
     // another server had keys for SCRAM-SHA-256, and of one account for SCRAM-SHA-512 as well; the
     // password is "secret"
@@ -424,11 +440,11 @@ fn scram_sha_512_works_once_the_account_has_keys() {
     let file = nodes.folder.path().join("moved.xml");
     fs::write(&file, moved).expect("writable");
     check(n0, &["import", file.to_str().expect("text")], 0, "2 accounts");
-    strong(n0, "friar", "secret");
+    log_in_sha_512(n0, "friar", "secret");
     let exported = run_command(n0, &["export", "friar@localhost"]).1;
     assert!(exported.contains("r9z/nZUq8fze2w1B"), "{exported}");
-    wait_for("it is there", || lacking(n1) == (0, "nurse@localhost\n".into()));
-    assert!(Raw::direct(n1).is_admitted("nurse", "secret"));
-    wait_for("it has the keys", || lacking(n0) == (0, String::new()));
-    strong(n0, "nurse", "secret");
+    wait_for("n1 has the imported accounts", || lacking(n1) == (0, "nurse@localhost\n".into()));
+    assert!(Raw::direct(n1).can_log_in("nurse", "secret"));
+    wait_for("the nurse has keys for SCRAM-SHA-512", || lacking(n0) == (0, String::new()));
+    log_in_sha_512(n0, "nurse", "secret");
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::raw::Raw;
 use crate::support::{Nodes, deadline, free_port, wait_for};
 
-fn shipped(name: &str) -> PathBuf {
+fn config_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("config").join(name)
 }
 
@@ -19,9 +19,9 @@ fn promtool(args: &[&str]) {
     deadline::succeed(Command::new("promtool").args(args), "");
 }
 
-/// All queries of the dashboard, with its variables in place.
+/// All queries of the dashboard, with its variables substituted.
 fn queries() -> Vec<String> {
-    let text = fs::read_to_string(shipped("grafana-dashboard.json")).expect("readable");
+    let text = fs::read_to_string(config_file("grafana-dashboard.json")).expect("readable");
     let dashboard: Value = serde_json::from_str(&text).expect("JSON");
     let panels = dashboard["panels"].as_array().expect("panels");
     let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
@@ -39,13 +39,13 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
     ours.map(|word| word.trim_end_matches("_bucket").to_owned()).collect()
 }
 
-/// A Prometheus that reads the metrics of one node.
+/// A Prometheus that scrapes the metrics of one node.
 struct Prometheus(Child, u16);
 
 impl Prometheus {
     fn start(folder: &Path, target: u16) -> Self {
         let (config, port) = (folder.join("prometheus.yml"), free_port());
-        let rules = shipped("alerts.yml");
+        let rules = config_file("alerts.yml");
         let text = format!(
             "global: {{scrape_interval: 200ms, evaluation_interval: 200ms}}\n\
              rule_files: [{rules:?}]\n\
@@ -64,12 +64,12 @@ impl Prometheus {
     }
 
     /// The series that a query returns; `None`: there are none yet.
-    fn ask(&self, query: &str) -> Option<String> {
+    fn query(&self, query: &str) -> Option<String> {
         let server = format!("http://127.0.0.1:{}", self.1);
         let mut promtool = Command::new("promtool");
-        let printed = deadline::output(promtool.args(["query", "instant", &server, query]), "");
-        let text = String::from_utf8_lossy(&printed.stdout).trim().to_owned();
-        (printed.status.success() && !text.is_empty()).then_some(text)
+        let output = deadline::output(promtool.args(["query", "instant", &server, query]), "");
+        let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        (output.status.success() && !text.is_empty()).then_some(text)
     }
 }
 
@@ -82,7 +82,7 @@ impl Drop for Prometheus {
 
 #[test]
 fn alert_rules_pass_their_tests() {
-    let rules = shipped("alerts.yml");
+    let rules = config_file("alerts.yml");
     promtool(&["check", "rules", rules.to_str().expect("text")]);
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/operator/alerts.test.yml");
     promtool(&["test", "rules", tests.to_str().expect("text")]);
@@ -95,11 +95,11 @@ fn alerts_and_dashboard_use_existing_metrics() {
     let metrics = node.http("/metrics");
     let kinds = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let names: BTreeSet<&str> = kinds.filter_map(|line| line.split(' ').next()).collect();
-    let mut wanted = metrics_in(&queries().join("\n"));
-    let alerts = fs::read_to_string(shipped("alerts.yml")).expect("readable");
-    wanted.extend(alerts.lines().filter(|line| line.contains("expr:")).flat_map(metrics_in));
-    assert!(wanted.len() > 20, "{wanted:?}");
-    let missing: Vec<_> = wanted.iter().filter(|name| !names.contains(name.as_str())).collect();
+    let mut used = metrics_in(&queries().join("\n"));
+    let alerts = fs::read_to_string(config_file("alerts.yml")).expect("readable");
+    used.extend(alerts.lines().filter(|line| line.contains("expr:")).flat_map(metrics_in));
+    assert!(used.len() > 20, "{used:?}");
+    let missing: Vec<_> = used.iter().filter(|name| !names.contains(name.as_str())).collect();
     assert!(missing.is_empty(), "{missing:?}: {metrics}");
     let sample = |start: &str| {
         let line = metrics.lines().find(|line| line.starts_with(start));
@@ -118,15 +118,15 @@ fn alerts_and_dashboard_use_existing_metrics() {
     nodes.account("romeo", "secret");
     let mut raw = Raw::direct(node);
     raw.bind("romeo", "secret", "here");
-    raw.say(b"<enable xmlns='urn:xmpp:sm:3'/>");
-    raw.hear("<enabled");
-    raw.say(b"<message to='romeo@localhost/here'><body>1</body></message>");
-    raw.hear("</message>");
-    raw.say(b"<a xmlns='urn:xmpp:sm:3' h='1'/>");
+    raw.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+    raw.read_until("<enabled");
+    raw.send(b"<message to='romeo@localhost/here'><body>1</body></message>");
+    raw.read_until("</message>");
+    raw.send(b"<a xmlns='urn:xmpp:sm:3' h='1'/>");
     let prometheus = Prometheus::start(nodes.folder.path(), node.ports.http);
-    wait_for("Prometheus reads the node", || prometheus.ask("jabiru_ready == 1").is_some());
+    wait_for("Prometheus scrapes the node", || prometheus.query("jabiru_ready == 1").is_some());
     for query in queries() {
-        wait_for(&query, || prometheus.ask(&query).is_some());
+        wait_for(&query, || prometheus.query(&query).is_some());
     }
     // until its next check, the first node reports the seeds that were started after it; the disk,
     // the memory and the load of this machine are not the node's
@@ -135,7 +135,7 @@ fn alerts_and_dashboard_use_existing_metrics() {
     let alerts = format!("count by (alertname) (ALERTS{{alertname!~\"{machine}\"}})");
     let mut last = None;
     wait_for("no alert, not even a pending one", || {
-        let pending = prometheus.ask(&alerts);
+        let pending = prometheus.query(&alerts);
         if pending.is_some() != last.is_some() {
             println!("alerts: {pending:?}");
             last.clone_from(&pending);

@@ -10,12 +10,12 @@ use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, wait_for};
 
 /// A client that connects from this address.
-fn from(node: &Node, address: &str) -> Raw {
+fn connect_from(node: &Node, address: &str) -> Raw {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    let own: SocketAddr = format!("{address}:0").parse().expect("an address");
-    socket.bind(&own.into()).expect("loopback");
-    let there = SocketAddr::new(node.place.host, node.ports.web);
-    socket.connect(&there.into()).expect("it listens");
+    let source: SocketAddr = format!("{address}:0").parse().expect("an address");
+    socket.bind(&source.into()).expect("loopback");
+    let target = SocketAddr::new(node.placement.host, node.ports.web);
+    socket.connect(&target.into()).expect("the node listens");
     Raw::web_over(socket.into())
 }
 
@@ -24,7 +24,7 @@ fn blocked_address_loses_its_sessions_on_all_nodes() {
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");
-    let mut bad = from(n1, "127.0.0.7");
+    let mut bad = connect_from(n1, "127.0.0.7");
     bad.bind("romeo", "secret", "bad");
     let mut good = Raw::direct(n1);
     good.bind("romeo", "secret", "good");
@@ -32,24 +32,24 @@ fn blocked_address_loses_its_sessions_on_all_nodes() {
         n0.jabiru(&["block", "127.0.0.7", "--for", "1h"], ""),
         "127.0.0.7 is blocked for 1h\n"
     );
-    let last = bad.hear("</stream:error>");
+    let last = bad.read_until("</stream:error>");
     assert!(
         last.contains("<policy-violation") && last.contains("your address is blocked"),
         "{last}"
     );
-    good.say(b"<iq type='get' id='p' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
-    good.hear("id='p' type='result'");
+    good.send(b"<iq type='get' id='p' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    good.read_until("id='p' type='result'");
     let blocks: Value = serde_json::from_str(&n1.jabiru(&["block", "--json"], "")).expect("JSON");
     assert_eq!(
         (&blocks[0]["target"], &blocks[0]["kind"]),
         (&"127.0.0.7".into(), &"address".into())
     );
     n1.jabiru(&["unblock", "127.0.0.7"], "");
-    wait_for("it may come again", || {
+    wait_for("n0 no longer lists the block", || {
         let socket = n0.socket();
         run_command(&["block", "--socket", &socket], "").1.lines().count() == 1
     });
-    let mut again = from(n1, "127.0.0.7");
+    let mut again = connect_from(n1, "127.0.0.7");
     again.bind("romeo", "secret", "again");
 }
 
@@ -57,8 +57,7 @@ fn blocked_address_loses_its_sessions_on_all_nodes() {
 fn blocks_expire_and_cannot_target_the_service() {
     let nodes = Nodes::start(1);
     let socket = nodes.list[0].socket();
-    let block =
-        |words: &[&str]| run_command(&[&["block", "--socket", &socket], words].concat(), "");
+    let block = |args: &[&str]| run_command(&[&["block", "--socket", &socket], args].concat(), "");
     for (target, why) in [
         ("localhost", "is served by this cluster itself"),
         ("conference.localhost", "is served by this cluster itself"),
@@ -76,7 +75,7 @@ fn blocks_expire_and_cannot_target_the_service() {
     let (_, text) =
         run_command(&["s2s", "block", "y.example", "--for", "1d", "--socket", &socket], "");
     assert_eq!(text, "y.example is blocked for 1d\n");
-    wait_for("two have ended", || block(&[]).1.lines().count() == 2);
+    wait_for("two blocks have expired", || block(&[]).1.lines().count() == 2);
     assert!(block(&[]).1.contains("y.example"));
 }
 
@@ -94,19 +93,22 @@ fn abuse_reports_reach_administrators() {
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     let mut chief = Raw::direct(n1);
     chief.bind("chief", "secret", "desk");
-    chief.say(b"<presence/>");
-    chief.hear("<presence from=");
+    chief.send(b"<presence/>");
+    chief.read_until("<presence from=");
     let mut juliet = Raw::direct(n0);
     juliet.bind("juliet", "secret", "phone");
-    juliet.say(
+    juliet.send(
         b"<iq type='set' id='b'><block xmlns='urn:xmpp:blocking'><item jid='x@spam.example'>\
           <report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'>\
           <text>&lt;b&gt;buy&#10;this</text>\
           <stanza-id xmlns='urn:xmpp:sid:0' by='juliet@localhost' id='7'/></report></item></block></iq>",
     );
-    juliet.hear("id='b' type='result'");
-    let told = chief.hear("</message>");
-    assert!(told.contains("x@spam.example") && told.contains("&lt;b"), "{told}");
+    juliet.read_until("id='b' type='result'");
+    let notification = chief.read_until("</message>");
+    assert!(
+        notification.contains("x@spam.example") && notification.contains("&lt;b"),
+        "{notification}"
+    );
     // the administrator blocks the address from a client, by an ad-hoc command
     let command = |attributes: &str, inside: &str| {
         format!(
@@ -114,25 +116,28 @@ fn abuse_reports_reach_administrators() {
              xmlns='http://jabber.org/protocol/commands'>{inside}</command></iq>"
         )
     };
-    chief.say(command("", "").as_bytes());
-    let form = chief.hear("</iq>");
+    chief.send(command("", "").as_bytes());
+    let form = chief.read_until("</iq>");
     let id = form.split("sessionid='").nth(1).and_then(|rest| rest.split('\'').next());
     let filled = "<x xmlns='jabber:x:data' type='submit'>\
                   <field var='target'><value>x@spam.example</value></field>\
                   <field var='for'><value>7d</value></field></x>";
-    chief.say(command(&format!("sessionid='{}'", id.expect("an id")), filled).as_bytes());
-    assert!(chief.hear("</iq>").contains("x@spam.example is blocked"));
+    chief.send(command(&format!("sessionid='{}'", id.expect("an id")), filled).as_bytes());
+    assert!(chief.read_until("</iq>").contains("x@spam.example is blocked"));
     assert!(n0.jabiru(&["block"], "").contains("x@spam.example"));
     let listed: Value = serde_json::from_str(&n0.jabiru(&["reports", "--json"], "")).expect("JSON");
     let report = &listed[0];
     assert_eq!(report["reporter"], "juliet@localhost");
     assert_eq!((&report["reason"], &report["text"]), (&"spam".into(), &"<b>buy\nthis".into()));
     assert_eq!(report["messages"][0]["id"], "7");
-    assert!(n1.jabiru(&["reports"], "").contains("<b>buy this"), "one line each");
+    assert!(n1.jabiru(&["reports"], "").contains("<b>buy this"), "each report is one line");
     let id = report["id"].as_str().expect("an id");
     let removed = n1.jabiru(&["reports", "remove", id, id], "");
     assert!(removed.contains("1 report removed"), "{removed}");
     assert_eq!(n1.jabiru(&["reports", "--json"], "").trim(), "[]");
     let metrics = [n0, n1].map(|node| node.http("/metrics")).concat();
-    assert!(metrics.contains("jabiru_abuse_reports_total{reason=\"spam\"} 1"), "it is counted");
+    assert!(
+        metrics.contains("jabiru_abuse_reports_total{reason=\"spam\"} 1"),
+        "the report is counted"
+    );
 }

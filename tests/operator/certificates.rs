@@ -18,8 +18,8 @@ fn expired_certificate_is_reported() {
     params.not_before = OffsetDateTime::now_utc() - Duration::days(90);
     params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     let key = KeyPair::generate().expect("a key");
-    let ended = params.self_signed(&key).expect("signed").pem();
-    fs::write(node.folder.join("cert.pem"), ended).expect("writable");
+    let expired = params.self_signed(&key).expect("signed").pem();
+    fs::write(node.folder.join("cert.pem"), expired).expect("writable");
     fs::write(node.folder.join("key.pem"), key.serialize_pem()).expect("writable");
     let tls = crate::support::tls();
     node.configure(&format!("{:?}", tls.join("cert.pem")), "'cert.pem'");
@@ -35,21 +35,23 @@ fn expired_certificate_is_reported() {
     let (exit, text) = run_command(&["status", "--socket", &node.socket()], "");
     assert_eq!(exit, 1, "{text}");
     assert!(text.contains("n0: the certificate ") && text.contains("renew it"), "{text}");
-    let left = || {
+    let seconds_left = || {
         let metrics = node.http("/metrics");
         let line = metrics.lines().find(|one| one.starts_with("jabiru_certificate_seconds_left{"));
-        line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).expect("it is there")
+        line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).expect("a sample")
     };
-    assert!((-86_500.0..-86_300.0).contains(&left()), "{}", left());
-    wait_for("the log names it", || node.log().contains("and clients refuse it"));
-    assert_eq!(node.log().matches("and clients refuse it").count(), 1, "once");
+    assert!((-86_500.0..-86_300.0).contains(&seconds_left()), "{}", seconds_left());
+    wait_for("the expiry is logged", || node.log().contains("and clients refuse it"));
+    assert_eq!(node.log().matches("and clients refuse it").count(), 1, "logged only once");
 
     // the warnings end when the certificate is replaced
     for file in ["cert.pem", "key.pem"] {
-        fs::copy(tls.join(file), node.folder.join(file)).expect("ours");
+        fs::copy(tls.join(file), node.folder.join(file)).expect("writable");
     }
-    wait_for("it is read", || run_command(&["status", "--socket", &node.socket()], "").0 == 0);
-    assert!(left() > 86_400.0);
+    wait_for("the new certificate is loaded", || {
+        run_command(&["status", "--socket", &node.socket()], "").0 == 0
+    });
+    assert!(seconds_left() > 86_400.0);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use jabiru::session_manager::auth::config as auth;
 
 use crate::support::raw::Raw;
-use crate::support::{self, JABIRU, Nodes, SOON, succeed, wait_for};
+use crate::support::{self, JABIRU, Nodes, STEP_TIME_MAX, succeed, wait_for};
 use crate::{check, run_command};
 
 #[test]
@@ -32,7 +32,7 @@ fn check_reads_the_configuration_and_its_files() {
     check(&["check", "-c", path, "--set", "c2s.depth_max=1"], 2, "c2s.depth_max: 1 is not between");
     check(&["check", "-c", path, "--set", "cluster.cookie_file=none"], 2, "jabiru cookie --write");
     let cookie = folder.join("../cookie");
-    fs::set_permissions(&cookie, fs::Permissions::from_mode(0o644)).expect("ours");
+    fs::set_permissions(&cookie, fs::Permissions::from_mode(0o644)).expect("writable");
     check(&["check", "-c", path], 2, "can be read by others (mode 644)");
     check(&["serve", "-c", path], 1, "chmod 600");
 }
@@ -55,7 +55,7 @@ fn user_commands_add_change_list_and_remove() {
     let nodes = Nodes::start(2);
     let socket = format!("--socket={}", nodes.list[0].socket());
     let user =
-        |words: &[&str], input: &str| run_command(&[&["user", &socket], words].concat(), input);
+        |args: &[&str], input: &str| run_command(&[&["user", &socket], args].concat(), input);
     assert_eq!(
         user(&["add", "romeo@localhost"], "r0m30\n"),
         (0, "romeo@localhost added (on 2 nodes)\n".into())
@@ -101,7 +101,7 @@ fn status_lists_nodes() {
         "{text}"
     );
     assert_eq!(lines[4], "3 nodes, all agree");
-    let status = nodes.list[0].status().expect("it answers");
+    let status = nodes.list[0].status().expect("a status");
     for node in status["nodes"].as_array().expect("a list") {
         assert_eq!(node["state"], "serving");
         assert_eq!(node["version"], env!("CARGO_PKG_VERSION"));
@@ -123,7 +123,7 @@ fn second_node_with_the_same_data_or_ports_is_refused() {
     fs::write(&second, text).expect("writable");
     let port = format!("cannot listen on 127.0.0.1:{}", nodes.list[0].ports.plain);
     check(&["serve", "-c", second.to_str().expect("text")], 1, &port);
-    assert!(nodes.list[0].status().is_some(), "the first one serves on");
+    assert!(nodes.list[0].status().is_some(), "the first node still serves");
     nodes.list[0].stop();
 }
 
@@ -158,17 +158,17 @@ fn changed_certificate_is_reloaded() {
     let fresh = folder.join("fresh");
     make(&fresh);
     for file in ["key.pem", "cert.pem"] {
-        fs::rename(fresh.join(file), out.join(file)).expect("ours");
+        fs::rename(fresh.join(file), out.join(file)).expect("writable");
     }
     let read_again = || nodes.list[0].log().contains("certificates read again");
     wait_for("the change is noticed", read_again);
     let count = || nodes.list[0].log().matches("certificates read again").count();
     let before = count();
     nodes.list[0].signal("-HUP");
-    wait_for("the signal is heard", || count() > before);
-    // an invalid file is reported, and the certificate before it stays in use
+    wait_for("SIGHUP reloads the certificates", || count() > before);
+    // an invalid file is reported, and the previous certificate stays in use
     fs::write(out.join("cert.pem"), "nonsense").expect("writable");
-    wait_for("the fault is named", || {
+    wait_for("the error is logged", || {
         nodes.list[0].log().contains("has changed, but cannot be used")
     });
     assert!(nodes.list[0].status().is_some());
@@ -190,9 +190,10 @@ fn foreign_cluster_traffic_is_counted_and_ignored() {
     for datagram in datagrams {
         udp.send_to(datagram, ("127.0.0.1", node.ports.mesh)).expect("sent");
     }
-    let mut tcp = std::net::TcpStream::connect(("127.0.0.1", node.ports.mesh)).expect("it listens");
+    let mut tcp =
+        std::net::TcpStream::connect(("127.0.0.1", node.ports.mesh)).expect("the node listens");
     tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("sent");
-    wait_for("they are counted", || {
+    wait_for("the refusals are counted", || {
         node.metric("jabiru_cluster_gossip_refused_total{reason=\"foreign\"}") > 0.0
             && node.metric("jabiru_cluster_gossip_refused_total{reason=\"forged\"}") > 0.0
             && node.metric("jabiru_cluster_mesh_refused_total") > 0.0
@@ -220,10 +221,10 @@ fn metrics_count_client_activity() {
         raw
     });
     let [mut garden, mut orchard] = sessions;
-    garden.say(b"<message to='romeo@localhost/orchard'><body>1</body></message>");
-    orchard.hear("</message>");
-    garden.say(b"</stream:stream>");
-    garden.rest();
+    garden.send(b"<message to='romeo@localhost/orchard'><body>1</body></message>");
+    orchard.read_until("</message>");
+    garden.send(b"</stream:stream>");
+    garden.read_until_closed();
     let counted = [
         "jabiru_session_manager_sessions 1",
         "jabiru_session_manager_bound_total 2",
@@ -240,16 +241,16 @@ fn control_socket_is_private() {
     let nodes = Nodes::start(1);
     let mode = fs::metadata(nodes.list[0].socket()).expect("a socket").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    for (request, words) in
+    for (request, expected) in
         [("{\"do\":\"dance\"}\n", "no such command"), (&" ".repeat(1 << 20), "at most 1 MiB")]
     {
-        let mut stream =
-            std::os::unix::net::UnixStream::connect(nodes.list[0].socket()).expect("it listens");
-        stream.set_read_timeout(Some(SOON)).expect("a timeout");
+        let mut stream = std::os::unix::net::UnixStream::connect(nodes.list[0].socket())
+            .expect("the node listens");
+        stream.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         stream.write_all(request.as_bytes()).expect("sent");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("an answer");
-        assert!(answer.contains(words), "{answer}");
+        assert!(answer.contains(expected), "{answer}");
     }
 }
 
@@ -263,10 +264,12 @@ fn different_cookie_is_reported_on_both_nodes() {
     fs::write(&config, text.replace("../cookie", "cookie")).expect("writable");
     nodes.list[0].start();
     nodes.list[1].start();
-    wait_for("the stranger learns why", || {
+    wait_for("n1 logs the cookie mismatch", || {
         nodes.list[1].log().contains("does not have our cookie")
     });
-    wait_for("the other counts it", || nodes.list[0].log().contains("not sealed with our cookie"));
+    wait_for("n0 logs the cookie mismatch", || {
+        nodes.list[0].log().contains("not sealed with our cookie")
+    });
     assert_eq!(nodes.list[0].verdict().as_deref(), Some("1 node, alone"));
     assert_eq!(nodes.list[1].verdict().as_deref(), Some("1 node, alone"));
 }
@@ -358,7 +361,7 @@ fn list_output_may_be_read_partially() {
     drop(reader);
     let mut command = Command::new(JABIRU);
     command.args(["user", "--socket", &nodes.list[0].socket(), "list"]).stdout(writer);
-    let output = command.stderr(Stdio::piped()).spawn().expect("it starts");
-    let output = support::deadline::printed(output);
+    let output = command.stderr(Stdio::piped()).spawn().expect("the process starts");
+    let output = support::deadline::wait_for_output(output);
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }

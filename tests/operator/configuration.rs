@@ -20,7 +20,7 @@ fn folder() -> tempfile::TempDir {
 const TLS: &str = "[[tls]]\ncertificate = 'tls/cert.pem'\nkey = 'tls/key.pem'\n";
 
 /// Runs `jabiru check` on a configuration in this folder.
-fn checked(folder: &Path, text: &[u8]) -> (i32, String) {
+fn run_check(folder: &Path, text: &[u8]) -> (i32, String) {
     let file = folder.join("jabiru.toml");
     fs::write(&file, text).expect("writable");
     let (exit, text) = run_command(&["check", "-c", file.to_str().expect("text")], "");
@@ -28,12 +28,12 @@ fn checked(folder: &Path, text: &[u8]) -> (i32, String) {
 }
 
 #[track_caller]
-fn check(more: &str, code: i32, words: &str) {
+fn check(extra: &str, code: i32, expected: &str) {
     let folder = folder();
-    let text = format!("[server]\ndomains = ['im']\n{TLS}{more}");
-    let (exit, text) = checked(folder.path(), text.as_bytes());
-    assert_eq!(exit, code, "{more}: {text}");
-    assert!(text.contains(words), "{more}: no {words:?} in {text}");
+    let text = format!("[server]\ndomains = ['im']\n{TLS}{extra}");
+    let (exit, text) = run_check(folder.path(), text.as_bytes());
+    assert_eq!(exit, code, "{extra}: {text}");
+    assert!(text.contains(expected), "{extra}: no {expected:?} in {text}");
 }
 
 #[test]
@@ -41,12 +41,12 @@ fn listen_addresses_are_parsed_or_explained() {
     for listen in ["localhost:5222", "*:5222", ":5222", "5222", "[::]:5222"] {
         check(&format!("[c2s]\nlisten = ['{listen}']"), 0, "all is well");
     }
-    let place = "jabiru.toml:7: c2s.listen: ";
+    let location = "jabiru.toml:7: c2s.listen: ";
     let listen = |address: &str| format!("[c2s]\nlisten = ['{address}']");
     check(
         &listen("im.example:5222"),
         2,
-        &format!("{place}\"im.example:5222\": expected an address"),
+        &format!("{location}\"im.example:5222\": expected an address"),
     );
     check(&listen("::1:5222"), 2, "stands in brackets before its port");
     check(&listen("192.0.2.1"), 2, "has no port");
@@ -61,10 +61,10 @@ fn unusable_data_directory_is_reported() {
     let folder = folder();
     let directory = |path: &str| {
         let text = format!("[server]\ndomains = ['im']\ndata_dir = '{path}'\n{TLS}");
-        checked(folder.path(), text.as_bytes())
+        run_check(folder.path(), text.as_bytes())
     };
     assert_eq!(directory("new/data"), (0, "all is well\n".into()));
-    assert!(!folder.path().join("new").exists(), "it was only looked at");
+    assert!(!folder.path().join("new").exists(), "`check` does not create the directory");
     let (exit, text) = directory("cookie/data");
     assert!(exit == 2 && text.contains("cannot use the data directory cookie/data"), "{text}");
     let (exit, text) = directory("cookie");
@@ -76,9 +76,9 @@ fn utf_16_is_accepted() {
     let folder = folder();
     let text = format!("[server]\ndomains = ['im']\n{TLS}");
     let wide = [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes);
-    assert_eq!(checked(folder.path(), &wide.collect::<Vec<_>>()), (0, "all is well\n".into()));
+    assert_eq!(run_check(folder.path(), &wide.collect::<Vec<_>>()), (0, "all is well\n".into()));
     let latin = [text.as_bytes(), b"# caf\xe9\n"].concat();
-    let (exit, text) = checked(folder.path(), &latin);
+    let (exit, text) = run_check(folder.path(), &latin);
     assert_eq!(
         (exit, &*text),
         (2, "jabiru.toml:6: this is not UTF-8; save the file as a text in UTF-8\n")
@@ -86,10 +86,10 @@ fn utf_16_is_accepted() {
 }
 
 /// Runs a command with this standard output.
-fn write_to(output: impl Into<Stdio>, words: &[&str]) -> Output {
+fn run_with_stdout(stdout: impl Into<Stdio>, args: &[&str]) -> Output {
     let mut command = Command::new(JABIRU);
-    command.args(words).stdin(Stdio::null()).stdout(output).stderr(Stdio::piped());
-    deadline::printed(command.spawn().expect("it starts"))
+    command.args(args).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped());
+    deadline::wait_for_output(command.spawn().expect("the process starts"))
 }
 
 #[test]
@@ -97,19 +97,19 @@ fn socket_option_in_any_position_and_closed_pipes() {
     let nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     let socket = nodes.list[0].socket();
-    for words in [["user", "--socket", &socket, "list"], ["user", "list", "--socket", &socket]] {
-        assert_eq!(run_command(&words, ""), (0, "romeo@localhost\n".into()));
+    for args in [["user", "--socket", &socket, "list"], ["user", "list", "--socket", &socket]] {
+        assert_eq!(run_command(&args, ""), (0, "romeo@localhost\n".into()));
     }
     assert_eq!(run_command(&["ban", "--socket", &socket], "").0, 0);
-    for words in [&["user", "list", "--socket", &socket][..], &["completions", "bash"]] {
+    for args in [&["user", "list", "--socket", &socket][..], &["completions", "bash"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
-        // as `| head` when it has seen enough
+        // as if `head` had ended
         drop(reader);
-        let ended = write_to(writer, words);
-        let text = String::from_utf8_lossy(&ended.stderr).into_owned();
-        assert_eq!((ended.status.code(), &*text), (Some(0), ""), "{words:?}");
+        let output = run_with_stdout(writer, args);
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!((output.status.code(), &*text), (Some(0), ""), "{args:?}");
     }
-    let full = fs::File::options().write(true).open("/dev/full").expect("Linux has it");
-    let ended = write_to(full, &["completions", "bash"]);
-    assert_eq!(ended.status.code(), Some(1), "a full disk is no reader");
+    let full = fs::File::options().write(true).open("/dev/full").expect("/dev/full exists");
+    let output = run_with_stdout(full, &["completions", "bash"]);
+    assert_eq!(output.status.code(), Some(1), "unlike a closed pipe, a full disk is an error");
 }

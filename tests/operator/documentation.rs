@@ -6,7 +6,7 @@ use std::path::Path;
 
 /// Rows that no extension announces: the head of the table, and features of the stream and the
 /// login.
-const UNSAID: [&str; 7] = ["|", "RFC 6120", "RFC 7395", "BOSH", "SASL", "Bind 2", "FAST"];
+const NOT_ANNOUNCED: [&str; 7] = ["|", "RFC 6120", "RFC 7395", "BOSH", "SASL", "Bind 2", "FAST"];
 
 #[test]
 fn protocols_page_lists_the_announced_features() {
@@ -20,7 +20,7 @@ fn protocols_page_lists_the_announced_features() {
         &jabiru::config::Config::default(),
         &disk_space,
     );
-    let printed: BTreeSet<String> = im
+    let announced: BTreeSet<String> = im
         .iter()
         .chain(&xep)
         .chain(&own)
@@ -29,7 +29,7 @@ fn protocols_page_lists_the_announced_features() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/protocols.md");
     let table = fs::read_to_string(page).expect("readable");
     let cells = table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next());
-    let written: BTreeSet<String> =
-        cells.filter(|cell| !UNSAID.contains(cell)).map(Into::into).collect();
-    assert_eq!(written, printed);
+    let documented: BTreeSet<String> =
+        cells.filter(|cell| !NOT_ANNOUNCED.contains(cell)).map(Into::into).collect();
+    assert_eq!(documented, announced);
 }

@@ -13,11 +13,11 @@ use tempfile::TempDir;
 
 use crate::support::deadline::{Deadline, lines};
 use crate::support::raw::{HEADER, Raw};
-use crate::support::{Nodes, SOON, free_port, run, wait_for};
+use crate::support::{Nodes, STEP_TIME_MAX, free_port, run, wait_for};
 
-/// Erlang code that reads one command per line, with its words separated by bars, and prints the
+/// Erlang code that reads one command per line, with its arguments separated by `|`, and prints the
 /// exit code after the command's output.
-const LOOP: &str = r#"spawn(fun() -> F = fun(F) -> case io:get_line("") of eof -> halt(0); L ->
+const COMMAND_LOOP: &str = r#"spawn(fun() -> F = fun(F) -> case io:get_line("") of eof -> halt(0); L ->
     Words = string:split(string:trim(L, trailing, "\n"), "|", all),
     io:format("\x{1}~p~n", [catch ejabberd_ctl:process(Words)]), F(F) end end, F(F) end)."#;
 
@@ -50,7 +50,7 @@ impl Ejabberd {
         let mut child = Command::new("erl")
             .args(["-noshell", "+K", "true", "-mnesia", "dir"])
             .arg(format!("\"{}\"", at("data").display()))
-            .args(["-ejabberd", "quiet", "true", "-s", "ejabberd", "-eval", LOOP])
+            .args(["-ejabberd", "quiet", "true", "-s", "ejabberd", "-eval", COMMAND_LOOP])
             .env("EJABBERD_CONFIG_PATH", at("ejabberd.yml"))
             .env("EJABBERD_LOG_PATH", at("log"))
             .env("ERL_CRASH_DUMP", at("dump"))
@@ -61,47 +61,47 @@ impl Ejabberd {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .expect("Erlang is there: `scripts/test --setup` installs ejabberd");
+            .expect("Erlang is installed: `scripts/test --setup` installs ejabberd");
         let input = child.stdin.take().expect("piped");
         let lines = lines(child.stdout.take().expect("piped"));
         let mut ejabberd = Ejabberd { _folder: folder, port, child, input, lines };
-        // it answers as soon as it has started
-        writeln!(ejabberd.input, "status").expect("it reads");
-        assert_eq!(ejabberd.hear("status", START_TIME_MAX).0, 0);
+        // ejabberd answers as soon as it has started
+        writeln!(ejabberd.input, "status").expect("an open pipe");
+        assert_eq!(ejabberd.read_result("status", START_TIME_MAX).0, 0);
         ejabberd
     }
 
     /// Runs a command. Returns its exit code and its output.
-    fn say(&mut self, line: &str) -> (i32, String) {
-        writeln!(self.input, "{line}").expect("it reads");
-        self.hear(line, SOON)
+    fn run_command(&mut self, line: &str) -> (i32, String) {
+        writeln!(self.input, "{line}").expect("an open pipe");
+        self.read_result(line, STEP_TIME_MAX)
     }
 
-    fn hear(&self, line: &str, patience: Duration) -> (i32, String) {
-        let deadline = Deadline::after(patience);
-        let mut printed = String::new();
+    fn read_result(&self, line: &str, timeout: Duration) -> (i32, String) {
+        let deadline = Deadline::after(timeout);
+        let mut output = String::new();
         loop {
-            let heard = self.lines.recv_timeout(deadline.left());
-            let heard = heard.unwrap_or_else(|_| panic!("no end of {line}: {printed}"));
-            let Some((last, code)) = heard.split_once('\u{1}') else {
-                printed += &(heard + "\n");
+            let received = self.lines.recv_timeout(deadline.left());
+            let received = received.unwrap_or_else(|_| panic!("no exit code for {line}: {output}"));
+            let Some((last, code)) = received.split_once('\u{1}') else {
+                output += &(received + "\n");
                 continue;
             };
-            let printed = (printed + last).replace("nonode@nohost", "n0");
-            let printed = printed.replace("ejabberd 23.01-1", "SERVER");
+            let output = (output + last).replace("nonode@nohost", "n0");
+            let output = output.replace("ejabberd 23.01-1", "SERVER");
             // ejabberd stores no value for a contact without a pending request
-            return (code.parse().unwrap_or(-1), printed.replace("\tundefined\t", "\tnone\t"));
+            return (code.parse().unwrap_or(-1), output.replace("\tundefined\t", "\tnone\t"));
         }
     }
 
     /// Connects a client and makes it available.
     fn online(&self, user: &str, resource: &str) -> TcpStream {
         use base64::Engine as _;
-        let mut tcp = TcpStream::connect(("127.0.0.1", self.port)).expect("it listens");
+        let mut tcp = TcpStream::connect(("127.0.0.1", self.port)).expect("ejabberd listens");
         let plain = base64::engine::general_purpose::STANDARD.encode(format!("\0{user}\0secret"));
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
         let bind = "urn:ietf:params:xml:ns:xmpp-bind";
-        for (words, end) in [
+        for (xml, end) in [
             (HEADER.to_owned(), "</stream:features>"),
             (format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>"), "<success"),
             (HEADER.to_owned(), "</stream:features>"),
@@ -114,14 +114,14 @@ impl Ejabberd {
             ),
             ("<presence/>".to_owned(), "<presence"),
         ] {
-            tcp.write_all(words.as_bytes()).expect("sent");
-            let deadline = Deadline::after(SOON);
-            let (mut heard, mut some) = (String::new(), [0; 4_096]);
-            while !heard.contains(end) {
-                let read = deadline.limit(&tcp).and_then(|()| tcp.read(&mut some));
+            tcp.write_all(xml.as_bytes()).expect("sent");
+            let deadline = Deadline::after(STEP_TIME_MAX);
+            let (mut received, mut buffer) = (String::new(), [0; 4_096]);
+            while !received.contains(end) {
+                let read = deadline.limit(&tcp).and_then(|()| tcp.read(&mut buffer));
                 let count = read.expect("an answer");
-                assert!(count > 0, "it has closed: {heard}");
-                heard += &String::from_utf8_lossy(&some[..count]);
+                assert!(count > 0, "ejabberd has closed the connection: {received}");
+                received += &String::from_utf8_lossy(&buffer[..count]);
             }
         }
         tcp
@@ -135,9 +135,9 @@ impl Drop for Ejabberd {
     }
 }
 
-fn ours(nodes: &Nodes, words: &[&str]) -> (i32, String) {
+fn jabiru_ctl(nodes: &Nodes, args: &[&str]) -> (i32, String) {
     let socket = format!("--socket={}", nodes.list[0].socket());
-    let output = run(&[&["ctl", &socket], words].concat(), "");
+    let output = run(&[&["ctl", &socket], args].concat(), "");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = concat!("jabiru ", env!("CARGO_PKG_VERSION"));
     (output.status.code().unwrap_or(-1), text.replace(version, "SERVER"))
@@ -145,10 +145,11 @@ fn ours(nodes: &Nodes, words: &[&str]) -> (i32, String) {
 
 /// The sorted lines, with a placeholder for each time.
 fn sorted(text: &str) -> Vec<String> {
-    let time = |word: &str| word.len() >= 20 && word.ends_with('Z') && word.starts_with("20");
+    let is_time =
+        |field: &str| field.len() >= 20 && field.ends_with('Z') && field.starts_with("20");
     let line = |line: &str| {
-        let words = line.split('\t').map(|word| if time(word) { "TIME" } else { word });
-        words.collect::<Vec<_>>().join("\t")
+        let fields = line.split('\t').map(|field| if is_time(field) { "TIME" } else { field });
+        fields.collect::<Vec<_>>().join("\t")
     };
     let mut lines: Vec<String> = text.lines().map(line).collect();
     lines.sort();
@@ -158,9 +159,9 @@ fn sorted(text: &str) -> Vec<String> {
 #[test]
 fn output_and_exit_codes_match_ejabberdctl() {
     let (nodes, mut ejabberd) = (Nodes::start(1), Ejabberd::start());
-    let both = |ejabberd: &mut Ejabberd, line: &str| {
-        let words: Vec<&str> = line.split('|').collect();
-        let (theirs, ours) = (ejabberd.say(line), ours(&nodes, &words));
+    let compare = |ejabberd: &mut Ejabberd, line: &str| {
+        let args: Vec<&str> = line.split('|').collect();
+        let (theirs, ours) = (ejabberd.run_command(line), jabiru_ctl(&nodes, &args));
         assert_eq!((ours.0, sorted(&ours.1)), (theirs.0, sorted(&theirs.1)), "{line}");
     };
     for line in [
@@ -184,14 +185,14 @@ fn output_and_exit_codes_match_ejabberdctl() {
         "get_last|nobody|localhost",
         "connected_users_number",
     ] {
-        both(&mut ejabberd, line);
+        compare(&mut ejabberd, line);
     }
-    let theirs = [ejabberd.online("romeo", "garden"), ejabberd.online("juliet", "home")];
-    let own = [("romeo", "garden"), ("juliet", "home")].map(|(user, resource)| {
+    let their_clients = [ejabberd.online("romeo", "garden"), ejabberd.online("juliet", "home")];
+    let our_clients = [("romeo", "garden"), ("juliet", "home")].map(|(user, resource)| {
         let mut raw = Raw::direct(&nodes.list[0]);
         raw.bind(user, "secret", resource);
-        raw.say(b"<presence/>");
-        raw.hear("<presence");
+        raw.send(b"<presence/>");
+        raw.read_until("<presence");
         raw
     });
     for line in [
@@ -208,10 +209,12 @@ fn output_and_exit_codes_match_ejabberdctl() {
         "kick_user|romeo|localhost",
         "kick_user|nobody|localhost",
     ] {
-        both(&mut ejabberd, line);
+        compare(&mut ejabberd, line);
     }
     // ejabberd answers before it has ended the sessions
-    wait_for("they are over", || ejabberd.say("connected_users_number").1.trim() == "0");
+    wait_for("the sessions have ended", || {
+        ejabberd.run_command("connected_users_number").1.trim() == "0"
+    });
     for line in [
         "connected_users",
         "add_rosteritem|juliet|localhost|romeo|localhost|Romy|Friends;Montague|both",
@@ -266,9 +269,9 @@ fn output_and_exit_codes_match_ejabberdctl() {
         "delete_old_users|0",
         "registered_users|localhost",
     ] {
-        both(&mut ejabberd, line);
+        compare(&mut ejabberd, line);
     }
-    drop((theirs, own));
+    drop((their_clients, our_clients));
 }
 
 #[test]
@@ -290,17 +293,17 @@ fn commands_work_on_any_node_while_one_is_killed() {
 #[test]
 fn invalid_commands_are_explained_and_passwords_warned_about() {
     let nodes = Nodes::start(1);
-    let (exit, text) = ours(&nodes, &["register", "romeo", "localhost"]);
+    let (exit, text) = jabiru_ctl(&nodes, &["register", "romeo", "localhost"]);
     assert!(exit == 1 && text.ends_with("requires 1 more argument.\n"), "{text}");
-    assert_eq!(ours(&nodes, &["dance"]), (1, "Error: unknown command 'dance'.\n".into()));
-    let (exit, text) = ours(&nodes, &["help"]);
+    assert_eq!(jabiru_ctl(&nodes, &["dance"]), (1, "Error: unknown command 'dance'.\n".into()));
+    let (exit, text) = jabiru_ctl(&nodes, &["help"]);
     assert!(exit == 0 && text.contains("unregister user host"), "{text}");
     let socket = format!("--socket={}", nodes.list[0].socket());
     let output = run(&["ctl", &socket, "register", "romeo", "localhost", "-secret"], "");
-    let warned = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success() && warned.contains("can see a password"), "{warned}");
-    assert_eq!(ours(&nodes, &["check_password", "romeo", "localhost", "-secret"]).0, 0);
-    assert_eq!(ours(&nodes, &["unban_account", "romeo", "localhost"]), (0, String::new()));
-    let gone = run(&["ctl", "--socket=/nowhere", "status"], "");
-    assert_eq!(gone.status.code(), Some(3));
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success() && stderr.contains("can see a password"), "{stderr}");
+    assert_eq!(jabiru_ctl(&nodes, &["check_password", "romeo", "localhost", "-secret"]).0, 0);
+    assert_eq!(jabiru_ctl(&nodes, &["unban_account", "romeo", "localhost"]), (0, String::new()));
+    let no_node = run(&["ctl", "--socket=/nowhere", "status"], "");
+    assert_eq!(no_node.status.code(), Some(3));
 }

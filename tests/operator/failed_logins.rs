@@ -12,7 +12,7 @@ use crate::support::{Node, Nodes, wait_for};
 
 /// The addresses that fail2ban finds in a log with the filter in `config`, one for each matching
 /// line.
-fn found(log: &Path) -> Vec<String> {
+fn matched_addresses(log: &Path) -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let filter = root.join("config/fail2ban/filter.d/jabiru.conf");
     let mut fail2ban = Command::new("fail2ban-regex");
@@ -23,12 +23,12 @@ fn found(log: &Path) -> Vec<String> {
 /// Tries to log in by PLAIN, and returns the answer.
 fn log_in(node: &Node, name: &str, password: &str) -> String {
     let mut raw = Raw::direct(node);
-    raw.say(HEADER.as_bytes());
-    raw.hear("</stream:features>");
+    raw.send(HEADER.as_bytes());
+    raw.read_until("</stream:features>");
     let plain = base64::engine::general_purpose::STANDARD.encode(format!("\0{name}\0{password}"));
     let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-    raw.say(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
-    raw.hear("/>")
+    raw.send(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
+    raw.read_until("/>")
 }
 
 fn lines(node: &Node) -> Vec<String> {
@@ -37,7 +37,7 @@ fn lines(node: &Node) -> Vec<String> {
 }
 
 /// The log as the journal gives it to fail2ban, and as syslog writes it.
-fn in_syslog(node: &Node) -> PathBuf {
+fn write_syslog(node: &Node) -> PathBuf {
     let file = node.folder.join("syslog");
     let line = |line: &str| format!("Dec 23 16:46:58 host jabiru[77]: {line}\n");
     fs::write(&file, node.log().lines().map(line).collect::<String>()).expect("writable");
@@ -59,22 +59,22 @@ fn check(extra: &str) {
     nodes.account("tybalt", "secret");
     node.jabiru(&["ban", "tybalt@localhost"], "");
     assert!(log_in(node, "tybalt", "secret").contains("<account-disabled/>"));
-    wait_for("all are written", || lines(node).len() >= 4);
+    wait_for("all failures are logged", || lines(node).len() >= 4);
 
     let lines = lines(node);
-    let has = |line: &str, words: &str| line.replace("\\\"", "\"").contains(words);
+    let has = |line: &str, expected: &str| line.replace("\\\"", "\"").contains(expected);
     assert_eq!(lines.len(), 4, "{lines:#?}");
-    for (line, words) in lines.iter().zip([
+    for (line, expected) in lines.iter().zip([
         "address=127.0.0.1 account=\"romeo@localhost\" reason=not-authorized",
         "address=127.0.0.1 account=\"nobody@localhost\" reason=no-such-account",
         "address=127.0.0.1 account=\"x",
         "address=127.0.0.1 account=\"tybalt@localhost\" reason=account-disabled",
     ]) {
-        assert!(has(line, words), "{words}: {line}");
+        assert!(has(line, expected), "{expected}: {line}");
     }
     // a banned account's correct password does not match the filter
-    assert_eq!(found(&node.folder.join("log")), ["127.0.0.1"; 3]);
-    assert_eq!(found(&in_syslog(node)), ["127.0.0.1"; 3]);
+    assert_eq!(matched_addresses(&node.folder.join("log")), ["127.0.0.1"; 3]);
+    assert_eq!(matched_addresses(&write_syslog(node)), ["127.0.0.1"; 3]);
 
     let metrics = node.http("/metrics");
     for line in [

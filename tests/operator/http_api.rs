@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::run_command;
 use crate::support::raw::Raw;
-use crate::support::{DOMAIN, Nodes, SOON, deadline, free_port, wait_for};
+use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX, deadline, free_port, wait_for};
 
-pub(super) const ALL: &[&str] = &[
+pub(super) const ALL_SCOPES: &[&str] = &[
     "accounts:read",
     "accounts:write",
     "passwords:check",
@@ -36,13 +36,13 @@ pub(super) const ALL: &[&str] = &[
 ];
 
 /// Starts nodes that serve the API, and returns its ports.
-pub(super) fn nodes(count: usize, more: &str) -> (Nodes, Vec<u16>) {
+pub(super) fn nodes(count: usize, extra: &str) -> (Nodes, Vec<u16>) {
     let mut nodes = Nodes::prepare(count, "");
     let ports: Vec<u16> = nodes.list.iter().map(|_| free_port()).collect();
     for (node, port) in nodes.list.iter_mut().zip(&ports) {
-        let section = format!("[api]\nenabled = true\nlisten = [\"127.0.0.1:{port}\"]\n{more}");
+        let section = format!("[api]\nenabled = true\nlisten = [\"127.0.0.1:{port}\"]\n{extra}");
         node.configure("[admin]\n", &format!("{section}\n[admin]\n"));
-        if more.contains("[archive]") {
+        if extra.contains("[archive]") {
             node.configure("[archive]\nenabled = false\n", "");
         }
         node.start();
@@ -53,24 +53,29 @@ pub(super) fn nodes(count: usize, more: &str) -> (Nodes, Vec<u16>) {
 
 pub(super) fn token(nodes: &Nodes, name: &str, scopes: &[&str]) -> String {
     let scopes = scopes.iter().flat_map(|scope| ["--scope", scope]);
-    let words: Vec<&str> = ["api", "token", "add", name].into_iter().chain(scopes).collect();
-    nodes.list[0].jabiru(&words, "").trim().to_owned()
+    let args: Vec<&str> = ["api", "token", "add", name].into_iter().chain(scopes).collect();
+    nodes.list[0].jabiru(&args, "").trim().to_owned()
 }
 
-struct Answer {
+struct Response {
     status: u16,
     head: String,
     body: Value,
 }
 
 /// Sends a request on a new connection.
-fn ask(port: u16, line: &str, token: &str, body: Option<&str>) -> Answer {
-    let tcp = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    tcp.set_read_timeout(Some(SOON)).expect("a timeout");
-    ask_by(tcp, line, token, body)
+fn request(port: u16, line: &str, token: &str, body: Option<&str>) -> Response {
+    let tcp = TcpStream::connect(("127.0.0.1", port)).expect("the API listens");
+    tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
+    request_over(tcp, line, token, body)
 }
 
-fn ask_by(mut by: impl Read + Write, line: &str, token: &str, body: Option<&str>) -> Answer {
+fn request_over(
+    mut stream: impl Read + Write,
+    line: &str,
+    token: &str,
+    body: Option<&str>,
+) -> Response {
     let (method, path) = line.split_once(' ').expect("a method and a path");
     let mut head = format!("{method} /api/v1{path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n");
     if !token.is_empty() {
@@ -80,42 +85,42 @@ fn ask_by(mut by: impl Read + Write, line: &str, token: &str, body: Option<&str>
     if !body.is_empty() {
         head += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
     }
-    by.write_all(format!("{head}\r\n{body}").as_bytes()).expect("sent");
-    let mut answer = String::new();
-    by.read_to_string(&mut answer).expect("an answer");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    stream.write_all(format!("{head}\r\n{body}").as_bytes()).expect("sent");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("an answer");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     let body = serde_json::from_str(body).unwrap_or_default();
-    Answer { status, head: head.to_lowercase(), body }
+    Response { status, head: head.to_lowercase(), body }
 }
 
 #[track_caller]
 pub(super) fn check(port: u16, line: &str, token: &str, body: Option<&str>, status: u16) -> Value {
-    let answer = ask(port, line, token, body);
-    assert_eq!(answer.status, status, "{line} {body:?}: {}", answer.body);
-    answer.body
+    let response = request(port, line, token, body);
+    assert_eq!(response.status, status, "{line} {body:?}: {}", response.body);
+    response.body
 }
 
 #[test]
 fn accounts_are_managed_on_any_node() {
     let (mut nodes, ports) = nodes(3, "");
-    let all = &token(&nodes, "all", ALL);
+    let all = &token(&nodes, "all", ALL_SCOPES);
     let new = |user: &str| json!({ "account": format!("{user}@{DOMAIN}"), "password": "secret" });
     check(ports[0], "POST /accounts", all, Some(&new("romeo").to_string()), 201);
     check(ports[1], "POST /accounts", all, Some(&new("juliet").to_string()), 201);
     check(ports[2], "POST /accounts", all, Some(&new("romeo").to_string()), 409);
     let mut romeo = Raw::direct(&nodes.list[1]);
     romeo.bind("romeo", "secret", "garden");
-    wait_for("all nodes see his session", || {
-        let sees_it = |port: &u16| {
+    wait_for("all nodes see romeo's session", || {
+        let has_session = |port: &u16| {
             let sessions = check(*port, "GET /sessions?limit=1", all, None, 200);
             sessions["sessions"][0]["jid"] == format!("romeo@{DOMAIN}/garden")
         };
-        ports.iter().all(sees_it)
+        ports.iter().all(has_session)
     });
     let page = check(ports[2], "GET /accounts?limit=1", all, None, 200);
     assert_eq!(page["accounts"], json!([format!("juliet@{DOMAIN}")]));
-    let next = page["next"].as_str().expect("there is more");
+    let next = page["next"].as_str().expect("a next page");
     let page = check(ports[2], &format!("GET /accounts?from={next}"), all, None, 200);
     assert_eq!(page, json!({ "accounts": [format!("romeo@{DOMAIN}")], "next": null }));
     let page = check(ports[0], "GET /accounts?domain=other.localhost", all, None, 200);
@@ -127,35 +132,48 @@ fn accounts_are_managed_on_any_node() {
     assert_eq!(counts, json!({ "accounts": 2, "sessions": 1 }));
 
     nodes.list[0].kill();
-    let own = |rest: &str| format!("/accounts/romeo@{DOMAIN}{rest}");
-    let tried = json!({ "password": "secret" }).to_string();
+    let account_path = |rest: &str| format!("/accounts/romeo@{DOMAIN}{rest}");
+    let password = json!({ "password": "secret" }).to_string();
     let is_valid = |port: u16| {
-        let checked =
-            check(port, &format!("POST {}", own("/password/check")), all, Some(&tried), 200);
-        checked["is_valid"].as_bool().expect("yes or no")
+        let checked = check(
+            port,
+            &format!("POST {}", account_path("/password/check")),
+            all,
+            Some(&password),
+            200,
+        );
+        checked["is_valid"].as_bool().expect("a boolean")
     };
     assert!(is_valid(ports[1]));
     let reason = json!({ "reason": "spam" }).to_string();
-    check(ports[2], &format!("PUT {}", own("/ban")), all, Some(&reason), 204);
-    assert!(romeo.rest().contains("<not-authorized"), "his session ends");
+    check(ports[2], &format!("PUT {}", account_path("/ban")), all, Some(&reason), 204);
+    assert!(romeo.read_until_closed().contains("<not-authorized"), "the ban ends the session");
     assert!(!is_valid(ports[1]));
-    let shown = check(ports[1], &format!("GET {}", own("")), all, None, 200);
+    let shown = check(ports[1], &format!("GET {}", account_path("")), all, None, 200);
     assert_eq!((&shown["banned"]["reason"], &shown["is_online"]), (&json!("spam"), &json!(false)));
-    check(ports[1], &format!("DELETE {}", own("/ban")), all, None, 204);
+    check(ports[1], &format!("DELETE {}", account_path("/ban")), all, None, 204);
     let fresh = json!({ "password": "fresh" }).to_string();
-    check(ports[1], &format!("PUT {}", own("/password")), all, Some(&fresh), 204);
+    check(ports[1], &format!("PUT {}", account_path("/password")), all, Some(&fresh), 204);
     let mut romeo = Raw::direct(&nodes.list[2]);
     romeo.bind("romeo", "fresh", "orchard");
-    wait_for("the other node sees his session", || {
-        ask(ports[1], &format!("DELETE {}", own("/sessions?resource=orchard")), all, None).status
+    wait_for("the other node sees romeo's session", || {
+        request(
+            ports[1],
+            &format!("DELETE {}", account_path("/sessions?resource=orchard")),
+            all,
+            None,
+        )
+        .status
             == 200
     });
-    assert!(romeo.rest().contains("<policy-violation"));
-    check(ports[1], &format!("DELETE {}", own("/sessions")), all, None, 404);
-    check(ports[1], &format!("DELETE {}", own("")), all, None, 204);
-    for line in
-        [format!("GET {}", own("")), format!("DELETE {}", own("")), "GET /accounts/@".into()]
-    {
+    assert!(romeo.read_until_closed().contains("<policy-violation"));
+    check(ports[1], &format!("DELETE {}", account_path("/sessions")), all, None, 404);
+    check(ports[1], &format!("DELETE {}", account_path("")), all, None, 204);
+    for line in [
+        format!("GET {}", account_path("")),
+        format!("DELETE {}", account_path("")),
+        "GET /accounts/@".into(),
+    ] {
         check(ports[2], &line, all, None, 404);
     }
     wait_for("the killed node is listed", || {
@@ -167,7 +185,7 @@ fn accounts_are_managed_on_any_node() {
 fn rooms_are_created_listed_and_closed() {
     let (nodes, ports) = nodes(2, "");
     nodes.account("romeo", "secret");
-    let all = &token(&nodes, "all", ALL);
+    let all = &token(&nodes, "all", ALL_SCOPES);
     let room = format!("hall@conference.{DOMAIN}");
     let new = json!({ "room": room, "owner": format!("romeo@{DOMAIN}") }).to_string();
     check(ports[0], "POST /rooms", all, Some(&new), 201);
@@ -180,19 +198,19 @@ fn rooms_are_created_listed_and_closed() {
         let to = format!("{name}@conference.{DOMAIN}/r");
         format!("<presence to='{to}'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
     };
-    romeo.say(join("hall").as_bytes());
-    assert!(romeo.hear("code='110'").contains("affiliation='owner'"));
-    romeo.say(join("cellar").as_bytes());
-    romeo.hear("code='201'");
+    romeo.send(join("hall").as_bytes());
+    assert!(romeo.read_until("code='110'").contains("affiliation='owner'"));
+    romeo.send(join("cellar").as_bytes());
+    romeo.read_until("code='201'");
     for port in &ports {
         let listed = check(*port, "GET /rooms", all, None, 200);
-        let told = |at: usize| {
+        let summary = |at: usize| {
             let room = &listed["rooms"][at];
             (room["room"].clone(), room["occupants"].clone(), room["is_persistent"].clone())
         };
         let cellar = json!(format!("cellar@conference.{DOMAIN}"));
-        assert_eq!(told(0), (cellar, json!(1), json!(false)), "{listed}");
-        assert_eq!(told(1), (json!(room), json!(1), json!(true)), "{listed}");
+        assert_eq!(summary(0), (cellar, json!(1), json!(false)), "{listed}");
+        assert_eq!(summary(1), (json!(room), json!(1), json!(true)), "{listed}");
         assert_eq!((&listed["next"], &listed["silent"]), (&Value::Null, &json!([])));
     }
     let affiliate = |room: &str, user: &str, affiliation: &str, status: u16| {
@@ -208,21 +226,21 @@ fn rooms_are_created_listed_and_closed() {
     for name in ["hall", "cellar"] {
         let line = format!("DELETE /rooms/{name}@conference.{DOMAIN}?reason=it+burns");
         check(ports[1], &line, all, None, 204);
-        assert!(romeo.hear("</presence>").contains("<reason>it burns</reason>"));
+        assert!(romeo.read_until("</presence>").contains("<reason>it burns</reason>"));
         check(ports[0], &line, all, None, 404);
     }
     assert_eq!(check(ports[0], "GET /rooms", all, None, 200)["rooms"], json!([]));
-    romeo.say(join("hall").as_bytes());
-    assert!(romeo.hear("</presence>").contains("<gone"), "his client hears that it is closed");
+    romeo.send(join("hall").as_bytes());
+    assert!(romeo.read_until("</presence>").contains("<gone"), "the room is reported as closed");
     check(ports[0], "POST /rooms", all, Some(&new), 201);
-    romeo.say(join("hall").as_bytes());
-    romeo.hear("code='110'");
+    romeo.send(join("hall").as_bytes());
+    romeo.read_until("code='110'");
 }
 
 #[test]
 fn servers_are_blocked_on_all_nodes() {
     let (mut nodes, ports) = nodes(2, "");
-    let all = &token(&nodes, "all", ALL);
+    let all = &token(&nodes, "all", ALL_SCOPES);
     let reason = json!({ "reason": "spam" }).to_string();
     check(ports[0], "PUT /servers/blocked/spam.example", all, Some(&reason), 204);
     for domain in [DOMAIN, "a%20b"] {
@@ -232,8 +250,8 @@ fn servers_are_blocked_on_all_nodes() {
     nodes.list[1].stop();
     nodes.list[1].start();
     nodes.wait_until_all_agree();
-    let told = nodes.list[1].jabiru(&["s2s", "blocked"], "");
-    assert!(told.contains("spam.example") && told.contains("spam\n"), "{told}");
+    let output = nodes.list[1].jabiru(&["s2s", "blocked"], "");
+    assert!(output.contains("spam.example") && output.contains("spam\n"), "{output}");
     check(ports[1], "DELETE /servers/blocked/spam.example", all, None, 204);
     check(ports[0], "DELETE /servers/blocked/spam.example", all, None, 404);
 }
@@ -241,15 +259,15 @@ fn servers_are_blocked_on_all_nodes() {
 #[test]
 fn invitations_and_approvals() {
     let (nodes, ports) = nodes(2, "");
-    let all = &token(&nodes, "all", ALL);
+    let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
-    let invite = |wanted: Value, status: u16| {
-        check(ports[0], "POST /invitations", all, Some(&wanted.to_string()), status)
+    let invite = |body: Value, status: u16| {
+        check(ports[0], "POST /invitations", all, Some(&body.to_string()), status)
     };
-    let wanted = json!({ "account": "juliet@localhost", "contact": "romeo@localhost" });
-    let made = invite(wanted, 201);
-    assert!(made["uri"].as_str().expect("a link").starts_with("xmpp:juliet@localhost?register"));
-    assert_eq!(invite(json!({}), 422)["field"], "domain", "there are two");
+    let body = json!({ "account": "juliet@localhost", "contact": "romeo@localhost" });
+    let created = invite(body, 201);
+    assert!(created["uri"].as_str().expect("a link").starts_with("xmpp:juliet@localhost?register"));
+    assert_eq!(invite(json!({}), 422)["field"], "domain", "the cluster has two domains");
     assert_eq!(
         invite(json!({ "domain": DOMAIN, "valid_seconds": 1 }), 422)["field"],
         "valid_seconds"
@@ -258,9 +276,9 @@ fn invitations_and_approvals() {
     invite(json!({ "account": "romeo@localhost" }), 409);
     invite(json!({ "contact": "nobody@localhost" }), 404);
     let listed = || check(ports[1], "GET /invitations", all, None, 200)["invitations"].clone();
-    wait_for("the other node has it", || listed()[0]["id"] == made["id"]);
+    wait_for("the other node has the invitation", || listed()[0]["id"] == created["id"]);
     assert_eq!((&listed()[0]["state"], &listed()[0]["used_by"]), (&json!("open"), &json!([])));
-    let line = format!("DELETE /invitations/{}", made["id"].as_str().expect("an id"));
+    let line = format!("DELETE /invitations/{}", created["id"].as_str().expect("an id"));
     check(ports[1], &line, all, None, 204);
     check(ports[1], &line, all, None, 404);
     let waiting = check(ports[0], "GET /registrations", all, None, 200);
@@ -271,23 +289,23 @@ fn invitations_and_approvals() {
 #[test]
 fn addresses_are_blocked_for_a_time() {
     let (nodes, ports) = nodes(1, "");
-    let all = &token(&nodes, "all", ALL);
-    let terms = json!({ "reason": "spam", "for": "2h" }).to_string();
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    let body = json!({ "reason": "spam", "for": "2h" }).to_string();
     for target in ["192.0.2.7%2F24", "x@spam.example"] {
-        check(ports[0], &format!("PUT /blocks/{target}"), all, Some(&terms), 204);
+        check(ports[0], &format!("PUT /blocks/{target}"), all, Some(&body), 204);
     }
     let listed = check(ports[0], "GET /blocks", all, None, 200);
     let targets: Vec<&Value> =
         listed["blocks"].as_array().expect("a list").iter().map(|one| &one["target"]).collect();
     assert_eq!(targets, ["x@spam.example", "192.0.2.0/24"]);
     assert!(listed["blocks"][0]["until"].is_string(), "{listed}");
-    for (target, terms, field) in [
+    for (target, body, field) in [
         ("romeo@localhost", "{}", "target"),
         ("::%2F0", "{}", "target"),
         ("x.example", "{\"for\":\"soon\"}", "for"),
     ] {
         let line = format!("PUT /blocks/{target}");
-        assert_eq!(check(ports[0], &line, all, Some(terms), 422)["field"], field);
+        assert_eq!(check(ports[0], &line, all, Some(body), 422)["field"], field);
     }
     check(ports[0], "DELETE /blocks/192.0.2.0%2F24", all, None, 204);
     check(ports[0], "DELETE /blocks/192.0.2.0%2F24", all, None, 404);
@@ -301,23 +319,25 @@ fn tokens_are_limited_by_scope_and_time() {
     let reader = &token(&nodes, "reader", &["accounts:read"]);
     check(ports[1], "GET /accounts", reader, None, 200);
     let refused = check(ports[0], "DELETE /accounts/romeo@localhost", reader, None, 403);
-    assert!(refused["detail"].as_str().expect("words").contains("accounts:write"), "{refused}");
+    assert!(refused["detail"].as_str().expect("text").contains("accounts:write"), "{refused}");
     for wrong in ["", "x", "jabiru_000000000000_x", &format!("{reader}x")] {
-        let answer = ask(ports[0], "GET /accounts", wrong, None);
-        assert_eq!(answer.status, 401, "{wrong}");
-        assert!(answer.head.contains("www-authenticate: bearer"), "{}", answer.head);
+        let response = request(ports[0], "GET /accounts", wrong, None);
+        assert_eq!(response.status, 401, "{wrong}");
+        assert!(response.head.contains("www-authenticate: bearer"), "{}", response.head);
     }
     let short = nodes.list[0]
         .jabiru(&["api", "token", "add", "short", "--scope", "accounts:read", "--life", "1s"], "");
-    wait_for("it ends", || ask(ports[1], "GET /accounts", short.trim(), None).status == 401);
+    wait_for("the token expires", || {
+        request(ports[1], "GET /accounts", short.trim(), None).status == 401
+    });
 
     // a token that exceeds its rate does not affect others
-    let mut late = None;
-    wait_for("it is too fast", || {
-        late = Some(ask(ports[1], "GET /accounts?limit=1", reader, None));
-        late.as_ref().is_some_and(|late| late.status == 429)
+    let mut limited = None;
+    wait_for("the rate limit is exceeded", || {
+        limited = Some(request(ports[1], "GET /accounts?limit=1", reader, None));
+        limited.as_ref().is_some_and(|limited| limited.status == 429)
     });
-    let head = late.expect("an answer").head;
+    let head = limited.expect("an answer").head;
     assert!(head.contains("\r\nretry-after: "), "{head}");
     let other = &token(&nodes, "other", &["accounts:read"]);
     check(ports[1], "GET /accounts", other, None, 200);
@@ -327,11 +347,11 @@ fn tokens_are_limited_by_scope_and_time() {
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let id = other.split('_').nth(1).expect("an id");
     let listed = listed.as_array().expect("a list");
-    let of = listed.iter().find(|one| one["id"] == id).expect("it is there");
-    assert_eq!((&of["name"], &of["scopes"]), (&json!("other"), &json!(["accounts:read"])));
+    let entry = listed.iter().find(|one| one["id"] == id).expect("a listed token");
+    assert_eq!((&entry["name"], &entry["scopes"]), (&json!("other"), &json!(["accounts:read"])));
     assert!(
         run_command(&["api", &socket, "token", "list"], "").1.contains("over"),
-        "one has ended"
+        "one token has expired"
     );
     let (exit, text) = run_command(&["api", &socket, "token", "remove", id], "");
     assert_eq!(exit, 0, "{text}");
@@ -346,49 +366,52 @@ fn tokens_are_limited_by_scope_and_time() {
 #[test]
 fn invalid_requests_name_the_field() {
     let (nodes, ports) = nodes(1, "");
-    let (port, all) = (ports[0], &token(&nodes, "all", ALL));
-    let field = |line: &str, body: &str, status: u16, field: &str| {
+    let (port, all) = (ports[0], &token(&nodes, "all", ALL_SCOPES));
+    let check_field = |line: &str, body: &str, status: u16, field: &str| {
         let body = Some(body).filter(|body| !body.is_empty());
-        let told = check(port, line, all, body, status);
-        let named = told["field"].as_str().unwrap_or_default();
-        assert_eq!(named, field, "{line} {body:?}: {told}");
+        let error = check(port, line, all, body, status);
+        let named_field = error["field"].as_str().unwrap_or_default();
+        assert_eq!(named_field, field, "{line} {body:?}: {error}");
     };
-    field("POST /accounts", "{", 422, "body");
-    field("POST /accounts", "[]", 422, "body");
-    field("POST /accounts", "{} x", 422, "account");
-    field("POST /accounts", r#"{"account":"a@localhost"}"#, 422, "password");
-    field("POST /accounts", r#"{"account":"a@localhost","password":1}"#, 422, "password");
-    field("POST /accounts", r#"{"account":"a@localhost","password":""}"#, 422, "password");
-    field("POST /accounts", r#"{"account":"a b","password":"x"}"#, 422, "account");
-    field("POST /accounts", r#"{"account":"a@elsewhere","password":"x"}"#, 422, "account");
-    field("POST /accounts", r#"{"account":"a@localhost","password":"x","x":1}"#, 422, "x");
-    field("GET /accounts?limit=0", "", 422, "limit");
-    field("GET /accounts?limit=x", "", 422, "limit");
-    field("GET /accounts?x=1", "", 422, "x");
-    field("GET /accounts/a%ff@localhost", "", 404, "");
-    field("GET /nothing", "", 404, "");
-    field("PATCH /accounts", "", 405, "");
+    check_field("POST /accounts", "{", 422, "body");
+    check_field("POST /accounts", "[]", 422, "body");
+    check_field("POST /accounts", "{} x", 422, "account");
+    check_field("POST /accounts", r#"{"account":"a@localhost"}"#, 422, "password");
+    check_field("POST /accounts", r#"{"account":"a@localhost","password":1}"#, 422, "password");
+    check_field("POST /accounts", r#"{"account":"a@localhost","password":""}"#, 422, "password");
+    check_field("POST /accounts", r#"{"account":"a b","password":"x"}"#, 422, "account");
+    check_field("POST /accounts", r#"{"account":"a@elsewhere","password":"x"}"#, 422, "account");
+    check_field("POST /accounts", r#"{"account":"a@localhost","password":"x","x":1}"#, 422, "x");
+    check_field("GET /accounts?limit=0", "", 422, "limit");
+    check_field("GET /accounts?limit=x", "", 422, "limit");
+    check_field("GET /accounts?x=1", "", 422, "x");
+    check_field("GET /accounts/a%ff@localhost", "", 404, "");
+    check_field("GET /nothing", "", 404, "");
+    check_field("PATCH /accounts", "", 405, "");
     let large = format!(r#"{{"account":"{}"}}"#, "x".repeat(100_000));
-    field("POST /accounts", &large, 413, "");
-    let mut tcp = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
+    check_field("POST /accounts", &large, 413, "");
+    let mut tcp = TcpStream::connect(("127.0.0.1", port)).expect("the API listens");
     let head =
         format!("POST /api/v1/accounts HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {all}\r\n");
     tcp.write_all(format!("{head}content-length: 2\r\n\r\n{{}}").as_bytes()).expect("sent");
-    let mut answer = [0; 12];
-    tcp.read_exact(&mut answer).expect("an answer");
-    assert_eq!(&answer, b"HTTP/1.1 415");
+    let mut response = [0; 12];
+    tcp.read_exact(&mut response).expect("an answer");
+    assert_eq!(&response, b"HTTP/1.1 415");
 }
 
 #[test]
 fn tls_is_supported_and_the_api_is_off_by_default() {
     let tls = free_port();
     let (nodes, _) = nodes(1, &format!("tls_listen = [\"127.0.0.1:{tls}\"]"));
-    let all = token(&nodes, "all", ALL);
-    let Raw::Tls(stream) = Raw::https(tls) else { panic!("it is TLS") };
-    assert_eq!(ask_by(stream, "GET /cluster", &all, None).status, 200);
+    let all = token(&nodes, "all", ALL_SCOPES);
+    let Raw::Tls(stream) = Raw::https(tls) else { panic!("not a TLS connection") };
+    assert_eq!(request_over(stream, "GET /cluster", &all, None).status, 200);
     let port = free_port();
     let off = Nodes::start_with(1, &format!("[api]\nlisten = [\"127.0.0.1:{port}\"]\n"));
-    assert!(std::net::TcpStream::connect(("127.0.0.1", port)).is_err(), "it is off by default");
+    assert!(
+        std::net::TcpStream::connect(("127.0.0.1", port)).is_err(),
+        "the API is off by default"
+    );
     assert!(off.list[0].http("/api/v1/openapi.json").starts_with("HTTP/1.1 404"));
 }
 
@@ -396,7 +419,7 @@ fn tls_is_supported_and_the_api_is_off_by_default() {
 #[test]
 fn answers_match_the_openapi_description() {
     let (nodes, ports) = nodes(1, "requests_per_second_max = 0");
-    let document = ask(ports[0], "GET /openapi.json", "", None);
+    let document = request(ports[0], "GET /openapi.json", "", None);
     assert_eq!((document.status, &document.body["openapi"]), (200, &json!("3.1.0")));
     let paths = document.body["paths"].as_object().expect("paths").values();
     let operations = paths.flat_map(|path| path.as_object().expect("methods").values());
@@ -404,9 +427,9 @@ fn answers_match_the_openapi_description() {
     let count = ids.len();
     ids.sort_unstable();
     ids.dedup();
-    assert!(count > 40 && ids.len() == count, "generated clients name their functions so: {ids:?}");
+    assert!(count > 40 && ids.len() == count, "operation ids must be unique: {ids:?}");
     nodes.account("romeo", "secret");
-    let all = token(&nodes, "all", ALL);
+    let all = token(&nodes, "all", ALL_SCOPES);
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let program = root.join(".venv/bin/schemathesis");
     assert!(program.exists(), "no Python environment: `scripts/test --setup` makes it");
@@ -418,5 +441,5 @@ fn answers_match_the_openapi_description() {
         .current_dir(nodes.folder.path())
         .env("API_TOKEN", &all);
     deadline::succeed(&mut schemathesis, "");
-    assert!(nodes.list[0].status().is_some(), "it serves on");
+    assert!(nodes.list[0].status().is_some(), "the node still serves");
 }

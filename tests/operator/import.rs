@@ -14,14 +14,14 @@ use tempfile::TempDir;
 use crate::support::disk::SmallDisk;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
-use crate::support::{DOMAIN, Node, Nodes, SOON, wait_for};
+use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, wait_for};
 use crate::{check, run_command};
 
 /// Archives that keep messages of any age: those in the files have a fixed date.
 const ARCHIVE: &str = "[archive]\nenabled = true\nkeep = \"36500d\"";
 
 /// A copy of these files, with the domain of the tests in all texts and names.
-fn moved(what: &str) -> TempDir {
+fn copy_fixture(what: &str) -> TempDir {
     fn copy(from: &Path, to: &Path) {
         for entry in fs::read_dir(from).expect("readable").flatten() {
             let name = entry.file_name().into_string().expect("text");
@@ -54,14 +54,14 @@ pub(crate) fn import(nodes: &Nodes, args: &[&str]) -> (i32, String) {
 }
 
 /// Users log in with their old passwords, and have their old data.
-fn all_is_there(nodes: &Nodes) {
+fn check_imported_data(nodes: &Nodes) {
     let mut romeo = Raw::direct(&nodes.list[1]);
     romeo.bind("romeo", "r0m30 ünd", "new");
-    let mut asked = |payload: &str| {
-        romeo.say(format!("<iq type='get' id='q'>{payload}</iq>").as_bytes());
-        romeo.hear("</iq>")
+    let mut query = |payload: &str| {
+        romeo.send(format!("<iq type='get' id='q'>{payload}</iq>").as_bytes());
+        romeo.read_until("</iq>")
     };
-    let roster = asked("<query xmlns='jabber:iq:roster'/>");
+    let roster = query("<query xmlns='jabber:iq:roster'/>");
     for part in [
         &format!("jid='juliet@{DOMAIN}'"),
         "subscription='both'",
@@ -74,35 +74,35 @@ fn all_is_there(nodes: &Nodes) {
         assert!(roster.contains(part), "{part} is not in {roster}");
     }
     let private = "<query xmlns='jabber:iq:private'><exodus xmlns='exodus:prefs'/></query>";
-    assert!(asked(private).contains("<defaultnick>Hamlet</defaultnick>"));
-    assert!(asked("<blocklist xmlns='urn:xmpp:blocking'/>").contains(&format!("spam@{DOMAIN}")));
+    assert!(query(private).contains("<defaultnick>Hamlet</defaultnick>"));
+    assert!(query("<blocklist xmlns='urn:xmpp:blocking'/>").contains(&format!("spam@{DOMAIN}")));
     let mut nurse = Raw::direct(&nodes.list[0]);
     nurse.bind("nurse", "ang&elica", "new");
-    nurse.say(b"<presence/>");
-    let heard = nurse.hear("waiting 2");
-    let at = |text: &str| heard.find(text).unwrap_or_else(|| panic!("no {text} in {heard}"));
-    assert!(at("waiting 0") < at("waiting 1") && at("waiting 1") < at("waiting 2"), "{heard}");
-    assert!(heard.contains("type='subscribe'"), "romeo has asked: {heard}");
+    nurse.send(b"<presence/>");
+    let received = nurse.read_until("waiting 2");
+    let at = |text: &str| received.find(text).unwrap_or_else(|| panic!("no {text} in {received}"));
+    assert!(at("waiting 0") < at("waiting 1") && at("waiting 1") < at("waiting 2"), "{received}");
+    assert!(received.contains("type='subscribe'"), "no subscription request: {received}");
 }
 
 #[test]
 fn accounts_from_prosody_and_ejabberd() {
-    for (what, file, more) in [
+    for (what, file, extra_args) in [
         ("prosody", "", &[][..]),
         ("ejabberd", "main.xml", &[]),
         ("ejabberd", "dump.sql", &["--domain", DOMAIN]),
     ] {
         let nodes = Nodes::start(2);
-        let folder = moved(what);
+        let folder = copy_fixture(what);
         let path = folder.path().join(file);
         let path = path.to_str().expect("text").trim_end_matches('/');
-        let args = [&[path][..], more].concat();
+        let args = [&[path][..], extra_args].concat();
         let dry = import(&nodes, &[&args[..], &["--dry-run"]].concat());
         assert!(dry.0 == 0 && dry.1.contains("would be taken over"), "{dry:?}");
         assert_eq!(run_command(&["user", "--socket", &nodes.list[0].socket(), "list"], "").1, "");
         let (exit, text) = import(&nodes, &args);
         assert_eq!(exit, 0, "{what} {file}: {text}");
-        all_is_there(&nodes);
+        check_imported_data(&nodes);
         // the salted hash of the old server is enough for SCRAM
         let mut slix = Slix::start();
         let jid = format!("juliet@{DOMAIN}/new");
@@ -111,8 +111,8 @@ fn accounts_from_prosody_and_ejabberd() {
         for (domain, is_offered) in [(DOMAIN, false), ("other.localhost", true)] {
             let mut client = Raw::direct(&nodes.list[1]);
             let to = format!("to='{domain}'");
-            client.say(HEADER.replace("to='localhost'", &to).as_bytes());
-            let features = client.hear("</stream:features>");
+            client.send(HEADER.replace("to='localhost'", &to).as_bytes());
+            let features = client.read_until("</stream:features>");
             assert_eq!(features.contains("SCRAM-SHA-256"), is_offered, "{domain}: {features}");
         }
         // a second import changes nothing, and does not undo later changes
@@ -127,30 +127,30 @@ fn accounts_from_prosody_and_ejabberd() {
     }
 }
 
-/// What the archive of the room answers to this account.
+/// Queries the archive of the room `hall` as this account.
 fn archive_of_hall(node: &Node, user: &str, password: &str) -> String {
     let mut client = Raw::direct(node);
     client.bind(user, password, "archive");
     let query = "<query xmlns='urn:xmpp:mam:2'/>";
-    client.say(
+    client.send(
         format!("<iq type='set' id='a' to='hall@conference.{DOMAIN}'>{query}</iq>").as_bytes(),
     );
-    client.hear("id='a'")
+    client.read_until("id='a'")
 }
 
 /// Every user who may enter the room can read its old messages. Only the owner sees the real
 /// addresses of the senders, if the other server has stored them.
 #[test]
 fn archives_of_rooms_are_imported() {
-    for (what, file, more, sender) in [
+    for (what, file, extra_args, sender) in [
         ("prosody", "", &[][..], None),
         ("ejabberd", "dump.sql", &["--domain", DOMAIN], Some(format!("jid='romeo@{DOMAIN}/pc'"))),
     ] {
         let nodes = Nodes::start_with(2, ARCHIVE);
-        let folder = moved(what);
+        let folder = copy_fixture(what);
         let path = folder.path().join(file);
         let path = path.to_str().expect("text").trim_end_matches('/');
-        let args = [&[path][..], more].concat();
+        let args = [&[path][..], extra_args].concat();
         // a second import adds no message again
         for _ in 0..2 {
             let (exit, text) = import(&nodes, &args);
@@ -189,8 +189,8 @@ fn archive_is_imported_for_a_room_whose_name_was_used() {
     peter.bind("peter", "angelica", "x");
     let (room, muc) = (format!("hall@conference.{DOMAIN}"), "http://jabber.org/protocol/muc");
     let mut send = |stanza: String, answer: &str| {
-        peter.say(stanza.as_bytes());
-        peter.hear(answer);
+        peter.send(stanza.as_bytes());
+        peter.read_until(answer);
     };
     send(format!("<presence to='{room}/n'><x xmlns='{muc}'/></presence>"), "<subject");
     let form = "<x xmlns='jabber:x:data' type='submit'/>";
@@ -202,7 +202,7 @@ fn archive_is_imported_for_a_room_whose_name_was_used() {
     // the room answers when its archive is deleted
     let info = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
     send(format!("<iq type='get' id='i' to='{room}'>{info}</iq>"), "<item-not-found");
-    let folder = moved("prosody");
+    let folder = copy_fixture("prosody");
     // a second import adds no message again
     for _ in 0..2 {
         assert_eq!(import(&nodes, &[folder.path().to_str().expect("text")]).0, 0);
@@ -214,7 +214,8 @@ fn archive_is_imported_for_a_room_whose_name_was_used() {
     }
 }
 
-/// A temporary room that is in use becomes the imported one, and its end does not delete the archive.
+/// A temporary room that is in use becomes the imported one, and keeps the archive when its last
+/// occupant leaves.
 #[test]
 fn archive_is_imported_for_a_room_that_is_in_use() {
     let nodes = Nodes::start_with(2, ARCHIVE);
@@ -223,12 +224,12 @@ fn archive_is_imported_for_a_room_that_is_in_use() {
     peter.bind("peter", "angelica", "x");
     let room = format!("hall@conference.{DOMAIN}");
     let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
-    peter.say(format!("<presence to='{room}/p'>{x}</presence>").as_bytes());
-    peter.hear("<subject");
-    let folder = moved("prosody");
+    peter.send(format!("<presence to='{room}/p'>{x}</presence>").as_bytes());
+    peter.read_until("<subject");
+    let folder = copy_fixture("prosody");
     assert_eq!(import(&nodes, &[folder.path().to_str().expect("text")]).0, 0);
-    peter.say(format!("<presence type='unavailable' to='{room}/p'/>").as_bytes());
-    peter.hear("type='unavailable'");
+    peter.send(format!("<presence type='unavailable' to='{room}/p'/>").as_bytes());
+    peter.read_until("type='unavailable'");
     let found = archive_of_hall(&nodes.list[0], "romeo", "r0m30 ünd");
     assert_eq!(found.matches("first words in the hall").count(), 1, "{found}");
 }
@@ -302,13 +303,13 @@ fn skipped_data_is_reported_with_its_place() {
         import(&nodes, &[&write("b.xml", broken.trim_end_matches("</host></server-data>"))]);
     assert!(exit == 1 && text.contains("b.xml:3: the file ends within an element"), "{text}");
     let no_users = pie("<x xmlns='urn:x'/>\n");
-    for (name, text, words) in [
+    for (name, text, expected) in [
         ("empty", "", "is empty"),
         ("text", "SELECT 1;\n", "text: no accounts, chat rooms or data of them\n"),
         ("none", &no_users, "none: no accounts, chat rooms or data of them\n"),
     ] {
-        let (exit, printed) = import(&nodes, &[&write(name, text)]);
-        assert!(exit == 1 && printed.contains(words), "{printed}");
+        let (exit, output) = import(&nodes, &[&write(name, text)]);
+        assert!(exit == 1 && output.contains(expected), "{output}");
     }
     let list = run_command(&["user", "--socket", &nodes.list[0].socket(), "list"], "").1;
     assert_eq!(list, format!("new@{DOMAIN}\nromeo@{DOMAIN}\n"));
@@ -375,7 +376,7 @@ fn messages_of_one_second_keep_their_order() {
 
 #[test]
 fn export_can_be_imported() {
-    let folder = moved("prosody");
+    let folder = copy_fixture("prosody");
     let path = folder.path().to_str().expect("text");
     let first = Nodes::start(1);
     assert_eq!(import(&first, &[path]).0, 0);
@@ -386,16 +387,16 @@ fn export_can_be_imported() {
         |args: &[&str]| run_command(&[&["export", "--socket", &socket][..], args].concat(), "");
     // an existing file loses its read permissions, as the export contains password keys
     fs::write(file, "old").expect("writable");
-    fs::set_permissions(file, fs::Permissions::from_mode(0o644)).expect("ours");
+    fs::set_permissions(file, fs::Permissions::from_mode(0o644)).expect("writable");
     assert_eq!(export(&["--output", file]), (0, String::new()));
-    let mode = fs::metadata(file).expect("there").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600, "it has keys of passwords in it");
+    let mode = fs::metadata(file).expect("a file").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "the export contains password keys");
     let (exit, one) = export(&[&format!("nurse@{DOMAIN}")]);
     assert!(exit == 0 && one.contains("waiting 1") && !one.contains("Hamlet"), "{one}");
     assert_eq!(export(&[&format!("nobody@{DOMAIN}")]).0, 1);
     let second = Nodes::start(2);
     assert_eq!(import(&second, &[file]).0, 0);
-    all_is_there(&second);
+    check_imported_data(&second);
     let socket = second.list[1].socket();
     let rooms = run_command(
         &["export", "--socket", &socket, "--domain", &format!("conference.{DOMAIN}")],
@@ -432,8 +433,8 @@ fn archive_preferences_are_imported() {
         ] {
             let mut client = Raw::direct(node);
             client.bind(name, "x", "x");
-            client.say(b"<iq type='get' id='p'><prefs xmlns='urn:xmpp:mam:2'/></iq>");
-            let found = client.hear("</iq>");
+            client.send(b"<iq type='get' id='p'><prefs xmlns='urn:xmpp:mam:2'/></iq>");
+            let found = client.read_until("</iq>");
             assert!(found.contains(expected), "{name}: {found}");
         }
     };
@@ -472,16 +473,16 @@ fn refused_account_changes_nothing_of_an_existing_one() {
     let (exit, text) = import(&nodes, &[&files[0], &files[1], "--domain", DOMAIN]);
     assert!(exit == 1 && text.contains("1 account taken over, 1 left out"), "{text}");
     let socket = nodes.list[0].socket();
-    let all = |name: &str| {
+    let export = |name: &str| {
         run_command(&["export", "--socket", &socket, &format!("{name}@{DOMAIN}")], "").1
     };
-    assert!(!all("nurse").contains("to romeo"), "{}", all("nurse"));
-    assert!(all("juliet").contains("to romeo"), "{}", all("juliet"));
+    assert!(!export("nurse").contains("to romeo"), "{}", export("nurse"));
+    assert!(export("juliet").contains("to romeo"), "{}", export("juliet"));
     // with the right password, everything is imported
     files[0] = dump(&folder, "nurse", "another");
     let (exit, text) = import(&nodes, &[&files[0], "--domain", DOMAIN]);
     assert!(exit == 0 && text.contains("0 accounts taken over, 1 was here already"), "{text}");
-    assert!(all("nurse").contains("to romeo"), "{}", all("nurse"));
+    assert!(export("nurse").contains("to romeo"), "{}", export("nurse"));
 }
 
 /// Before a server is moved, a trial import is made and undone.
@@ -504,13 +505,13 @@ fn archive_is_imported_again_after_its_account_was_removed() {
 fn parts_of_an_account_need_its_ticket() {
     let nodes = Nodes::start(1);
     nodes.account("nurse", "another");
-    let ask = |parts: serde_json::Value| -> serde_json::Value {
-        let mut socket = UnixStream::connect(nodes.list[0].socket()).expect("it listens");
-        socket.set_read_timeout(Some(SOON)).expect("a timeout");
+    let import_parts = |parts: serde_json::Value| -> serde_json::Value {
+        let mut socket = UnixStream::connect(nodes.list[0].socket()).expect("the node listens");
+        socket.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         let request = serde_json::json!({ "do": "import", "parts": parts, "is_dry": false });
-        socket.write_all(format!("{request}\n").as_bytes()).expect("it reads");
+        socket.write_all(format!("{request}\n").as_bytes()).expect("sent");
         let mut answer = String::new();
-        socket.read_to_string(&mut answer).expect("it answers");
+        socket.read_to_string(&mut answer).expect("an answer");
         let answer: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
         answer["taken"].clone()
     };
@@ -523,9 +524,10 @@ fn parts_of_an_account_need_its_ticket() {
     };
     let none = serde_json::Value::Null;
     let why = serde_json::json!({ "refused": "the account itself was not imported" });
-    let taken = ask(serde_json::json!([part(None, "A", &none)]));
+    let taken = import_parts(serde_json::json!([part(None, "A", &none)]));
     assert_eq!(taken[0]["outcome"], why, "{taken}");
-    let taken = ask(serde_json::json!([part(Some("x"), "B", &none), part(None, "C", &none)]));
+    let taken =
+        import_parts(serde_json::json!([part(Some("x"), "B", &none), part(None, "C", &none)]));
     assert_eq!((&taken[1]["outcome"], &taken[0]["ticket"]), (&why, &none), "{taken}");
     let vcard = || {
         run_command(&["vcard", "--socket", &nodes.list[0].socket(), &format!("nurse@{DOMAIN}")], "")
@@ -536,8 +538,8 @@ fn parts_of_an_account_need_its_ticket() {
         "account": format!("nurse@{DOMAIN}"), "password": "another", "elements": [],
         "is_continued": false, "archived": 0,
     }]);
-    let ticket = ask(password)[0]["ticket"].clone();
-    let taken = ask(serde_json::json!([part(None, "D", &ticket)]));
+    let ticket = import_parts(password)[0]["ticket"].clone();
+    let taken = import_parts(serde_json::json!([part(None, "D", &ticket)]));
     assert_eq!(taken[0]["outcome"], "continued", "{taken}");
     assert!(vcard().contains("<FN>D</FN>"), "{}", vcard());
 }
@@ -567,8 +569,8 @@ fn only_active_privacy_lists_are_imported() {
     for (name, expected) in [("pia", &[][..]), ("pat", &["spam"])] {
         let mut client = Raw::direct(&nodes.list[0]);
         client.bind(name, "x", "x");
-        client.say(b"<iq type='get' id='q'><blocklist xmlns='urn:xmpp:blocking'/></iq>");
-        let blocked = client.hear("</iq>");
+        client.send(b"<iq type='get' id='q'><blocklist xmlns='urn:xmpp:blocking'/></iq>");
+        let blocked = client.read_until("</iq>");
         for address in ["spam", "boss"] {
             assert_eq!(blocked.contains(address), expected.contains(&address), "{name}: {blocked}");
         }
@@ -588,7 +590,7 @@ fn rooms_are_imported_whole_or_reported() {
              <item jid='{owner}@{DOMAIN}' affiliation='owner'/></query></room></user>"
         )
     };
-    let bring = |rooms: &str| {
+    let import_rooms = |rooms: &str| {
         let text = format!(
             "<server-data xmlns='urn:xmpp:pie:0'><host jid='conference.{DOMAIN}'>{rooms}</host></server-data>"
         );
@@ -597,21 +599,21 @@ fn rooms_are_imported_whole_or_reported() {
         import(&nodes, &[path.to_str().expect("text")])
     };
     let (exit, text) =
-        bring(&(room("hall", "romeo", "A") + &room("long", "romeo", &"x".repeat(1_024))));
+        import_rooms(&(room("hall", "romeo", "A") + &room("long", "romeo", &"x".repeat(1_024))));
     assert!(exit == 1 && text.contains("1 account taken over, 1 left out"), "{text}");
     let why =
         format!("long@conference.{DOMAIN}: a name, a description or a password has at most 1023");
     assert_eq!(text.matches(&why).count(), 1, "{text}");
-    let (exit, text) = bring(&room("hall", "romeo", "B"));
+    let (exit, text) = import_rooms(&room("hall", "romeo", "B"));
     assert!(exit == 0 && text.contains("0 accounts taken over, 1 was here already"), "{text}");
-    let (exit, text) = bring(&room("hall", "juliet", "B"));
+    let (exit, text) = import_rooms(&room("hall", "juliet", "B"));
     assert!(exit == 1 && text.contains("there is such a room with other owners"), "{text}");
 }
 
 #[test]
 fn closed_room_is_not_exported() {
     let nodes = Nodes::start(1);
-    let folder = moved("prosody");
+    let folder = copy_fixture("prosody");
     assert_eq!(import(&nodes, &[folder.path().to_str().expect("text")]).0, 0);
     let (socket, room) = (nodes.list[0].socket(), format!("hall@conference.{DOMAIN}"));
     let export =
@@ -620,11 +622,11 @@ fn closed_room_is_not_exported() {
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "r0m30 ünd", "new");
     let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
-    romeo.say(format!("<presence to='{room}/r'>{x}</presence>").as_bytes());
-    romeo.hear("<subject");
+    romeo.send(format!("<presence to='{room}/r'>{x}</presence>").as_bytes());
+    romeo.read_until("<subject");
     let end = "<query xmlns='http://jabber.org/protocol/muc#owner'><destroy/></query>";
-    romeo.say(format!("<iq type='set' id='end' to='{room}'>{end}</iq>").as_bytes());
-    romeo.hear("id='end'");
+    romeo.send(format!("<iq type='set' id='end' to='{room}'>{end}</iq>").as_bytes());
+    romeo.read_until("id='end'");
     let (exit, text) = export(&[]);
     assert!(exit == 0 && !text.contains("<room"), "{text}");
     let (exit, text) = export(&[&room]);
@@ -668,8 +670,10 @@ fn import_can_be_repeated_after_a_full_disk() {
     let (exit, text) = import(&nodes, &[&file]);
     assert!(exit == 1 && text.contains("left out"), "{text}");
     assert!(text.contains("people.xml:") && text.contains("No space left on device"), "{text}");
-    disk.relieve();
-    wait_for("it is ready again", || nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200"));
+    disk.free_space();
+    wait_for("the node is ready again", || {
+        nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200")
+    });
     let (exit, text) = import(&nodes, &[&file]);
     assert_eq!(exit, 0, "{text}");
     assert_eq!(count_vcards(&nodes.list[0]), 100);
@@ -683,7 +687,7 @@ fn import_goes_on_when_a_node_is_killed() {
     let socket = nodes.list[0].socket();
     let (exit, text) = std::thread::scope(|scope| {
         let importing = scope.spawn(|| run_command(&["import", "--socket", &socket, &file], ""));
-        wait_for("some accounts are there", || !nodes.list[1].accounts().is_empty());
+        wait_for("some accounts are imported", || !nodes.list[1].accounts().is_empty());
         nodes.list[2].kill();
         importing.join().expect("no panic")
     });

@@ -5,7 +5,7 @@
 use std::fs;
 use std::time::Instant;
 
-use crate::old_servers::{OldServer, ROOMS, for_each, password};
+use crate::old_servers::{ACCOUNTS_PER_ROOM, OldServer, for_each, password};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes};
 use crate::{import, run_command};
@@ -13,7 +13,7 @@ use crate::{import, run_command};
 /// Default number of accounts.
 const ACCOUNTS: usize = 100;
 
-/// Maximum number of accounts on servers whose data only has another format than that of a larger one.
+/// Maximum number of accounts in tests that differ from a larger one only in the storage format.
 const OTHER_FORMAT_ACCOUNTS_MAX: usize = 1_000;
 
 const ARCHIVE: &str = "[archive]\nenabled = true";
@@ -24,10 +24,10 @@ pub(super) fn accounts() -> usize {
     number.unwrap_or(ACCOUNTS).next_multiple_of(2)
 }
 
-/// Calls `act`, and prints how long it took.
-fn timed<T>(what: &str, accounts: usize, act: impl FnOnce() -> T) -> T {
+/// Calls `step`, and prints how long it took.
+fn timed<T>(what: &str, accounts: usize, step: impl FnOnce() -> T) -> T {
     let begin = Instant::now();
-    let result = act();
+    let result = step();
     eprintln!("{what}, {accounts} accounts: {:.1} s", begin.elapsed().as_secs_f64());
     result
 }
@@ -41,7 +41,7 @@ fn timed_import(what: &str, accounts: usize, import: impl FnOnce() -> (i32, Stri
 }
 
 /// All users log in, at all nodes, with their old passwords, and have their old data.
-fn all_log_in(nodes: &Nodes, accounts: usize) {
+fn check_all_logins(nodes: &Nodes, accounts: usize) {
     timed("all log in and find what they had", accounts, || {
         for_each(accounts, |number| log_in(nodes, number));
     });
@@ -50,26 +50,28 @@ fn all_log_in(nodes: &Nodes, accounts: usize) {
 fn log_in(nodes: &Nodes, number: usize) {
     let mut client = Raw::direct(&nodes.list[number % nodes.list.len()]);
     client.bind(&format!("user{number}"), &password(number), "new");
-    let mut ask = |request: &str, end: &str| {
-        client.say(request.as_bytes());
-        client.hear(end)
+    let mut exchange = |request: &str, end: &str| {
+        client.send(request.as_bytes());
+        client.read_until(end)
     };
-    let roster = ask("<iq type='get' id='q'><query xmlns='jabber:iq:roster'/></iq>", "</iq>");
+    let roster = exchange("<iq type='get' id='q'><query xmlns='jabber:iq:roster'/></iq>", "</iq>");
     assert_eq!(roster.matches("subscription='both'").count(), 1, "user{number}: {roster}");
     assert_eq!(roster.matches("name='Friend ").count(), 3, "user{number}: {roster}");
-    let vcard = ask("<iq type='get' id='v'><vCard xmlns='vcard-temp'/></iq>", "</iq>");
+    let vcard = exchange("<iq type='get' id='v'><vCard xmlns='vcard-temp'/></iq>", "</iq>");
     assert!(vcard.contains(&format!("Person {number}<")), "user{number}: {vcard}");
-    ask("<presence/>", &format!("a word for user{number}<"));
-    if number.is_multiple_of(ROOMS) {
+    exchange("<presence/>", &format!("a word for user{number}<"));
+    if number.is_multiple_of(ACCOUNTS_PER_ROOM) {
         let room = format!("room{number}@conference.{DOMAIN}");
         let query = "<query xmlns='urn:xmpp:mam:2'/>";
-        let printed = ask(&format!("<iq type='set' id='a' to='{room}'>{query}</iq>"), "id='a'");
+        let archive =
+            exchange(&format!("<iq type='set' id='a' to='{room}'>{query}</iq>"), "id='a'");
         for (nick, text) in [("host", "welcome"), ("guest", "thank you")] {
-            assert!(printed.contains(&format!("from='{room}/{nick}'")), "{room}: {printed}");
-            assert!(printed.contains(&format!("<body>{text}</body>")), "{room}: {printed}");
+            assert!(archive.contains(&format!("from='{room}/{nick}'")), "{room}: {archive}");
+            assert!(archive.contains(&format!("<body>{text}</body>")), "{room}: {archive}");
         }
         let join = "<x xmlns='http://jabber.org/protocol/muc'/>";
-        let entered = ask(&format!("<presence to='{room}/me'>{join}</presence>"), "code='110'");
+        let entered =
+            exchange(&format!("<presence to='{room}/me'>{join}</presence>"), "code='110'");
         assert!(entered.contains("affiliation='owner'"), "{room}: {entered}");
     }
 }
@@ -79,21 +81,21 @@ fn large_ejabberd_server_is_imported() {
     let accounts = accounts();
     let mut server = OldServer::ejabberd();
     timed("clients use ejabberd", accounts, || server.fill(accounts));
-    timed("ejabberd exports", accounts, || server.end());
+    timed("ejabberd exports", accounts, || server.stop());
 
     let nodes = Nodes::start_with(3, ARCHIVE);
     let dump = server.path().join("move.sql").display().to_string();
-    let all = accounts + accounts.div_ceil(ROOMS);
-    let bring = || import::import(&nodes, &[&dump, "--domain", DOMAIN]);
-    let text = timed_import("tables of ejabberd", accounts, bring);
-    assert!(text.contains(&format!("{all} accounts taken over\n")), "{text}");
-    all_log_in(&nodes, accounts);
+    let total = accounts + accounts.div_ceil(ACCOUNTS_PER_ROOM);
+    let run_import = || import::import(&nodes, &[&dump, "--domain", DOMAIN]);
+    let text = timed_import("tables of ejabberd", accounts, run_import);
+    assert!(text.contains(&format!("{total} accounts taken over\n")), "{text}");
+    check_all_logins(&nodes, accounts);
     // ejabberd's export to XEP-0227 contains the same accounts
     let files = fs::read_dir(server.path()).expect("readable").flatten();
     let mut files = files.map(|entry| entry.path().display().to_string());
     let file = files.find(|file| file.ends_with(&format!("_{DOMAIN}.xml"))).expect("a file");
-    let bring = || import::import(&nodes, &[&file]);
-    let text = timed_import("XEP-0227 of ejabberd, all here", accounts, bring);
+    let run_import = || import::import(&nodes, &[&file]);
+    let text = timed_import("XEP-0227 of ejabberd, all here", accounts, run_import);
     assert!(text.contains(&format!("0 accounts taken over, {accounts} were here")), "{text}");
 }
 
@@ -102,14 +104,14 @@ fn check_prosody(storage: &str, nodes: usize, accounts: usize) {
     let mut server = OldServer::prosody(storage);
     let what = format!("Prosody, storage = {storage}");
     timed(&format!("clients use {what}"), accounts, || server.fill(accounts));
-    server.end();
+    server.stop();
 
     let nodes = Nodes::start_with(nodes, ARCHIVE);
     let data = server.path().join("data").display().to_string();
-    let all = accounts + accounts.div_ceil(ROOMS);
+    let total = accounts + accounts.div_ceil(ACCOUNTS_PER_ROOM);
     let text = timed_import(&what, accounts, || import::import(&nodes, &[&data]));
-    assert!(text.contains(&format!("{all} accounts taken over\n")), "{text}");
-    all_log_in(&nodes, accounts);
+    assert!(text.contains(&format!("{total} accounts taken over\n")), "{text}");
+    check_all_logins(&nodes, accounts);
 }
 
 #[test]
@@ -142,13 +144,13 @@ fn large_list_of_accounts_is_imported() {
     let add = || run_command(&["user", "--socket", &socket, "add", "--list", path], "");
     let threads = || {
         let status = fs::read_to_string(format!("/proc/{}/status", nodes.list[0].id()));
-        let status = status.expect("it runs");
+        let status = status.expect("the node is running");
         let count = status.lines().find_map(|line| line.strip_prefix("Threads:"));
         count.and_then(|count| count.trim().parse::<usize>().ok()).expect("a number")
     };
     let before = threads();
     let text = timed_import("a list of accounts", accounts(), add);
-    // clients use the cores as well
+    // the import must not start many more threads than there are cores
     let cores = std::thread::available_parallelism().expect("a number").get();
     assert!(threads() <= before + cores + 20, "{} threads, {before} before", threads());
     assert!(text.contains(&format!("{} accounts taken over\n", accounts())), "{text}");

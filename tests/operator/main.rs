@@ -38,8 +38,8 @@ fn run_command(args: &[&str], input: &str) -> (i32, String) {
 }
 
 #[track_caller]
-fn check(args: &[&str], code: i32, words: &str) {
+fn check(args: &[&str], code: i32, expected: &str) {
     let (exit, text) = run_command(args, "");
     assert_eq!(exit, code, "{args:?}: {text}");
-    assert!(text.contains(words), "{args:?}: no {words:?} in {text}");
+    assert!(text.contains(expected), "{args:?}: no {expected:?} in {text}");
 }

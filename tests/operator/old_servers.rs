@@ -13,17 +13,17 @@ use std::time::Duration;
 use jabiru::sasl::hash::HashFunction;
 use tempfile::TempDir;
 
-use crate::support::deadline::{ended_within, terminate};
+use crate::support::deadline::{terminate, wait_for_exit_within};
 use crate::support::raw::{HEADER, Raw};
-use crate::support::{DOMAIN, SOON, free_port, wait_within};
+use crate::support::{DOMAIN, STEP_TIME_MAX, free_port, wait_within};
 
 /// Accounts per chat room.
-pub(super) const ROOMS: usize = 100;
+pub(super) const ACCOUNTS_PER_ROOM: usize = 100;
 
 /// Number of clients that work at the same time. They need less CPU time than the servers.
 const CLIENTS: usize = 8;
 
-/// Maximum time until a server has started: ejabberd needs long on a busy machine.
+/// Maximum time until a server has started: ejabberd is slow on a busy machine.
 const START_TIME_MAX: Duration = Duration::from_secs(90);
 
 /// Maximum time until ejabberd has exported its data.
@@ -62,8 +62,8 @@ pub(super) fn for_each(count: usize, work: impl Fn(usize) + Sync) {
 }
 
 impl OldServer {
-    /// Starts ejabberd, which has its data in its own database. When it ends, it writes all of it to
-    /// `move.sql`, and the accounts to files of XEP-0227.
+    /// Starts ejabberd, which has its data in its own database. When it stops, it exports all data
+    /// to `move.sql`, and the accounts to files of XEP-0227.
     pub(super) fn ejabberd() -> OldServer {
         let (folder, port) = (tempfile::tempdir().expect("a folder"), free_port());
         let path = folder.path().display().to_string();
@@ -78,7 +78,7 @@ impl OldServer {
              \x20 mod_roster: {{}}\n  mod_vcard: {{}}\n"
         );
         fs::write(folder.path().join("ejabberd.yml"), config).expect("writable");
-        let words = format!(
+        let script = format!(
             "{{ok, _}} = application:ensure_all_started(ejabberd), io:format(\"{READY}~n\"), \
              io:get_line(\"\"), \
              0 = ejabberd_ctl:process([\"export2sql\", \"{DOMAIN}\", \"{path}/move.sql\"]), \
@@ -87,7 +87,7 @@ impl OldServer {
         let mut command = Command::new("erl");
         command
             .args(["-noshell", "+K", "true", "-mnesia", "dir", &format!("\"{path}/data\"")])
-            .args(["-eval", &words])
+            .args(["-eval", &script])
             .env("EJABBERD_CONFIG_PATH", "ejabberd.yml")
             .env("EJABBERD_LOG_PATH", "log")
             .env("ERL_CRASH_DUMP", "dump")
@@ -102,9 +102,9 @@ impl OldServer {
         let (folder, port) = (tempfile::tempdir().expect("a folder"), free_port());
         let path = folder.path().display();
         fs::create_dir(folder.path().join("data")).expect("writable");
-        // It has one thread, which has less to do than by default: fewer iterations for each password,
-        // no expiry of archives, which needs a file with the names of all accounts that is written
-        // again for each new one, and no garbage collection whenever the memory has grown by 5 %.
+        // Prosody has one thread, so these settings reduce its work: fewer iterations for each
+        // password, no archive expiry (which rewrites a list of all accounts for each new one), and
+        // less frequent garbage collection (by default after each 5 % of growth).
         let config = format!(
             "run_as_root = true\ndaemonize = false\npidfile = \"{path}/pid\"\n\
              data_path = \"{path}/data\"\nlog = {{ error = \"*console\" }}\n\
@@ -143,87 +143,88 @@ impl OldServer {
         self.folder.path()
     }
 
-    /// Ends the server. ejabberd exports its data first.
-    pub(super) fn end(&mut self) {
+    /// Stops the server. ejabberd exports its data first.
+    pub(super) fn stop(&mut self) {
         match &mut self.child.stdin {
             Some(stdin) => {
-                stdin.write_all(b"\n").expect("it reads");
-                let end = ended_within(&mut self.child, EXPORT_TIME_MAX);
-                assert!(end.success(), "it does not export: {}", self.log());
+                stdin.write_all(b"\n").expect("an open pipe");
+                let status = wait_for_exit_within(&mut self.child, EXPORT_TIME_MAX);
+                assert!(status.success(), "the export has failed: {}", self.log());
             }
             None => terminate(&mut self.child),
         }
     }
 
-    /// An even number of users use the server: `user0` and `user1` are contacts of each other, and
-    /// so on. Each of them has an offline message, and some have created a chat room.
+    /// Creates an even number of accounts: `user0` and `user1` are contacts of each other, and so
+    /// on. Each of them has an offline message, and some have created a chat room.
     pub(super) fn fill(&self, accounts: usize) {
-        for_each(accounts / 2, |pair| self.use_by_pair(2 * pair, accounts));
+        for_each(accounts / 2, |pair| self.fill_pair(2 * pair, accounts));
     }
 
-    fn use_by_pair(&self, first: usize, accounts: usize) {
+    fn fill_pair(&self, first: usize, accounts: usize) {
         let second = first + 1;
-        let [mut one, mut other] = [first, second].map(|number| self.join(number, accounts));
-        one.say(presence("subscribe", second).as_bytes());
-        other.hear("type='subscribe'");
-        other.say((presence("subscribed", first) + &presence("subscribe", first)).as_bytes());
-        one.hear("type='subscribe'");
-        one.say(presence("subscribed", second).as_bytes());
-        other.hear("type='subscribed'");
-        if first.is_multiple_of(ROOMS) {
+        let [mut one, mut other] =
+            [first, second].map(|number| self.set_up_account(number, accounts));
+        one.send(presence("subscribe", second).as_bytes());
+        other.read_until("type='subscribe'");
+        other.send((presence("subscribed", first) + &presence("subscribe", first)).as_bytes());
+        one.read_until("type='subscribe'");
+        one.send(presence("subscribed", second).as_bytes());
+        other.read_until("type='subscribed'");
+        if first.is_multiple_of(ACCOUNTS_PER_ROOM) {
             talk_in_room(first, &mut one, &mut other);
         }
         for (client, to) in [(&mut one, second), (&mut other, first)] {
             let message = format!("<body>a word for user{to}</body>");
-            client.say(
+            client.send(
                 format!("<message to='{}' type='chat'>{message}</message>", jid(to)).as_bytes(),
             );
             // the answer shows that the server has processed everything before
-            client.say(b"<iq type='get' id='end'><query xmlns='jabber:iq:roster'/></iq>");
-            client.hear("id='end'");
+            client.send(b"<iq type='get' id='end'><query xmlns='jabber:iq:roster'/></iq>");
+            client.read_until("id='end'");
         }
     }
 
     /// Registers an account, logs in, and stores data.
-    fn join(&self, number: usize, accounts: usize) -> Raw {
+    fn set_up_account(&self, number: usize, accounts: usize) -> Raw {
         let (user, password) = (format!("user{number}"), password(number));
         let mut client = self.connect();
-        client.say(HEADER.as_bytes());
-        client.hear("</stream:features>");
+        client.send(HEADER.as_bytes());
+        client.read_until("</stream:features>");
         let account = format!("<username>{user}</username><password>{password}</password>");
-        client.say(
+        client.send(
             format!(
                 "<iq type='set' id='r' to='{DOMAIN}'><query xmlns='jabber:iq:register'>{account}\
                  </query></iq>"
             )
             .as_bytes(),
         );
-        let answer = client.hear_one_of(String::new(), &["type='result'", "type='error'"]);
+        let answer = client.read_more_until_any(String::new(), &["type='result'", "type='error'"]);
         assert!(answer.contains("type='result'"), "{user}: {answer}");
 
         let mut client = self.connect();
         let mechanism = (HashFunction::Sha1, "SCRAM-SHA-1");
         client.scram_by(mechanism, DOMAIN, (&user, &password), "old");
-        // a server tells only clients that have asked for the roster about changes
-        let mut words = "<iq type='get' id='l'><query xmlns='jabber:iq:roster'/></iq>".to_owned();
-        for friend in [2, 4, 6].map(|away| (number + away) % accounts) {
+        // only clients that have requested the roster get roster pushes
+        let mut stanzas = "<iq type='get' id='l'><query xmlns='jabber:iq:roster'/></iq>".to_owned();
+        for friend in [2, 4, 6].map(|offset| (number + offset) % accounts) {
             let item = format!("jid='{}' name='Friend {friend}'", jid(friend));
             let item = format!("<item {item}><group>Friends</group></item>");
             let query = format!("<query xmlns='jabber:iq:roster'>{item}</query>");
-            words += &format!("<iq type='set' id='c{friend}'>{query}</iq>");
+            stanzas += &format!("<iq type='set' id='c{friend}'>{query}</iq>");
         }
-        // messages wait for clients with a negative priority
-        words += "<presence><priority>-1</priority></presence>";
+        // with a negative priority, messages for the account are stored offline
+        stanzas += "<presence><priority>-1</priority></presence>";
         let vcard = format!("<vCard xmlns='vcard-temp'><FN>Person {number}</FN></vCard>");
-        words += &format!("<iq type='set' id='v'>{vcard}</iq>");
-        client.say(words.as_bytes());
-        client.hear("id='v'");
+        stanzas += &format!("<iq type='set' id='v'>{vcard}</iq>");
+        client.send(stanzas.as_bytes());
+        client.read_until("id='v'");
         client
     }
 
     fn connect(&self) -> Raw {
-        let tcp = TcpStream::connect(self.address).expect("it listens");
-        tcp.set_read_timeout(Some(SOON)).expect("a timeout");
+        let tcp = TcpStream::connect(self.address).expect("the server listens");
+        tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         tcp.set_nodelay(true).expect("a socket");
         Raw::Plain(tcp)
     }
@@ -256,22 +257,22 @@ fn talk_in_room(number: usize, one: &mut Raw, other: &mut Raw) {
         let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
         format!("<presence to='{room}/{nick}'>{x}</presence>")
     };
-    let say =
+    let groupchat =
         |text: &str| format!("<message type='groupchat' to='{room}'><body>{text}</body></message>");
-    one.say(enter("host").as_bytes());
-    one.hear("code='201'");
+    one.send(enter("host").as_bytes());
+    one.read_until("code='201'");
     let field =
         |name: &str, value: &str| format!("<field var='{name}'><value>{value}</value></field>");
     let fields = field("FORM_TYPE", FORM) + &field("muc#roomconfig_persistentroom", "1");
     let form = format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>");
     let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
-    one.say(format!("<iq type='set' id='room' to='{room}'>{query}</iq>").as_bytes());
-    let answer = one.hear("id='room'");
+    one.send(format!("<iq type='set' id='room' to='{room}'>{query}</iq>").as_bytes());
+    let answer = one.read_until("id='room'");
     assert!(!answer.contains("type='error'"), "{room}: {answer}");
-    other.say(enter("guest").as_bytes());
-    other.hear("code='110'");
-    one.say(say("welcome").as_bytes());
-    other.hear("welcome");
-    other.say(say("thank you").as_bytes());
-    one.hear("thank you");
+    other.send(enter("guest").as_bytes());
+    other.read_until("code='110'");
+    one.send(groupchat("welcome").as_bytes());
+    other.read_until("welcome");
+    other.send(groupchat("thank you").as_bytes());
+    one.read_until("thank you");
 }

@@ -16,23 +16,23 @@ fn systemd_is_notified_of_start_and_stop() {
     let path = nodes.folder.path().join("notify");
     let manager = UnixDatagram::bind(&path).expect("a socket");
     manager.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
-    let hear = || {
-        let mut heard = [0; 512];
-        let count = manager.recv(&mut heard).expect("a message in time");
-        String::from_utf8_lossy(&heard[..count]).into_owned()
+    let receive = || {
+        let mut buffer = [0; 512];
+        let count = manager.recv(&mut buffer).expect("a message in time");
+        String::from_utf8_lossy(&buffer[..count]).into_owned()
     };
     let node = &mut nodes.list[0];
     let config = node.folder.join("jabiru.toml");
     let ready = ["ready", "-c", config.to_str().expect("text")];
     check(&ready, 3, "no node answers at ");
     let socket = path.to_str().expect("text").to_owned();
-    node.place.environment.push(("NOTIFY_SOCKET".into(), socket));
+    node.placement.environment.push(("NOTIFY_SOCKET".into(), socket));
     node.spawn();
-    assert_eq!(hear(), "READY=1\nSTATUS=serves clients");
+    assert_eq!(receive(), "READY=1\nSTATUS=serves clients");
     check(&ready, 0, "ready\n");
     node.stop();
     // 10 s for clients, 15 s for their messages, 2 s for the rest
-    assert_eq!(hear(), "STOPPING=1\nSTATUS=stops\nEXTEND_TIMEOUT_USEC=27000000");
+    assert_eq!(receive(), "STOPPING=1\nSTATUS=stops\nEXTEND_TIMEOUT_USEC=27000000");
 }
 
 /// Checks the files that `scripts/package` packs. It creates the others itself.
@@ -42,8 +42,8 @@ fn files_of_the_debian_package_exist() {
     let manifest = fs::read_to_string(folder.join("Cargo.toml")).expect("readable");
     let manifest: toml::Table = manifest.parse().expect("TOML");
     let assets = manifest["package"]["metadata"]["deb"]["assets"].as_array().expect("a list");
-    let made = tempfile::tempdir().expect("a folder");
-    let pages = made.path().join("man");
+    let generated = tempfile::tempdir().expect("a folder");
+    let pages = generated.path().join("man");
     succeed(&["man", pages.to_str().expect("text")], "");
     for page in ["jabiru.1", "jabiru-serve.1", "jabiru-user-add.1"] {
         assert!(pages.join(page).exists(), "no {page}");
@@ -56,12 +56,12 @@ fn files_of_the_debian_package_exist() {
         }
         let (parent, name) = source.rsplit_once('/').unwrap_or((".", source));
         let (begin, end) = name.split_once('*').unwrap_or((name, ""));
-        let is_meant = |file: &str| file.starts_with(begin) && file.ends_with(end);
+        let is_match = |file: &str| file.starts_with(begin) && file.ends_with(end);
         let files = fs::read_dir(folder.join(parent)).expect("a folder");
         let found = files.filter(|file| {
-            file.as_ref().is_ok_and(|file| is_meant(&file.file_name().to_string_lossy()))
+            file.as_ref().is_ok_and(|file| is_match(&file.file_name().to_string_lossy()))
         });
-        assert!(found.count() > 0, "{source} is not there");
+        assert!(found.count() > 0, "{source} does not exist");
         count += 1;
     }
     assert!(count > 5, "{assets:?}");
@@ -100,7 +100,7 @@ fn cargo_install_finds_one_package() {
             if name == "Cargo.toml" {
                 found.push(entry.path());
             }
-            // a link is no folder here, as for cargo
+            // like cargo, this does not follow symbolic links
             let is_folder = entry.file_type().expect("readable").is_dir();
             if is_folder && !name.starts_with('.') && name != "target" {
                 folders.push(entry.path());

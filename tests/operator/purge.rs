@@ -1,8 +1,8 @@
-//! Deleting old data, also as a trial, and counting, listing and checking accounts.
+//! Deleting old data, also as a dry run, and counting, listing and checking accounts.
 
 use serde_json::json;
 
-use crate::http_api::{ALL, check as ask, nodes, token};
+use crate::http_api::{ALL_SCOPES, check as check_api, nodes, token};
 use crate::run_command;
 use crate::support::raw::Raw;
 use crate::support::wait_for;
@@ -13,18 +13,18 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     for user in ["romeo", "juliet"] {
         nodes.account(user, "secret");
     }
-    let all = &token(&nodes, "all", ALL);
+    let all = &token(&nodes, "all", ALL_SCOPES);
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.bind("romeo", "secret", "garden");
     for _ in 0..3 {
-        romeo.say(b"<message to='juliet@localhost' type='chat'><body>x</body></message>");
+        romeo.send(b"<message to='juliet@localhost' type='chat'><body>x</body></message>");
     }
     let socket = format!("--socket={}", nodes.list[1].socket());
-    let run = |words: &[&str]| run_command(&[&[words[0], &socket], &words[1..]].concat(), "");
+    let run = |args: &[&str]| run_command(&[&[args[0], &socket], &args[1..]].concat(), "");
     // each message is in two archives
     let dry = ["purge", "archives", "--older-than", "0s", "--dry-run"];
-    wait_for("they are archived", || run(&dry).1.contains("6 messages would be deleted"));
-    wait_for("they are stored", || {
+    wait_for("the messages are archived", || run(&dry).1.contains("6 messages would be deleted"));
+    wait_for("the offline messages are stored", || {
         nodes.list[0].jabiru(&["offline", "juliet@localhost", "count"], "") == "3\n"
     });
     assert_eq!(
@@ -34,7 +34,7 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     assert!(run(&dry).1.contains("6 messages"), "a dry run deletes nothing");
     nodes.list[2].kill();
     let old = json!({ "messages": "offline", "days": 0, "domain": "localhost" }).to_string();
-    let purged = ask(ports[0], "POST /purge/messages", all, Some(&old), 200);
+    let purged = check_api(ports[0], "POST /purge/messages", all, Some(&old), 200);
     assert_eq!(purged, json!({ "owners": ["juliet@localhost"], "messages": 3, "next": null }));
     let (exit, text) = run(&["purge", "archives", "--older-than", "0s"]);
     assert_eq!((exit, &*text), (0, "juliet@localhost\nromeo@localhost\n6 messages deleted\n"));
@@ -45,12 +45,12 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     assert_eq!(run(&["user", "list", "--domain", "other.localhost"]), (0, String::new()));
     assert!(run(&["user", "show", "romeo@localhost"]).1.contains("online"));
     let check = |password: &str| {
-        let words = ["user", &socket, "check", "romeo@localhost"];
-        run_command(&words, password).0
+        let args = ["user", &socket, "check", "romeo@localhost"];
+        run_command(&args, password).0
     };
     assert_eq!((check("secret"), check("wrong")), (0, 1));
     let old = json!({ "inactive_days": 0, "is_dry_run": true }).to_string();
-    let purged = ask(ports[1], "POST /purge/accounts", all, Some(&old), 200);
+    let purged = check_api(ports[1], "POST /purge/accounts", all, Some(&old), 200);
     assert_eq!(purged["owners"], json!(["juliet@localhost"]));
     assert_eq!(run(&["user", "count"]), (0, "2\n".into()));
     let (exit, text) = run(&["purge", "accounts", "--older-than", "0s"]);

@@ -30,7 +30,7 @@ const RELEASED: [(&[&str], &str, &str); 10] = [
     (&["components"], "", ""),
 ];
 
-fn letter(value: &Value) -> char {
+fn type_letter(value: &Value) -> char {
     match value {
         Value::Null => '0',
         Value::Bool(_) => 'b',
@@ -70,7 +70,7 @@ fn released_json_fields_remain() {
                     Some((name, types)) => (row.get(name), types),
                     None => (Some(row), field),
                 };
-                let found = value.map(letter);
+                let found = value.map(type_letter);
                 assert!(
                     found.is_some_and(|found| types.contains(found)),
                     "{command:?} {place}: {field} is {found:?} in {row:#}"

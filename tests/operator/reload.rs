@@ -7,8 +7,8 @@ use crate::support::{Node, Nodes, wait_for};
 /// Whether the log has messages of level debug after a client has connected.
 fn is_verbose(node: &Node) -> bool {
     let mut raw = Raw::direct(node);
-    raw.say(HEADER.as_bytes());
-    raw.hear("</stream:features>");
+    raw.send(HEADER.as_bytes());
+    raw.read_until("</stream:features>");
     node.log().contains(" DEBUG ")
 }
 
@@ -25,12 +25,12 @@ fn changes_apply_at_once_or_need_a_restart() {
     assert!(!is_verbose(node), "{}", node.log());
     node.configure("level = 'info'", "level = 'debug'");
     assert_eq!(reload(node), (0, format!("{read}, changed: log.level\n")));
-    wait_for("more is written", || is_verbose(node));
+    wait_for("debug messages are logged", || is_verbose(node));
     node.configure("level = 'debug'", "level = 'warn'\n[muc]\nenabled = false");
     let expected = format!("{read}, changed: log.level; needs a restart: muc.enabled\n");
     assert_eq!(reload(node), (0, expected));
     let expected = format!("{read}, no change holds at once; needs a restart: muc.enabled\n");
-    assert_eq!(reload(node), (0, expected), "it is not forgotten");
+    assert_eq!(reload(node), (0, expected), "the pending restart is reported again");
 }
 
 #[test]
@@ -44,16 +44,16 @@ fn invalid_configuration_changes_nothing() {
     assert!(text.contains("jabiru.toml:") && text.contains("log.levle: unknown field"), "{text}");
     node.signal("-HUP");
     let named = || node.log().matches("log.levle: unknown field").count() == 2;
-    wait_for("the signal does the same", named);
+    wait_for("SIGHUP logs the same error", named);
     // an error in a file that the configuration names is reported as well
     node.configure("level = 'debug'\nlevle = 1", "level = 'debug'");
     node.configure("key.pem", "kye.pem");
     let (exit, text) = reload(node);
     assert!(exit == 1 && text.contains("kye.pem"), "{text}");
-    assert!(!is_verbose(node), "the old level holds");
+    assert!(!is_verbose(node), "the old level still applies");
     node.configure("kye.pem", "key.pem");
     assert_eq!(reload(node).0, 0);
-    wait_for("it holds now", || is_verbose(node));
+    wait_for("the new level applies", || is_verbose(node));
 }
 
 #[test]

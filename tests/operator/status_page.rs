@@ -7,31 +7,31 @@ use std::process::Command;
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 
-use crate::check as check_typed;
+use crate::check as check_command;
 use crate::support::raw::Raw;
-use crate::support::{DOMAIN, Node, Nodes, SOON, deadline, wait_for};
+use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, deadline, wait_for};
 
 /// A second address of this machine, which the page treats as another machine.
-const OTHER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// A header that the page adds to its requests.
-const PAGE: &str = "x-jabiru-page: 1\r\n";
+const PAGE_HEADER: &str = "x-jabiru-page: 1\r\n";
 
 /// Sends a request from an address of this machine. Returns the status, the head and the body.
-fn ask(node: &Node, from: Ipv4Addr, line: &str, more: &str) -> (u16, String, Value) {
+fn request(node: &Node, from: Ipv4Addr, line: &str, headers: &str) -> (u16, String, Value) {
     use std::io::{Read, Write};
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     socket.bind(&SocketAddr::from((from, 0)).into()).expect("an address of this machine");
     let to = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), node.ports.http);
-    socket.connect(&to.into()).expect("it listens");
-    let host = if more.contains("host:") { "" } else { "host: localhost\r\n" };
+    socket.connect(&to.into()).expect("the node listens");
+    let host = if headers.contains("host:") { "" } else { "host: localhost\r\n" };
     let mut tcp = std::net::TcpStream::from(socket);
-    tcp.set_read_timeout(Some(SOON)).expect("a timeout");
-    let head = format!("{line} HTTP/1.1\r\nconnection: close\r\n{host}{more}");
+    tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
+    let head = format!("{line} HTTP/1.1\r\nconnection: close\r\n{host}{headers}");
     tcp.write_all(format!("{head}\r\n").as_bytes()).expect("sent");
-    let mut answer = String::new();
-    tcp.read_to_string(&mut answer).expect("an answer");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).expect("an answer");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     let value = serde_json::from_str(body).unwrap_or_else(|_| body.into());
     (status, head.to_lowercase(), value)
@@ -40,14 +40,14 @@ fn ask(node: &Node, from: Ipv4Addr, line: &str, more: &str) -> (u16, String, Val
 /// Sends a request as the page does on this machine.
 #[track_caller]
 fn check(node: &Node, line: &str, expected: u16) -> Value {
-    check_with(node, PAGE, line, expected)
+    check_with(node, PAGE_HEADER, line, expected)
 }
 
 #[track_caller]
-fn check_with(node: &Node, more: &str, line: &str, expected: u16) -> Value {
-    let (status, _, answer) = ask(node, Ipv4Addr::LOCALHOST, line, more);
-    assert_eq!(status, expected, "{line}: {answer}");
-    answer
+fn check_with(node: &Node, headers: &str, line: &str, expected: u16) -> Value {
+    let (status, _, response) = request(node, Ipv4Addr::LOCALHOST, line, headers);
+    assert_eq!(status, expected, "{line}: {response}");
+    response
 }
 
 /// A token with all permissions that the page needs.
@@ -55,8 +55,8 @@ fn token(node: &Node) -> String {
     let scopes =
         ["accounts:read", "sessions:read", "sessions:write", "cluster:read", "cluster:write"];
     let scopes = scopes.iter().flat_map(|scope| ["--scope", scope]);
-    let words: Vec<&str> = ["api", "token", "add", "page"].into_iter().chain(scopes).collect();
-    node.jabiru(&words, "").trim().to_owned()
+    let args: Vec<&str> = ["api", "token", "add", "page"].into_iter().chain(scopes).collect();
+    node.jabiru(&args, "").trim().to_owned()
 }
 
 /// The header with such a token.
@@ -68,40 +68,45 @@ fn bearer(node: &Node) -> String {
 fn other_addresses_need_a_token() {
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
-    let (status, head, text) = ask(node, Ipv4Addr::LOCALHOST, "GET /", "");
+    let (status, head, text) = request(node, Ipv4Addr::LOCALHOST, "GET /", "");
     assert_eq!(status, 200);
     assert!(head.contains("frame-ancestors 'none'") && head.contains("x-frame-options: deny"));
     assert!(text.as_str().is_some_and(|text| text.contains("<title>Jabiru")));
     check(node, "GET /page/cluster", 200);
-    // a reverse proxy may forward requests of others without a sign of that
+    // a reverse proxy may forward remote requests without marking them
     for line in ["GET /page/accounts", "GET /page/sessions", "PUT /page/nodes/n0/drain"] {
         check(node, line, 401);
     }
 
-    let status = |from, line: &str, more: &str| ask(node, from, line, more).0;
-    assert_eq!(status(OTHER, "GET /", ""), 401);
+    let status = |from, line: &str, headers: &str| request(node, from, line, headers).0;
+    assert_eq!(status(OTHER_ADDRESS, "GET /", ""), 401);
     for line in ["GET /page/cluster", "GET /page/accounts", "DELETE /page/nodes/n0/drain"] {
-        assert_eq!(status(OTHER, line, PAGE), 401, "{line}");
+        assert_eq!(status(OTHER_ADDRESS, line, PAGE_HEADER), 401, "{line}");
     }
-    let words = ["api", "token", "add", "page", "--scope", "cluster:read", "--scope", "rooms:read"];
-    let bearer = format!("authorization: Bearer {}\r\n", node.jabiru(&words, "").trim());
-    assert_eq!(status(OTHER, "GET /page/cluster", &bearer), 200);
-    assert_eq!(status(OTHER, "GET /page/accounts", &bearer), 403, "the token does not allow it");
-    assert_eq!(status(OTHER, "GET /page/rooms", &bearer), 403, "the page does not need it");
-    assert_eq!(status(OTHER, "GET /page/cluster", "authorization: Bearer x\r\n"), 401);
+    let args = ["api", "token", "add", "page", "--scope", "cluster:read", "--scope", "rooms:read"];
+    let bearer = format!("authorization: Bearer {}\r\n", node.jabiru(&args, "").trim());
+    assert_eq!(status(OTHER_ADDRESS, "GET /page/cluster", &bearer), 200);
+    assert_eq!(
+        status(OTHER_ADDRESS, "GET /page/accounts", &bearer),
+        403,
+        "the token does not allow it"
+    );
+    assert_eq!(status(OTHER_ADDRESS, "GET /page/rooms", &bearer), 403, "the page does not need it");
+    assert_eq!(status(OTHER_ADDRESS, "GET /page/cluster", "authorization: Bearer x\r\n"), 401);
 
-    // requests of a browser for another web site, whose name may also lead to this machine (DNS
+    // requests of a browser for another web site, whose name may also resolve to this machine (DNS
     // rebinding)
     let here = Ipv4Addr::LOCALHOST;
-    let page = |more: &str| format!("{PAGE}{more}\r\n");
+    let page = |headers: &str| format!("{PAGE_HEADER}{headers}\r\n");
     assert_eq!(status(here, "GET /page/cluster", ""), 401);
-    for more in ["origin: http://evil.example", "sec-fetch-site: cross-site", "host: evil.example"]
+    for headers in
+        ["origin: http://evil.example", "sec-fetch-site: cross-site", "host: evil.example"]
     {
-        assert_eq!(status(here, "DELETE /page/nodes/n0/drain", &page(more)), 401, "{more}");
+        assert_eq!(status(here, "DELETE /page/nodes/n0/drain", &page(headers)), 401, "{headers}");
     }
     // other paths are not affected
-    assert_eq!(status(here, "GET /api/v1/cluster", PAGE), 404);
-    assert_eq!(status(OTHER, "GET /healthz", ""), 200);
+    assert_eq!(status(here, "GET /api/v1/cluster", PAGE_HEADER), 404);
+    assert_eq!(status(OTHER_ADDRESS, "GET /healthz", ""), 200);
 }
 
 #[test]
@@ -130,26 +135,29 @@ fn page_shows_alarms_and_drains_nodes() {
     assert!(status["nodes"][2]["activity"]["machine"]["disk_bytes"].is_u64(), "{status}");
     let state = |at: usize| check(first, "GET /page/cluster", 200)["nodes"][at]["state"].clone();
     let drained = change("PUT /page/nodes/n1/drain", 200);
-    assert!(drained["detail"].as_str().is_some_and(|words| words.starts_with("n1 drains")));
+    assert!(drained["detail"].as_str().is_some_and(|text| text.starts_with("n1 drains")));
     wait_for("n1 drains", || state(1) == "draining");
     change("DELETE /page/nodes/n1/drain", 200);
     wait_for("n1 serves", || state(1) == "serving");
-    let late = change("PUT /page/nodes/n1/drain?deadline_seconds=600", 200);
-    assert!(late["detail"].as_str().is_some_and(|words| words.contains("10m")), "{late}");
+    let with_deadline = change("PUT /page/nodes/n1/drain?deadline_seconds=600", 200);
+    assert!(
+        with_deadline["detail"].as_str().is_some_and(|text| text.contains("10m")),
+        "{with_deadline}"
+    );
     change("DELETE /page/nodes/n1/drain", 200);
     change("PUT /page/nodes/n9/drain", 404);
     change("PUT /page/nodes/n1/drain?deadline_seconds=999999999", 422);
 
     nodes.list[2].kill();
     let first = &nodes.list[0];
-    wait_for("the lost node is an alarm", || {
+    wait_for("the killed node raises an alarm", || {
         let status = check(first, "GET /page/cluster", 200);
         let alarm = &status["alarms"][0];
         let has =
-            |field: &str, words: &str| alarm[field].as_str().is_some_and(|one| one.contains(words));
+            |field: &str, text: &str| alarm[field].as_str().is_some_and(|one| one.contains(text));
         has("words", "n2 is gone") && has("cure", "`jabiru leave n2`") && alarm["since"].is_u64()
     });
-    wait_for("both others saw it", || {
+    wait_for("both other nodes report the loss", || {
         let events = check(first, "GET /page/events", 200);
         let events = events["events"].as_array().cloned().unwrap_or_default();
         let lost = events.iter().find(|event| event["is_loss"] == true);
@@ -167,25 +175,25 @@ fn page_explains_why_a_user_cannot_log_in() {
         check_with(&nodes.list[0], &bearer, &line, 200)
     };
     let romeo = format!("romeo@{DOMAIN}");
-    let fine = explain(&romeo);
-    assert_eq!((&fine["obstacles"], &fine["failed"]), (&json!([]), &json!([])));
+    let report = explain(&romeo);
+    assert_eq!((&report["obstacles"], &report["failed"]), (&json!([]), &json!([])));
     for _ in 0..2 {
-        assert!(!Raw::direct(&nodes.list[1]).is_admitted("romeo", "wrong"));
+        assert!(!Raw::direct(&nodes.list[1]).can_log_in("romeo", "wrong"));
     }
     let failed = &explain(&romeo)["failed"];
-    let told = (&failed[0]["node"], &failed[0]["address"], &failed[0]["count"], &failed[1]);
-    assert_eq!(told, (&json!("n1"), &json!("127.0.0.1"), &json!(2), &Value::Null), "{failed}");
+    let summary = (&failed[0]["node"], &failed[0]["address"], &failed[0]["count"], &failed[1]);
+    assert_eq!(summary, (&json!("n1"), &json!("127.0.0.1"), &json!(2), &Value::Null), "{failed}");
     nodes.list[0].jabiru(&["ban", &romeo, "--reason", "spam"], "");
-    let obstacle = |account: &str, words: &str| {
+    let check_obstacle = |account: &str, expected: &str| {
         let report = explain(account);
         let text = report["obstacles"][0]["words"].as_str().unwrap_or_default().to_owned();
-        assert!(text.contains(words), "{report}");
+        assert!(text.contains(expected), "{report}");
     };
-    obstacle(&romeo, "is banned: spam");
+    check_obstacle(&romeo, "is banned: spam");
     let socket = format!("--socket={}", nodes.list[1].socket());
-    check_typed(&["user", &socket, "status", &romeo], 1, "is banned: spam, since");
-    obstacle(&format!("nobody@{DOMAIN}"), "there is no account");
-    obstacle("romeo@elsewhere.example", "is not served here");
+    check_command(&["user", &socket, "status", &romeo], 1, "is banned: spam, since");
+    check_obstacle(&format!("nobody@{DOMAIN}"), "there is no account");
+    check_obstacle("romeo@elsewhere.example", "is not served here");
 }
 
 /// Opens the page in Chromium. `JABIRU_SCREENSHOTS` names a folder for pictures of it.
@@ -206,5 +214,8 @@ fn in_a_browser() {
         .arg(nodes.list[2].id().to_string())
         .arg(token(&nodes.list[0]));
     deadline::succeed(&mut browser, "");
-    assert!(romeo.rest().contains("<policy-violation"), "his session was ended");
+    assert!(
+        romeo.read_until_closed().contains("<policy-violation"),
+        "the page has ended romeo's session"
+    );
 }

@@ -8,9 +8,9 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use crate::support::{JABIRU, Node, Nodes, deadline, wait_for};
 use crate::{check, run_command};
 
-/// Escape sequences that leave the screen of a program, and that show the cursor.
-const LEFT: &str = "\u{1b}[?1049l";
-const CURSOR: &str = "\u{1b}[?25h";
+/// Escape sequences that leave the alternate screen, and that show the cursor.
+const LEAVE_SCREEN: &str = "\u{1b}[?1049l";
+const SHOW_CURSOR: &str = "\u{1b}[?25h";
 
 /// Part of the sequences that choose a colour.
 const COLOUR: &str = "38;5;";
@@ -26,11 +26,11 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn open(node: &Node, folder: &Path, more: &str) -> Self {
+    fn open(node: &Node, folder: &Path, prefix: &str) -> Self {
         let output = folder.join("typescript");
         let socket = node.socket();
         let command = format!(
-            "stty cols {COLUMNS} rows {LINES}; {more} exec '{JABIRU}' top --socket '{socket}'"
+            "stty cols {COLUMNS} rows {LINES}; {prefix} exec '{JABIRU}' top --socket '{socket}'"
         );
         let mut child = Command::new("script")
             .args(["--quiet", "--flush", "--return", "--command", &command])
@@ -45,13 +45,13 @@ impl Terminal {
         Self { child, keys, output }
     }
 
-    /// All that it has written.
+    /// All output so far.
     fn written(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.output).unwrap_or_default()).into_owned()
     }
 
-    /// What is on the screen: only what changes is written.
-    fn shown(&self) -> String {
+    /// The screen, reconstructed from the output, which contains only changes.
+    fn screen(&self) -> String {
         let mut screen = vec![vec![' '; COLUMNS]; LINES];
         let (mut line, mut column) = (0, 0);
         let written = self.written();
@@ -78,16 +78,16 @@ impl Terminal {
         screen.iter().map(|line| line.iter().collect::<String>() + "\n").collect()
     }
 
-    fn wait_for(&self, words: &str) {
-        wait_for(words, || self.shown().contains(words));
+    fn wait_for(&self, text: &str) {
+        wait_for(text, || self.screen().contains(text));
     }
 
-    /// Presses a key that ends it, and checks that the terminal is as before.
-    fn end(mut self, key: &[u8]) {
-        self.keys.write_all(key).expect("it reads");
-        assert!(deadline::ended(&mut self.child).success(), "{}", self.shown());
+    /// Presses a key that ends `jabiru top`, and checks that the terminal is restored.
+    fn quit(mut self, key: &[u8]) {
+        self.keys.write_all(key).expect("an open pipe");
+        assert!(deadline::wait_for_exit(&mut self.child).success(), "{}", self.screen());
         let written = self.written();
-        assert!(written.contains(LEFT) && written.contains(CURSOR), "{written:?}");
+        assert!(written.contains(LEAVE_SCREEN) && written.contains(SHOW_CURSOR), "{written:?}");
     }
 }
 
@@ -104,7 +104,7 @@ fn top_survives_a_restart_of_its_node() {
     nodes.wait_until_all_agree();
     nodes.list[1].kill();
     terminal.wait_for("n1 is gone");
-    terminal.end(b"q");
+    terminal.quit(b"q");
 }
 
 #[test]
@@ -115,10 +115,10 @@ fn top_respects_no_color_and_sigterm() {
     let terminal =
         Terminal::open(&nodes.list[0], folder, &format!("cd '{}'; {command}", folder.display()));
     terminal.wait_for("all is well");
-    assert!(!terminal.written().contains(COLOUR), "{:?}", terminal.shown());
+    assert!(!terminal.written().contains(COLOUR), "{:?}", terminal.screen());
     let pid = fs::read_to_string(folder.join("pid")).expect("written");
     deadline::succeed(Command::new("kill").args(["-TERM", pid.trim()]), "");
-    wait_for("the terminal is as before", || terminal.written().contains(LEFT));
+    wait_for("the terminal is restored", || terminal.written().contains(LEAVE_SCREEN));
 }
 
 #[test]

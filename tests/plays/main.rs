@@ -61,11 +61,11 @@ fn scenarios() -> Vec<Scenario> {
 
 /// The runs: each scenario with one placement of its clients.
 fn runs(scenarios: &[Scenario]) -> Vec<(&Scenario, Placement)> {
-    let mut all: Vec<_> = [Placement::OneNode, Placement::EachOnAnother]
+    let mut all: Vec<_> = [Placement::OneNode, Placement::SeparateNodes]
         .into_iter()
         .flat_map(|placement| scenarios.iter().map(move |scenario| (scenario, placement)))
         .filter(|(scenario, placement)| {
-            !scenario.is_for_several || *placement == Placement::EachOnAnother
+            !scenario.needs_several_nodes || *placement == Placement::SeparateNodes
         })
         .collect();
     // scenarios that start nodes take longest
@@ -79,7 +79,7 @@ fn start(placement: Placement, config: &[(String, String)]) -> Service {
 }
 
 /// Runs one scenario after the other, until none is left.
-fn work(
+fn run_worker(
     all: &[(&Scenario, Placement)],
     next: &AtomicUsize,
     services: &[(Placement, Service)],
@@ -100,8 +100,9 @@ fn work(
             rounds.and_then(|mut rounds| run_scenario(scenario, number, &service, &mut rounds))
         } else {
             let mut both = services.iter().zip(&mut shared);
-            let ((_, service), rounds) =
-                both.find(|((other, _), _)| other == placement).expect("there are both");
+            let ((_, service), rounds) = both
+                .find(|((other, _), _)| other == placement)
+                .expect("a service for each placement");
             run_scenario(scenario, number, service, rounds)
         };
         if let Err(why) = outcome {
@@ -118,13 +119,13 @@ fn all_scenarios_on_one_node_and_on_three() {
     let scenarios = scenarios();
     assert!(!scenarios.is_empty(), "no scenario has this name");
     let all = runs(&scenarios);
-    let services = [Placement::OneNode, Placement::EachOnAnother].map(|one| (one, start(one, &[])));
+    let services = [Placement::OneNode, Placement::SeparateNodes].map(|one| (one, start(one, &[])));
     let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..PARALLEL_SCENARIOS)
             .map(|worker| {
                 let (all, next, services, failures) = (&all, &next, &services, &failures);
-                scope.spawn(move || work(all, next, services, worker, failures))
+                scope.spawn(move || run_worker(all, next, services, worker, failures))
             })
             .collect();
         // a panic in one thread is a failure, but the others finish their work
@@ -153,20 +154,28 @@ fn failing_scenario_names_its_line_and_the_reason() {
     const PONG: &str = "Romeo hears: <iq type='result' id='a' from='localhost'/>";
     let service = start(Placement::OneNode, &[]);
     let mut rounds = Rounds::start(&service, "rounds").expect("sessions");
-    let mut fails = |number: usize, lines: &[&str], why: &str| {
+    let mut assert_fails = |number: usize, lines: &[&str], why: &str| {
         let text =
             format!("Romeo is romeo@localhost/x\n=== One\nRomeo comes\n{}", lines.join("\n"));
         let scenarios = parser::parse("x", &text).expect("a scenario");
         let failure =
-            run_scenario(&scenarios[0], number, &service, &mut rounds).expect_err("it is wrong");
+            run_scenario(&scenarios[0], number, &service, &mut rounds).expect_err("a failure");
         assert!(failure.starts_with(why), "{failure}");
     };
     let wrong = PONG.replace("result", "error");
-    fails(1, &[PING, &wrong], "line 5: type of <iq>: 'result' is not 'error'\n    heard   <iq ");
-    fails(2, &[PING, &PONG.replace("'a'", "'b'")], "line 5: id of <iq>: 'a' is not 'b'");
-    fails(3, &[PING, "Romeo hears nothing"], "line 5: nobody expects this\n    heard   <iq ");
-    fails(4, &[PING], "at the end: Romeo: nobody expects this");
-    fails(5, &[PING, "Romeo goes"], "line 5: nobody expects this");
-    fails(6, &["the operator: user remove nobody@localhost"], "line 4: [\"user\", ");
-    fails(7, &["the operator: kick romeo@localhost", PONG], "line 5: <error xmlns=");
+    assert_fails(
+        1,
+        &[PING, &wrong],
+        "line 5: type of <iq>: 'result' is not 'error'\n    heard   <iq ",
+    );
+    assert_fails(2, &[PING, &PONG.replace("'a'", "'b'")], "line 5: id of <iq>: 'a' is not 'b'");
+    assert_fails(
+        3,
+        &[PING, "Romeo hears nothing"],
+        "line 5: nobody expects this\n    heard   <iq ",
+    );
+    assert_fails(4, &[PING], "at the end: Romeo: nobody expects this");
+    assert_fails(5, &[PING, "Romeo goes"], "line 5: nobody expects this");
+    assert_fails(6, &["the operator: user remove nobody@localhost"], "line 4: [\"user\", ");
+    assert_fails(7, &["the operator: kick romeo@localhost", PONG], "line 5: <error xmlns=");
 }

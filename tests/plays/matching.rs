@@ -28,38 +28,38 @@ struct Rule<'a> {
 /// for it (RFC 6120 §8.1).
 pub fn compare(
     expected: &Tree,
-    heard: &Tree,
+    received: &Tree,
     me: &str,
     known: &mut Bindings,
 ) -> Result<(), String> {
-    check(expected, heard, Rule { me: Some(me), is_open: false }, known)
+    check(expected, received, Rule { me: Some(me), is_open: false }, known)
 }
 
 /// As [`compare`], but the stanza may contain more than is expected.
 pub fn includes(
     expected: &Tree,
-    heard: &Tree,
+    received: &Tree,
     me: &str,
     known: &mut Bindings,
 ) -> Result<(), String> {
-    check(expected, heard, Rule { me: Some(me), is_open: true }, known)
+    check(expected, received, Rule { me: Some(me), is_open: true }, known)
 }
 
 fn check(
     expected: &Tree,
-    heard: &Tree,
+    received: &Tree,
     rule: Rule<'_>,
     known: &mut Bindings,
 ) -> Result<(), String> {
     let mut tried = known.clone();
-    same(expected, heard, rule, &mut tried)?;
+    match_element(expected, received, rule, &mut tried)?;
     *known = tried;
     Ok(())
 }
 
 impl Rule<'_> {
     /// Whether the address may be missing, because its absence means the same.
-    fn may_miss(self, (ns, name): &Name, value: &str) -> bool {
+    fn may_be_absent(self, (ns, name): &Name, value: &str) -> bool {
         let Some(me) = self.me else { return false };
         let own = me.split('/').next().unwrap_or_default();
         match (ns.as_str(), name.as_str()) {
@@ -70,59 +70,72 @@ impl Rule<'_> {
     }
 }
 
-fn same(expected: &Tree, heard: &Tree, rule: Rule<'_>, known: &mut Bindings) -> Result<(), String> {
+fn match_element(
+    expected: &Tree,
+    received: &Tree,
+    rule: Rule<'_>,
+    known: &mut Bindings,
+) -> Result<(), String> {
     let name = &expected.name.1;
-    if expected.name != heard.name {
-        let ((ns, name), (other_ns, other)) = (&expected.name, &heard.name);
-        return Err(format!("<{other} xmlns='{other_ns}'> is no <{name} xmlns='{ns}'>"));
+    if expected.name != received.name {
+        let ((ns, name), (other_ns, other)) = (&expected.name, &received.name);
+        return Err(format!("<{other} xmlns='{other_ns}'> is not <{name} xmlns='{ns}'>"));
     }
     for (key, wanted) in &expected.attributes {
-        match heard.attributes.get(key) {
-            Some(value) => value_is(wanted, value, known)
+        match received.attributes.get(key) {
+            Some(value) => match_value(wanted, value, known)
                 .map_err(|why| format!("{} of <{name}>: {why}", key.1))?,
             None if wanted == "?" => {}
-            None if rule.is_open && rule.may_miss(key, wanted) => {}
+            None if rule.is_open && rule.may_be_absent(key, wanted) => {}
             None => return Err(format!("<{name}> has no {}", key.1)),
         }
     }
-    for (key, value) in heard.attributes.iter().filter(|_| !rule.is_open) {
+    for (key, value) in received.attributes.iter().filter(|_| !rule.is_open) {
         let is_lang = key.0 == "http://www.w3.org/XML/1998/namespace" && key.1 == "lang";
-        if !expected.attributes.contains_key(key) && !is_lang && !rule.may_miss(key, value) {
+        if !expected.attributes.contains_key(key) && !is_lang && !rule.may_be_absent(key, value) {
             return Err(format!("<{name}> has {}='{value}'", key.1));
         }
     }
     let text = expected.text.trim();
-    let more = rule.is_open || text.contains(MORE);
-    let text = if more { text.replace(MORE, "").trim().to_owned() } else { expected.text.clone() };
-    if !more || !text.is_empty() {
-        value_is(&text, &heard.text, known).map_err(|why| format!("text of <{name}>: {why}"))?;
+    let allows_more = rule.is_open || text.contains(MORE);
+    let text =
+        if allows_more { text.replace(MORE, "").trim().to_owned() } else { expected.text.clone() };
+    if !allows_more || !text.is_empty() {
+        match_value(&text, &received.text, known)
+            .map_err(|why| format!("text of <{name}>: {why}"))?;
     }
     let inner = Rule { me: None, ..rule };
-    children(&expected.children, &heard.children.iter().collect::<Vec<_>>(), more, inner, known)
-        .map_err(|why| format!("in <{name}>: {why}"))
+    match_children(
+        &expected.children,
+        &received.children.iter().collect::<Vec<_>>(),
+        allows_more,
+        inner,
+        known,
+    )
+    .map_err(|why| format!("in <{name}>: {why}"))
 }
 
 /// Finds a received element for each expected one.
-fn children(
+fn match_children(
     expected: &[Tree],
-    heard: &[&Tree],
-    more: bool,
+    received: &[&Tree],
+    allows_more: bool,
     rule: Rule<'_>,
     known: &mut Bindings,
 ) -> Result<(), String> {
     let Some((first, rest)) = expected.split_first() else {
-        return match heard.first() {
-            Some(other) if !more => Err(format!("nobody expects {other}")),
+        return match received.first() {
+            Some(other) if !allows_more => Err(format!("nobody expects {other}")),
             _ => Ok(()),
         };
     };
     let mut reasons = Vec::new();
-    for (at, candidate) in heard.iter().enumerate() {
+    for (at, candidate) in received.iter().enumerate() {
         let mut tried = known.clone();
-        let mut left = heard.to_vec();
+        let mut left = received.to_vec();
         left.remove(at);
-        let fits = same(first, candidate, rule, &mut tried)
-            .and_then(|()| children(rest, &left, more, rule, &mut tried));
+        let fits = match_element(first, candidate, rule, &mut tried)
+            .and_then(|()| match_children(rest, &left, allows_more, rule, &mut tried));
         match fits {
             Ok(()) => {
                 *known = tried;
@@ -135,11 +148,11 @@ fn children(
     match reasons.len() {
         0 => Err(format!("there is no {first}")),
         1 => Err(reasons.remove(0)),
-        _ => Err(format!("nothing fits {first}")),
+        _ => Err(format!("no element matches {first}")),
     }
 }
 
-fn value_is(wanted: &str, value: &str, known: &mut Bindings) -> Result<(), String> {
+fn match_value(wanted: &str, value: &str, known: &mut Bindings) -> Result<(), String> {
     if wanted == "*" || wanted == "?" {
         return Ok(());
     }
@@ -169,40 +182,47 @@ mod tests {
 
     const ME: &str = "romeo@localhost/garden";
 
-    fn one(text: &str) -> Tree {
+    fn parse_one(text: &str) -> Tree {
         Tree::parse_all(text).expect("XML").remove(0)
     }
 
     #[track_caller]
-    fn like(expected: &str, heard: &str) -> Bindings {
+    fn assert_match(expected: &str, received: &str) -> Bindings {
         let mut known = Bindings::new();
-        compare(&one(expected), &one(heard), ME, &mut known).expect("they are alike");
+        compare(&parse_one(expected), &parse_one(received), ME, &mut known).expect("a match");
         known
     }
 
     #[track_caller]
-    fn unlike(expected: &str, heard: &str, why: &str) {
-        let found = compare(&one(expected), &one(heard), ME, &mut Bindings::new());
-        assert_eq!(found.expect_err("they differ"), why, "{expected} and {heard}");
+    fn assert_mismatch(expected: &str, received: &str, why: &str) {
+        let found = compare(&parse_one(expected), &parse_one(received), ME, &mut Bindings::new());
+        assert_eq!(found.expect_err("a mismatch"), why, "{expected} and {received}");
     }
 
     #[test]
     fn attributes_match_in_any_order_and_texts_exactly() {
-        like("<message from='a' type='chat'/>", "<message type='chat' from='a' xml:lang='en'/>");
-        unlike("<message/>", "<message type='chat'/>", "<message> has type='chat'");
-        unlike("<message type='chat'/>", "<message/>", "<message> has no type");
-        unlike("<presence id='1'/>", "<presence id='2'/>", "id of <presence>: '2' is not '1'");
-        unlike(
+        assert_match(
+            "<message from='a' type='chat'/>",
+            "<message type='chat' from='a' xml:lang='en'/>",
+        );
+        assert_mismatch("<message/>", "<message type='chat'/>", "<message> has type='chat'");
+        assert_mismatch("<message type='chat'/>", "<message/>", "<message> has no type");
+        assert_mismatch(
+            "<presence id='1'/>",
+            "<presence id='2'/>",
+            "id of <presence>: '2' is not '1'",
+        );
+        assert_mismatch(
             "<message><body>x</body></message>",
             "<message><body>x </body></message>",
             "in <message>: text of <body>: 'x ' is not 'x'",
         );
-        unlike(
+        assert_mismatch(
             "<message><x xmlns='a'/></message>",
             "<message><x xmlns='b'/></message>",
             "in <message>: there is no <x xmlns='a'/>",
         );
-        unlike(
+        assert_mismatch(
             "<message xml:lang='de'/>",
             "<message xml:lang='en'/>",
             "lang of <message>: 'en' is not 'de'",
@@ -211,46 +231,54 @@ mod tests {
 
     #[test]
     fn star_matches_any_value_and_question_mark_also_none() {
-        like("<iq id='*'><x xmlns='a'>*</x></iq>", "<iq id='7'><x xmlns='a'>long</x></iq>");
-        unlike("<iq id='*'/>", "<iq/>", "<iq> has no id");
-        like("<iq id='?'/>", "<iq/>");
-        like("<iq id='?'/>", "<iq id='3'/>");
+        assert_match("<iq id='*'><x xmlns='a'>*</x></iq>", "<iq id='7'><x xmlns='a'>long</x></iq>");
+        assert_mismatch("<iq id='*'/>", "<iq/>", "<iq> has no id");
+        assert_match("<iq id='?'/>", "<iq/>");
+        assert_match("<iq id='?'/>", "<iq id='3'/>");
     }
 
     #[test]
     fn name_binds_to_one_value() {
-        let known =
-            like("<iq id='{x}'><a>{x}</a><b>{y}</b></iq>", "<iq id='7'><a>7</a><b>8</b></iq>");
+        let known = assert_match(
+            "<iq id='{x}'><a>{x}</a><b>{y}</b></iq>",
+            "<iq id='7'><a>7</a><b>8</b></iq>",
+        );
         assert_eq!((known["x"].as_str(), known["y"].as_str()), ("7", "8"));
-        unlike(
+        assert_mismatch(
             "<iq id='{x}'><a>{x}</a></iq>",
             "<iq id='7'><a>8</a></iq>",
             "in <iq>: text of <a>: '8' is not '7'",
         );
         // the first element that matches does not decide the value, if later ones need another
-        let known =
-            like("<iq><a k='{x}'/><b>{x}</b>...</iq>", "<iq><a k='1'/><a k='2'/><b>2</b></iq>");
+        let known = assert_match(
+            "<iq><a k='{x}'/><b>{x}</b>...</iq>",
+            "<iq><a k='1'/><a k='2'/><b>2</b></iq>",
+        );
         assert_eq!(known["x"], "2");
     }
 
     #[test]
     fn all_children_must_match_in_any_order() {
-        like("<iq><a/><b/></iq>", "<iq><b/><a/></iq>");
-        unlike("<iq><a/></iq>", "<iq><a/><b/></iq>", "in <iq>: nobody expects <b/>");
-        unlike("<iq><a/><a/></iq>", "<iq><a/></iq>", "in <iq>: there is no <a/>");
-        like("<iq><a/>...</iq>", "<iq><b/><a/></iq>");
-        unlike("<iq><a/>...</iq>", "<iq><b/></iq>", "in <iq>: there is no <a/>");
-        unlike("<iq/>", "<iq>text</iq>", "text of <iq>: 'text' is not ''");
+        assert_match("<iq><a/><b/></iq>", "<iq><b/><a/></iq>");
+        assert_mismatch("<iq><a/></iq>", "<iq><a/><b/></iq>", "in <iq>: nobody expects <b/>");
+        assert_mismatch("<iq><a/><a/></iq>", "<iq><a/></iq>", "in <iq>: there is no <a/>");
+        assert_match("<iq><a/>...</iq>", "<iq><b/><a/></iq>");
+        assert_mismatch("<iq><a/>...</iq>", "<iq><b/></iq>", "in <iq>: there is no <a/>");
+        assert_mismatch("<iq/>", "<iq>text</iq>", "text of <iq>: 'text' is not ''");
     }
 
     #[test]
     fn missing_address_means_the_own_one() {
-        like("<iq/>", "<iq from='romeo@localhost' to='romeo@localhost/garden'/>");
-        like("<iq/>", "<iq to='romeo@localhost'/>");
-        unlike("<iq/>", "<iq from='localhost'/>", "<iq> has from='localhost'");
-        unlike("<iq/>", "<iq from='romeo@localhost/x'/>", "<iq> has from='romeo@localhost/x'");
-        unlike("<iq/>", "<iq to='juliet@localhost'/>", "<iq> has to='juliet@localhost'");
-        unlike(
+        assert_match("<iq/>", "<iq from='romeo@localhost' to='romeo@localhost/garden'/>");
+        assert_match("<iq/>", "<iq to='romeo@localhost'/>");
+        assert_mismatch("<iq/>", "<iq from='localhost'/>", "<iq> has from='localhost'");
+        assert_mismatch(
+            "<iq/>",
+            "<iq from='romeo@localhost/x'/>",
+            "<iq> has from='romeo@localhost/x'",
+        );
+        assert_mismatch("<iq/>", "<iq to='juliet@localhost'/>", "<iq> has to='juliet@localhost'");
+        assert_mismatch(
             "<iq><m xmlns='a'/></iq>",
             "<iq><m xmlns='a' to='romeo@localhost'/></iq>",
             "in <iq>: <m> has to='romeo@localhost'",
@@ -259,9 +287,9 @@ mod tests {
 
     #[test]
     fn open_comparison_ignores_unexpected_parts() {
-        let heard = one("<iq type='result' id='1'><a k='1' l='2'><b/>x</a><c/></iq>");
+        let received = parse_one("<iq type='result' id='1'><a k='1' l='2'><b/>x</a><c/></iq>");
         let mut known = Bindings::new();
-        let mut open = |expected: &str| includes(&one(expected), &heard, ME, &mut known);
+        let mut open = |expected: &str| includes(&parse_one(expected), &received, ME, &mut known);
         assert_eq!(open("<iq id='1'><a l='{l}'/></iq>"), Ok(()));
         assert_eq!(open("<iq from='romeo@localhost'/>"), Ok(()));
         assert_eq!(open("<iq from='localhost'/>"), Err("<iq> has no from".into()));

@@ -13,7 +13,7 @@ pub struct Scenario {
     /// What the scenario needs in the configuration: pairs of a section and a line.
     pub config: Vec<(String, String)>,
     /// Whether the scenario runs only on several nodes.
-    pub is_for_several: bool,
+    pub needs_several_nodes: bool,
 }
 
 /// A client of a scenario. It may connect several times.
@@ -38,81 +38,81 @@ pub type ParticipantIndex = usize;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Two accounts are subscribed to each other's presence, or only the first one to the second.
-    Contacts {
+    Subscribe {
         one: ParticipantIndex,
         other: ParticipantIndex,
         both: bool,
     },
     /// The client connects, and does not log in.
-    Opens(ParticipantIndex),
+    OpenStream(ParticipantIndex),
     /// The client connects, authenticates and binds a resource.
-    Comes {
+    LogIn {
         who: ParticipantIndex,
         password: Option<String>,
     },
-    /// As `Comes`; the client also fetches the roster and becomes available.
-    ComesOnline(ParticipantIndex),
+    /// As `LogIn`; the client also fetches the roster and becomes available.
+    GoOnline(ParticipantIndex),
     /// Authentication fails.
-    CannotCome {
+    ExpectLoginFailure {
         who: ParticipantIndex,
         password: Option<String>,
         condition: String,
     },
     /// `at_once`: without waiting until earlier stanzas have had their effect.
-    Says {
+    Send {
         who: ParticipantIndex,
-        words: String,
+        xml: String,
         at_once: bool,
     },
-    Hears {
+    Expect {
         who: ParticipantIndex,
         stanzas: Vec<Tree>,
         in_order: bool,
     },
-    HearsNothing(ParticipantIndex),
+    ExpectNothing(ParticipantIndex),
     /// Whether the last stream features contain an element.
-    Offered {
+    ExpectFeature {
         who: ParticipantIndex,
         feature: Tree,
-        is_there: bool,
+        is_offered: bool,
     },
     /// The client closes its stream.
-    Goes(ParticipantIndex),
+    CloseStream(ParticipantIndex),
     /// The client loses its connection.
-    IsCutOff(ParticipantIndex),
-    /// The server closes its stream with an error.
-    IsThrownOut {
+    Disconnect(ParticipantIndex),
+    /// The server closes the client's stream with an error.
+    ExpectStreamError {
         who: ParticipantIndex,
         condition: String,
     },
-    Operator {
-        words: Vec<String>,
+    RunCommand {
+        args: Vec<String>,
         fails: bool,
     },
     /// The node of the client is killed.
-    NodeIsKilled(ParticipantIndex),
+    KillNode(ParticipantIndex),
     /// Two names stand for different values.
-    Differ {
+    ExpectDifferent {
         one: String,
         other: String,
     },
 }
 
-/// A mistake in a scenario, with the number of the line.
-pub type Fault = (usize, String);
+/// Line number, and what is wrong there.
+pub type ParseError = (usize, String);
 
 /// Reads all scenarios of a file. Clients that are defined before the first title are in all of
 /// them.
-pub fn parse(file: &str, text: &str) -> Result<Vec<Scenario>, Fault> {
+pub fn parse(file: &str, text: &str) -> Result<Vec<Scenario>, ParseError> {
     let mut scenarios: Vec<Scenario> = Vec::new();
     let mut common = Scenario::new(file, "");
-    for (number, words) in lines(text) {
-        if let Some(title) = words.strip_prefix("===") {
+    for (number, line) in lines(text) {
+        if let Some(title) = line.strip_prefix("===") {
             scenarios.push(Scenario { title: title.trim().to_owned(), ..common.clone() });
             continue;
         }
         let scenario = scenarios.last_mut().unwrap_or(&mut common);
-        scenario.line(number, &words).map_err(|why| (number, why))?;
+        scenario.parse_line(number, &line).map_err(|why| (number, why))?;
     }
     if let Some(line) = common.lines.first() {
         return Err((line.number, "this is in no scenario: titles begin with ===".into()));
@@ -131,9 +131,9 @@ fn lines(text: &str) -> Vec<(usize, String)> {
             continue;
         }
         match found.last_mut() {
-            Some((_, words)) if line.starts_with(' ') => {
-                words.push('\n');
-                words.push_str(line.trim());
+            Some((_, joined)) if line.starts_with(' ') => {
+                joined.push('\n');
+                joined.push_str(line.trim());
             }
             _ => found.push((at + 1, line.trim().to_owned())),
         }
@@ -149,28 +149,28 @@ impl Scenario {
             participants: Vec::new(),
             lines: Vec::new(),
             config: Vec::new(),
-            is_for_several: false,
+            needs_several_nodes: false,
         }
     }
 
     /// Whether the scenario needs nodes of its own.
     pub fn needs_own_nodes(&self) -> bool {
-        let kills = |line: &Line| matches!(line.step, Step::NodeIsKilled(_));
+        let kills = |line: &Line| matches!(line.step, Step::KillNode(_));
         !self.config.is_empty() || self.lines.iter().any(kills)
     }
 
-    fn line(&mut self, number: usize, words: &str) -> Result<(), String> {
-        if words == "only on several nodes" {
-            self.is_for_several = true;
+    fn parse_line(&mut self, number: usize, text: &str) -> Result<(), String> {
+        if text == "only on several nodes" {
+            self.needs_several_nodes = true;
             return Ok(());
         }
-        if let Some(config) = words.strip_prefix("the service has [") {
+        if let Some(config) = text.strip_prefix("the service has [") {
             let (section, line) =
                 config.split_once("] ").ok_or("expected [section] key = value")?;
             self.config.push((section.to_owned(), line.to_owned()));
             return Ok(());
         }
-        if let Some((name, jid)) = words.split_once(" is ").filter(|(_, jid)| jid.contains('@')) {
+        if let Some((name, jid)) = text.split_once(" is ").filter(|(_, jid)| jid.contains('@')) {
             if !jid.contains('/')
                 || self.participants.iter().any(|participant| participant.name == name)
             {
@@ -179,99 +179,106 @@ impl Scenario {
             self.participants.push(Participant { name: name.to_owned(), jid: jid.to_owned() });
             return Ok(());
         }
-        let step = self.step(words)?;
+        let step = self.parse_step(text)?;
         self.lines.push(Line { number, step });
         Ok(())
     }
 
-    fn step(&self, words: &str) -> Result<Step, String> {
-        if let Some(command) = words.strip_prefix("the operator: ") {
-            return Ok(Step::Operator { words: split(command), fails: false });
+    fn parse_step(&self, text: &str) -> Result<Step, String> {
+        if let Some(command) = text.strip_prefix("the operator: ") {
+            return Ok(Step::RunCommand { args: split(command), fails: false });
         }
-        if let Some(command) = words.strip_prefix("the operator fails: ") {
-            return Ok(Step::Operator { words: split(command), fails: true });
+        if let Some(command) = text.strip_prefix("the operator fails: ") {
+            return Ok(Step::RunCommand { args: split(command), fails: true });
         }
-        if let Some(name) = words.strip_prefix("the node of ") {
-            let name = name.strip_suffix(" is killed").ok_or("a node can be killed, no more")?;
-            return Ok(Step::NodeIsKilled(self.who(name)?));
+        if let Some(name) = text.strip_prefix("the node of ") {
+            let name =
+                name.strip_suffix(" is killed").ok_or("expected: the node of NAME is killed")?;
+            return Ok(Step::KillNode(self.participant(name)?));
         }
-        if words.starts_with('{') {
-            let names = words.strip_suffix(" differ").and_then(|names| names.split_once(" and "));
-            let (one, other) = names.ok_or("names can differ, no more")?;
+        if text.starts_with('{') {
+            let names = text.strip_suffix(" differ").and_then(|names| names.split_once(" and "));
+            let (one, other) = names.ok_or("expected: {x} and {y} differ")?;
             let name = |name: &str| name.trim_matches(['{', '}']).to_owned();
-            return Ok(Step::Differ { one: name(one), other: name(other) });
+            return Ok(Step::ExpectDifferent { one: name(one), other: name(other) });
         }
         if let Some((one, other)) =
-            words.strip_suffix(" are friends").and_then(|pair| pair.split_once(" and "))
+            text.strip_suffix(" are friends").and_then(|pair| pair.split_once(" and "))
         {
-            return Ok(Step::Contacts { one: self.who(one)?, other: self.who(other)?, both: true });
+            return Ok(Step::Subscribe {
+                one: self.participant(one)?,
+                other: self.participant(other)?,
+                both: true,
+            });
         }
-        let (name, verb) = words.split_once(' ').ok_or("this says nothing")?;
-        self.client_step(self.who(name)?, verb)
+        let (name, verb) = text.split_once(' ').ok_or("expected NAME and what it does")?;
+        self.parse_client_step(self.participant(name)?, verb)
     }
 
     /// Parses what a client does.
-    fn client_step(&self, who: ParticipantIndex, verb: &str) -> Result<Step, String> {
+    fn parse_client_step(&self, who: ParticipantIndex, verb: &str) -> Result<Step, String> {
         let (verb, xml) = match verb.split_once(':') {
             Some((verb, xml)) => (verb, Some(xml.trim())),
             None => (verb, None),
         };
         match (verb, xml) {
-            ("opens a stream", None) => Ok(Step::Opens(who)),
-            ("comes", None) => Ok(Step::Comes { who, password: None }),
-            ("comes online", None) => Ok(Step::ComesOnline(who)),
-            ("goes", None) => Ok(Step::Goes(who)),
-            ("is cut off", None) => Ok(Step::IsCutOff(who)),
-            ("hears nothing", None) => Ok(Step::HearsNothing(who)),
-            ("says" | "says at once", Some(words)) => {
+            ("opens a stream", None) => Ok(Step::OpenStream(who)),
+            ("comes", None) => Ok(Step::LogIn { who, password: None }),
+            ("comes online", None) => Ok(Step::GoOnline(who)),
+            ("goes", None) => Ok(Step::CloseStream(who)),
+            ("is cut off", None) => Ok(Step::Disconnect(who)),
+            ("hears nothing", None) => Ok(Step::ExpectNothing(who)),
+            ("says" | "says at once", Some(xml)) => {
                 // the stanzas must be well-formed already before names are replaced by values
-                trees(words)?;
+                trees(xml)?;
                 let at_once = verb.ends_with("at once");
-                Ok(Step::Says { who, words: words.to_owned(), at_once })
+                Ok(Step::Send { who, xml: xml.to_owned(), at_once })
             }
-            ("hears", Some(xml)) => Ok(Step::Hears { who, stanzas: trees(xml)?, in_order: true }),
+            ("hears", Some(xml)) => Ok(Step::Expect { who, stanzas: trees(xml)?, in_order: true }),
             ("hears in any order", Some(xml)) => {
-                Ok(Step::Hears { who, stanzas: trees(xml)?, in_order: false })
+                Ok(Step::Expect { who, stanzas: trees(xml)?, in_order: false })
             }
             ("is offered", Some(xml)) => {
-                Ok(Step::Offered { who, feature: trees(xml)?.remove(0), is_there: true })
+                Ok(Step::ExpectFeature { who, feature: trees(xml)?.remove(0), is_offered: true })
             }
             ("is not offered", Some(xml)) => {
-                Ok(Step::Offered { who, feature: trees(xml)?.remove(0), is_there: false })
+                Ok(Step::ExpectFeature { who, feature: trees(xml)?.remove(0), is_offered: false })
             }
             ("is thrown out", Some(condition)) => {
-                Ok(Step::IsThrownOut { who, condition: condition.to_owned() })
+                Ok(Step::ExpectStreamError { who, condition: condition.to_owned() })
             }
-            ("cannot come", Some(condition)) => {
-                Ok(Step::CannotCome { who, password: None, condition: condition.to_owned() })
-            }
-            (verb, xml) => self.with_words(who, verb, xml),
+            ("cannot come", Some(condition)) => Ok(Step::ExpectLoginFailure {
+                who,
+                password: None,
+                condition: condition.to_owned(),
+            }),
+            (verb, xml) => self.parse_step_with_parameters(who, verb, xml),
         }
     }
 
-    /// Parses steps that contain another word, such as a password.
-    fn with_words(
+    /// Parses steps that have a parameter before the colon, such as a password.
+    fn parse_step_with_parameters(
         &self,
         who: ParticipantIndex,
         verb: &str,
         xml: Option<&str>,
     ) -> Result<Step, String> {
         if let Some(other) = verb.strip_prefix("sees ") {
-            return Ok(Step::Contacts { one: who, other: self.who(other)?, both: false });
+            return Ok(Step::Subscribe { one: who, other: self.participant(other)?, both: false });
         }
         let of = |start: &str| verb.strip_prefix(start).map(str::to_owned);
         match (of("comes with the password "), of("cannot come with the password "), xml) {
-            (password @ Some(_), _, None) => Ok(Step::Comes { who, password }),
+            (password @ Some(_), _, None) => Ok(Step::LogIn { who, password }),
             (_, password @ Some(_), Some(condition)) => {
-                Ok(Step::CannotCome { who, password, condition: condition.to_owned() })
+                Ok(Step::ExpectLoginFailure { who, password, condition: condition.to_owned() })
             }
             _ => Err(format!("nobody can {verb:?}")),
         }
     }
 
-    fn who(&self, name: &str) -> Result<ParticipantIndex, String> {
-        let place = self.participants.iter().position(|participant| participant.name == name);
-        place.ok_or_else(|| format!("who is {name}?"))
+    fn participant(&self, name: &str) -> Result<ParticipantIndex, String> {
+        let index = self.participants.iter().position(|participant| participant.name == name);
+        index.ok_or_else(|| format!("who is {name}?"))
     }
 }
 
@@ -281,18 +288,18 @@ fn split(command: &str) -> Vec<String> {
 
 /// The stanzas in a text; at least one.
 fn trees(text: &str) -> Result<Vec<Tree>, String> {
-    let trees = Tree::parse_all(&with_errors(text)?)?;
+    let trees = Tree::parse_all(&expand_errors(text)?)?;
     if trees.is_empty() { Err("there is no stanza".into()) } else { Ok(trees) }
 }
 
 /// Replaces `{error TYPE CONDITION}` by a stanza error. The server may add a text to the error, and
 /// return the child elements of the request (RFC 6120 §8.3.1).
-fn with_errors(text: &str) -> Result<String, String> {
+fn expand_errors(text: &str) -> Result<String, String> {
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{error ") {
-        let (words, after) = after.split_once('}').ok_or("an {error is not closed")?;
-        let (kind, condition) = words.split_once(' ').ok_or("expected {error TYPE CONDITION}")?;
+        let (args, after) = after.split_once('}').ok_or("an {error is not closed")?;
+        let (kind, condition) = args.split_once(' ').ok_or("expected {error TYPE CONDITION}")?;
         let ns = "urn:ietf:params:xml:ns:xmpp-stanzas";
         out.push_str(before);
         out.push_str(&format!(
@@ -318,66 +325,72 @@ mod tests {
     }
 
     #[track_caller]
-    fn wrong(text: &str, line: usize, why: &str) {
-        let fault = parse("x", text).expect_err("it is wrong");
-        assert_eq!((fault.0, fault.1.as_str()), (line, why));
+    fn assert_parse_error(text: &str, line: usize, why: &str) {
+        let failure = parse("x", text).expect_err("a syntax error");
+        assert_eq!((failure.0, failure.1.as_str()), (line, why));
     }
 
     #[test]
     fn steps_are_parsed() {
-        assert_eq!(step("Romeo comes"), Step::Comes { who: 0, password: None });
-        assert_eq!(step("Juliet comes online"), Step::ComesOnline(1));
+        assert_eq!(step("Romeo comes"), Step::LogIn { who: 0, password: None });
+        assert_eq!(step("Juliet comes online"), Step::GoOnline(1));
         let password = Some("new".to_owned());
-        assert_eq!(step("Romeo comes with the password new"), Step::Comes { who: 0, password });
-        assert_eq!(step("Juliet is cut off"), Step::IsCutOff(1));
-        let friends = Step::Contacts { one: 1, other: 0, both: true };
+        assert_eq!(step("Romeo comes with the password new"), Step::LogIn { who: 0, password });
+        assert_eq!(step("Juliet is cut off"), Step::Disconnect(1));
+        let friends = Step::Subscribe { one: 1, other: 0, both: true };
         assert_eq!(step("Juliet and Romeo are friends"), friends);
         assert_eq!(
             step("Romeo says: <message\n  to='juliet@localhost'/>"),
-            Step::Says {
-                who: 0,
-                words: "<message\nto='juliet@localhost'/>".into(),
-                at_once: false
-            }
+            Step::Send { who: 0, xml: "<message\nto='juliet@localhost'/>".into(), at_once: false }
         );
-        let Step::Hears { stanzas, in_order, .. } =
+        let Step::Expect { stanzas, in_order, .. } =
             step("Romeo hears in any order:\n  <presence/>\n\n  # a remark\n  <iq/>")
         else {
-            panic!("he hears");
+            panic!("not an Expect step");
         };
         assert_eq!((stanzas.len(), in_order), (2, false));
-        let words = ["user", "remove", "juliet@localhost"].map(str::to_owned).to_vec();
-        let operator = Step::Operator { words, fails: false };
+        let args = ["user", "remove", "juliet@localhost"].map(str::to_owned).to_vec();
+        let operator = Step::RunCommand { args, fails: false };
         assert_eq!(step("the operator: user remove juliet@localhost"), operator);
-        let differ = Step::Differ { one: "a".into(), other: "b".into() };
+        let differ = Step::ExpectDifferent { one: "a".into(), other: "b".into() };
         assert_eq!(step("{a} and {b} differ"), differ);
     }
 
     #[test]
     fn syntax_errors_have_line_and_reason() {
-        wrong("=== One\nRomeo comes", 2, "who is Romeo?");
-        wrong(&format!("{PARTICIPANTS}=== One\nRomeo sings"), 4, "nobody can \"sings\"");
-        wrong(
+        assert_parse_error("=== One\nRomeo comes", 2, "who is Romeo?");
+        assert_parse_error(
+            &format!("{PARTICIPANTS}=== One\nRomeo sings"),
+            4,
+            "nobody can \"sings\"",
+        );
+        assert_parse_error(
             &format!("{PARTICIPANTS}Romeo comes"),
             3,
             "this is in no scenario: titles begin with ===",
         );
-        wrong(&format!("{PARTICIPANTS}=== One"), 0, "nothing happens in \"One\"");
-        wrong("Romeo is romeo@localhost", 1, "Romeo must be one full JID");
+        assert_parse_error(&format!("{PARTICIPANTS}=== One"), 0, "nothing happens in \"One\"");
+        assert_parse_error("Romeo is romeo@localhost", 1, "Romeo must be one full JID");
         let open = format!("{PARTICIPANTS}=== One\nRomeo says: <message>");
         assert_eq!(parse("x", &open).expect_err("not closed").0, 4);
-        wrong(&format!("{PARTICIPANTS}=== One\nRomeo hears: x"), 4, "there is no stanza");
+        assert_parse_error(
+            &format!("{PARTICIPANTS}=== One\nRomeo hears: x"),
+            4,
+            "there is no stanza",
+        );
     }
 
     #[test]
     fn error_shorthand_expands_to_a_stanza_error() {
-        let Step::Hears { stanzas, .. } = step("Romeo hears: <iq>{error cancel conflict}</iq>")
+        let Step::Expect { stanzas, .. } = step("Romeo hears: <iq>{error cancel conflict}</iq>")
         else {
-            panic!("he hears");
+            panic!("not an Expect step");
         };
         let error = &stanzas[0].children[0];
         assert_eq!(error.attribute("type"), Some("cancel"));
-        assert!(error.child("urn:ietf:params:xml:ns:xmpp-stanzas").expect("one").is("conflict"));
+        assert!(
+            error.child("urn:ietf:params:xml:ns:xmpp-stanzas").expect("a condition").is("conflict")
+        );
         assert!(stanzas[0].text.contains("..."));
     }
 }

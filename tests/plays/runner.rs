@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::client::{Client, Fault, Transport, condition};
+use super::client::{Client, StepError, Transport, condition};
 use super::matching::{Bindings, compare};
 use super::parser::{Line, Participant, ParticipantIndex, Scenario, Step};
 use super::service::{PASSWORD, Rounds, Service};
@@ -13,22 +13,22 @@ use super::tree::Tree;
 /// them.
 const ROUNDS_BETWEEN: usize = 2;
 
-/// How often home nodes are asked before the test concludes that nothing more comes. A subscription
-/// request goes from one home node to another, and an answer comes back.
-const TIMES_TO_SILENCE: usize = 3;
+/// How often home nodes are asked before the test concludes that no more stanzas arrive. A
+/// subscription request goes from one home node to another, and an answer comes back.
+const HOME_NODE_QUERIES: usize = 3;
 
 /// On which nodes the clients are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
     OneNode,
-    EachOnAnother,
+    SeparateNodes,
 }
 
 impl fmt::Display for Placement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Placement::OneNode => "all on one node",
-            Placement::EachOnAnother => "each on another node",
+            Placement::SeparateNodes => "each on another node",
         })
     }
 }
@@ -43,8 +43,8 @@ pub struct ScenarioRun<'a> {
     clients: BTreeMap<ParticipantIndex, Client>,
     passwords: BTreeMap<String, String>,
     known: Bindings,
-    /// The client that has done something whose effect may not have reached all nodes yet.
-    restless: Option<ParticipantIndex>,
+    /// The client whose last stanzas may not have had their effect on all nodes yet.
+    last_sender: Option<ParticipantIndex>,
 }
 
 /// Runs a scenario.
@@ -62,25 +62,25 @@ pub fn run_scenario(
         clients: BTreeMap::new(),
         passwords: BTreeMap::new(),
         known: Bindings::new(),
-        restless: None,
+        last_sender: None,
     };
-    run.accounts().map_err(|why| format!("before it begins: {why}"))?;
+    run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
     for line in &scenario.lines {
-        run.line(line).map_err(|why| format!("line {}: {why}", line.number))?;
+        run.run_line(line).map_err(|why| format!("line {}: {why}", line.number))?;
     }
-    run.end().map_err(|why| format!("at the end: {why}"))
+    run.finish().map_err(|why| format!("at the end: {why}"))
 }
 
 impl ScenarioRun<'_> {
     /// Creates the accounts of all clients.
-    fn accounts(&mut self) -> Result<(), Fault> {
+    fn create_accounts(&mut self) -> Result<(), StepError> {
         for participant in &self.scenario.participants {
-            let bare = self.bare(participant);
-            let is_made = self.passwords.contains_key(&bare);
-            if is_made || !self.has_account(&bare) {
+            let bare = self.bare_jid(participant);
+            let is_created = self.passwords.contains_key(&bare);
+            if is_created || !self.has_account(&bare) {
                 continue;
             }
-            self.service.account(&bare)?;
+            self.service.create_account(&bare)?;
             self.passwords.insert(bare, PASSWORD.to_owned());
         }
         Ok(())
@@ -89,52 +89,57 @@ impl ScenarioRun<'_> {
     /// Whether the account exists. A client whose first step is to open a stream may create it
     /// itself.
     fn has_account(&self, bare: &str) -> bool {
-        let is_one = |who: ParticipantIndex| self.bare(&self.scenario.participants[who]) == bare;
+        let is_one =
+            |who: ParticipantIndex| self.bare_jid(&self.scenario.participants[who]) == bare;
         let first = self.scenario.lines.iter().find_map(|line| match &line.step {
-            Step::Opens(who) if is_one(*who) => Some(false),
-            Step::Comes { who, .. } | Step::ComesOnline(who) if is_one(*who) => Some(true),
-            Step::Contacts { one, other, .. } if is_one(*one) || is_one(*other) => Some(true),
+            Step::OpenStream(who) if is_one(*who) => Some(false),
+            Step::LogIn { who, .. } | Step::GoOnline(who) if is_one(*who) => Some(true),
+            Step::Subscribe { one, other, .. } if is_one(*one) || is_one(*other) => Some(true),
             _ => None,
         });
         first.unwrap_or(false)
     }
 
-    fn line(&mut self, line: &Line) -> Result<(), Fault> {
+    fn run_line(&mut self, line: &Line) -> Result<(), StepError> {
         match &line.step {
-            Step::Contacts { one, other, both } => self.contacts(*one, *other, *both),
-            Step::Opens(who) => self.open(*who),
-            Step::Comes { who, password } => self.come(*who, password.as_deref()),
-            Step::ComesOnline(who) => self.come_online(*who),
-            Step::CannotCome { who, password, condition } => {
-                self.calm(None)?;
+            Step::Subscribe { one, other, both } => self.subscribe(*one, *other, *both),
+            Step::OpenStream(who) => self.open(*who),
+            Step::LogIn { who, password } => self.log_in(*who, password.as_deref()),
+            Step::GoOnline(who) => self.go_online(*who),
+            Step::ExpectLoginFailure { who, password, condition } => {
+                self.settle(None)?;
                 self.open(*who)?;
                 match self.authenticate(*who, password.as_deref())? {
                     Err(found) if found == *condition => {
                         self.clients.remove(who);
                         Ok(())
                     }
-                    other => Err(format!("authentication said {other:?}")),
+                    other => Err(format!("authentication ended with {other:?}")),
                 }
             }
-            Step::Says { who, words, at_once } => self.say(*who, words, *at_once),
-            Step::Hears { who, stanzas, in_order } => self.hear(*who, stanzas, *in_order),
-            Step::HearsNothing(who) => self.silence(*who),
-            Step::Offered { who, feature, is_there } => self.offered(*who, feature, *is_there),
-            Step::Goes(who) => {
-                let mut client = self.leaving(*who)?;
+            Step::Send { who, xml, at_once } => self.send_stanzas(*who, xml, *at_once),
+            Step::Expect { who, stanzas, in_order } => {
+                self.expect_stanzas(*who, stanzas, *in_order)
+            }
+            Step::ExpectNothing(who) => self.expect_nothing(*who),
+            Step::ExpectFeature { who, feature, is_offered } => {
+                self.check_feature(*who, feature, *is_offered)
+            }
+            Step::CloseStream(who) => {
+                let mut client = self.take_client(*who)?;
                 client.close()?;
-                self.gone(*who)
+                self.wait_for_session_end(*who)
             }
-            Step::IsCutOff(who) => {
+            Step::Disconnect(who) => {
                 // the connection is closed without a TLS alert
-                drop(self.leaving(*who)?);
-                self.gone(*who)
+                drop(self.take_client(*who)?);
+                self.wait_for_session_end(*who)
             }
-            Step::IsThrownOut { who, condition } => self.thrown_out(*who, condition),
-            Step::Operator { words, fails } => self.operate(words, *fails),
-            Step::NodeIsKilled(who) => self.kill(*who),
-            Step::Differ { one, other } => {
-                let value = |name| self.known.get(name).ok_or(format!("who knows {name}?"));
+            Step::ExpectStreamError { who, condition } => self.expect_stream_error(*who, condition),
+            Step::RunCommand { args, fails } => self.run_command(args, *fails),
+            Step::KillNode(who) => self.kill(*who),
+            Step::ExpectDifferent { one, other } => {
+                let value = |name| self.known.get(name).ok_or(format!("{name} has no value"));
                 match value(one)? != value(other)? {
                     true => Ok(()),
                     false => Err(format!("both are {}", self.known[one])),
@@ -143,9 +148,9 @@ impl ScenarioRun<'_> {
         }
     }
 
-    fn open(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
+    fn open(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
         if self.clients.contains_key(&who) {
-            return Err(format!("{} is there already", self.scenario.participants[who].name));
+            return Err(format!("{} is already connected", self.scenario.participants[who].name));
         }
         let number = self.number;
         let node = self.node(who);
@@ -161,98 +166,107 @@ impl ScenarioRun<'_> {
         &mut self,
         who: ParticipantIndex,
         password: Option<&str>,
-    ) -> Result<Result<(), String>, Fault> {
-        let bare = self.bare(&self.scenario.participants[who]);
+    ) -> Result<Result<(), String>, StepError> {
+        let bare = self.bare_jid(&self.scenario.participants[who]);
         let known = self.passwords.get(&bare).cloned().unwrap_or(PASSWORD.to_owned());
         let user = bare.split('@').next().unwrap_or_default();
         let user = user.to_owned();
         self.client(who)?.authenticate(&user, password.unwrap_or(&known))
     }
 
-    fn come(&mut self, who: ParticipantIndex, password: Option<&str>) -> Result<(), Fault> {
-        self.calm(None)?;
+    fn log_in(&mut self, who: ParticipantIndex, password: Option<&str>) -> Result<(), StepError> {
+        self.settle(None)?;
         self.open(who)?;
         self.authenticate(who, password)?.map_err(|why| format!("authentication: {why}"))?;
-        let jid = self.full(&self.scenario.participants[who]);
+        let jid = self.full_jid(&self.scenario.participants[who]);
         let resource = jid.split_once('/').map_or("", |(_, resource)| resource);
         self.client(who)?.bind(resource)?;
         // from then on, all nodes send it stanzas
         self.service.wait_for_session(&jid, true)
     }
 
-    fn come_online(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
-        self.come(who, None)?;
+    fn go_online(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
+        self.log_in(who, None)?;
         let own = self.scenario.participants[who].jid.clone();
         let client = self.client(who)?;
-        client.ask("<iq type='get' id='play-roster'><query xmlns='jabber:iq:roster'/></iq>")?;
-        client.say("<presence/>");
+        client.request("<iq type='get' id='play-roster'><query xmlns='jabber:iq:roster'/></iq>")?;
+        client.send("<presence/>");
         client.find("its own presence", |tree| {
             tree.is("presence") && tree.attribute("from") == Some(&own)
         })?;
-        self.restless = Some(who);
+        self.last_sender = Some(who);
         Ok(())
     }
 
-    fn say(&mut self, who: ParticipantIndex, words: &str, at_once: bool) -> Result<(), Fault> {
+    fn send_stanzas(
+        &mut self,
+        who: ParticipantIndex,
+        xml: &str,
+        at_once: bool,
+    ) -> Result<(), StepError> {
         if !at_once {
-            self.calm(Some(who))?;
+            self.settle(Some(who))?;
         }
-        let mut words = map(words, self.number);
+        let mut xml = map(xml, self.number);
         for (name, value) in &self.known {
-            words = words.replace(&format!("{{{name}}}"), &map(value, self.number));
+            xml = xml.replace(&format!("{{{name}}}"), &map(value, self.number));
         }
-        self.client(who)?.say(&words);
-        self.restless = Some(who);
+        self.client(who)?.send(&xml);
+        self.last_sender = Some(who);
         Ok(())
     }
 
-    fn hear(
+    fn expect_stanzas(
         &mut self,
         who: ParticipantIndex,
         stanzas: &[Tree],
         in_order: bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StepError> {
         let me = self.scenario.participants[who].jid.clone();
         let mut awaited: Vec<&Tree> = stanzas.iter().collect();
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while !awaited.is_empty() {
             let next = self.client(who)?.next().map_err(|why| {
-                report(&format!("{} {why}", self.scenario.participants[who].name), &heard, &awaited)
+                report(
+                    &format!("{} {why}", self.scenario.participants[who].name),
+                    &received,
+                    &awaited,
+                )
             })?;
             let candidates = if in_order { 1 } else { awaited.len() };
             let mut reasons = Vec::new();
-            let place = awaited.iter().take(candidates).position(|expected| {
+            let index = awaited.iter().take(candidates).position(|expected| {
                 compare(expected, &next, &me, &mut self.known)
                     .map_err(|why| reasons.push(why))
                     .is_ok()
             });
-            heard.push(next.to_string());
-            match place {
-                Some(place) => drop(awaited.remove(place)),
-                None => return Err(report(&reasons.join("; "), &heard, &awaited)),
+            received.push(next.to_string());
+            match index {
+                Some(index) => drop(awaited.remove(index)),
+                None => return Err(report(&reasons.join("; "), &received, &awaited)),
             }
         }
         Ok(())
     }
 
-    fn silence(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
-        self.quiet()?;
+    fn expect_nothing(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
+        self.wait_until_idle()?;
         let client = self.client(who)?;
         client.ping()?;
-        nothing_left(client)
+        check_nothing_left(client)
     }
 
-    fn offered(
+    fn check_feature(
         &mut self,
         who: ParticipantIndex,
         feature: &Tree,
-        is_there: bool,
-    ) -> Result<(), Fault> {
+        is_offered: bool,
+    ) -> Result<(), StepError> {
         let me = self.scenario.participants[who].jid.clone();
-        let features = self.client(who)?.features.clone().ok_or("no features were heard")?;
+        let features = self.client(who)?.features.clone().ok_or("no features were received")?;
         let mut known = self.known.clone();
         let fits = |child: &Tree| compare(feature, child, &me, &mut known).is_ok();
-        match features.children.iter().any(fits) == is_there {
+        match features.children.iter().any(fits) == is_offered {
             true => Ok(()),
             false => Err(format!("the features are {features}")),
         }
@@ -260,46 +274,50 @@ impl ScenarioRun<'_> {
 
     /// Removes a client that is about to disconnect, and checks that it has received nothing
     /// unexpected.
-    fn leaving(&mut self, who: ParticipantIndex) -> Result<Client, Fault> {
-        self.calm(None)?;
+    fn take_client(&mut self, who: ParticipantIndex) -> Result<Client, StepError> {
+        self.settle(None)?;
         if self.client(who)?.is_bound {
             self.client(who)?.ping()?;
         }
-        let client = self.clients.remove(&who).ok_or("it is not there")?;
-        nothing_left(&client)?;
+        let client = self.clients.remove(&who).ok_or("the client is not connected")?;
+        check_nothing_left(&client)?;
         Ok(client)
     }
 
     /// Waits until all nodes have noticed the end of a session.
-    fn gone(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
-        let jid = self.full(&self.scenario.participants[who]);
+    fn wait_for_session_end(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
+        let jid = self.full_jid(&self.scenario.participants[who]);
         self.service.wait_for_session(&jid, false)?;
-        self.rounds(ROUNDS_BETWEEN)
+        self.run_rounds(ROUNDS_BETWEEN)
     }
 
-    fn thrown_out(&mut self, who: ParticipantIndex, wanted: &str) -> Result<(), Fault> {
-        let mut client = self.clients.remove(&who).ok_or("it is not there")?;
+    fn expect_stream_error(
+        &mut self,
+        who: ParticipantIndex,
+        wanted: &str,
+    ) -> Result<(), StepError> {
+        let mut client = self.clients.remove(&who).ok_or("the client is not connected")?;
         let error = client.next()?;
         if condition(&error) != Some(wanted) {
-            return Err(report("this is not the end", &[error.to_string()], &[]));
+            return Err(report("not the expected stream error", &[error.to_string()], &[]));
         }
-        client.ends()?;
-        nothing_left(&client)
+        client.wait_for_close()?;
+        check_nothing_left(&client)
     }
 
-    fn operate(&mut self, words: &[String], fails: bool) -> Result<(), Fault> {
-        self.calm(None)?;
-        let words: Vec<String> = words.iter().map(|word| map(word, self.number)).collect();
-        let output = self.service.operate(&words)?;
+    fn run_command(&mut self, args: &[String], fails: bool) -> Result<(), StepError> {
+        self.settle(None)?;
+        let args: Vec<String> = args.iter().map(|arg| map(arg, self.number)).collect();
+        let output = self.service.run_command(&args)?;
         if output.status.success() == fails {
-            let said = [output.stdout, output.stderr].concat();
-            return Err(format!("{words:?}: {}", String::from_utf8_lossy(&said)));
+            let printed = [output.stdout, output.stderr].concat();
+            return Err(format!("{args:?}: {}", String::from_utf8_lossy(&printed)));
         }
         Ok(())
     }
 
-    fn kill(&mut self, who: ParticipantIndex) -> Result<(), Fault> {
-        self.quiet()?;
+    fn kill(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
+        self.wait_until_idle()?;
         let node = self.node(who);
         self.service.kill(node);
         self.rounds.forget(node);
@@ -307,29 +325,29 @@ impl ScenarioRun<'_> {
             self.clients.keys().copied().filter(|who| self.node(*who) == node).collect();
         for who in lost {
             self.clients.remove(&who);
-            let jid = self.full(&self.scenario.participants[who]);
+            let jid = self.full_jid(&self.scenario.participants[who]);
             self.service.wait_for_session(&jid, false)?;
         }
         Ok(())
     }
 
     /// Makes two accounts contacts of each other, by sessions that end afterwards.
-    fn contacts(
+    fn subscribe(
         &mut self,
         one: ParticipantIndex,
         other: ParticipantIndex,
         both: bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StepError> {
         let participants = &self.scenario.participants;
-        let pair = [self.bare(&participants[one]), self.bare(&participants[other])];
+        let pair = [self.bare_jid(&participants[one]), self.bare_jid(&participants[other])];
         let mut clients = Vec::new();
         for jid in &pair {
             let mut client = self.service.open(0, Transport::Direct, Box::new(str::to_owned))?;
             let user = jid.split('@').next().unwrap_or_default();
             client.authenticate(user, PASSWORD)?.map_err(|why| format!("{jid}: {why}"))?;
             client.bind("before")?;
-            client.ask("<iq type='get' id='play-r'><query xmlns='jabber:iq:roster'/></iq>")?;
-            client.say("<presence/>");
+            client.request("<iq type='get' id='play-r'><query xmlns='jabber:iq:roster'/></iq>")?;
+            client.send("<presence/>");
             client.find("its own presence", |tree| {
                 tree.attribute("from").is_some_and(|from| from.starts_with(jid.as_str()))
             })?;
@@ -337,82 +355,82 @@ impl ScenarioRun<'_> {
         }
         for (asks, answers) in [(0, 1), (1, 0)].into_iter().take(if both { 2 } else { 1 }) {
             let (asking, answering) = (&pair[asks], &pair[answers]);
-            clients[asks].say(&format!("<presence type='subscribe' to='{answering}'/>"));
+            clients[asks].send(&format!("<presence type='subscribe' to='{answering}'/>"));
             clients[answers].find("a request", |tree| {
                 tree.attribute("type") == Some("subscribe")
                     && tree.attribute("from") == Some(asking)
             })?;
-            clients[answers].say(&format!("<presence type='subscribed' to='{asking}'/>"));
+            clients[answers].send(&format!("<presence type='subscribed' to='{asking}'/>"));
             clients[asks].find("a contact in the roster", |tree| is_granted(tree, answering))?;
         }
         for (client, jid) in clients.iter_mut().zip(&pair) {
             client.close()?;
             self.service.wait_for_session(&format!("{jid}/before"), false)?;
         }
-        self.quiet()
+        self.wait_until_idle()
     }
 
     /// Waits until earlier steps have had their effect, unless `next` is the client that has done
     /// them.
-    fn calm(&mut self, next: Option<ParticipantIndex>) -> Result<(), Fault> {
-        if self.restless.is_none() || self.restless == next {
+    fn settle(&mut self, next: Option<ParticipantIndex>) -> Result<(), StepError> {
+        if self.last_sender.is_none() || self.last_sender == next {
             return Ok(());
         }
-        if let Some(client) = self.restless.take().and_then(|who| self.clients.get_mut(&who)) {
-            // if its stream has ended, a later step says so
-            if client.is_bound && client.ping().is_err() && !client.is_over {
+        if let Some(client) = self.last_sender.take().and_then(|who| self.clients.get_mut(&who)) {
+            // if its stream has ended, a later step reports that
+            if client.is_bound && client.ping().is_err() && !client.is_closed {
                 return Err("the server does not answer a ping".into());
             }
         }
-        self.rounds(ROUNDS_BETWEEN)
+        self.run_rounds(ROUNDS_BETWEEN)
     }
 
     /// Waits until everything that was sent has had its effect: see [`Rounds`].
-    fn quiet(&mut self) -> Result<(), Fault> {
-        self.calm(None)?;
-        for _ in 0..TIMES_TO_SILENCE {
+    fn wait_until_idle(&mut self) -> Result<(), StepError> {
+        self.settle(None)?;
+        for _ in 0..HOME_NODE_QUERIES {
             for client in self.clients.values_mut() {
-                if client.is_bound && !client.is_over {
-                    client.ask_home()?;
+                if client.is_bound && !client.is_closed {
+                    client.query_home_node()?;
                 }
             }
-            self.rounds(ROUNDS_BETWEEN)?;
+            self.run_rounds(ROUNDS_BETWEEN)?;
         }
         Ok(())
     }
 
-    fn rounds(&mut self, count: usize) -> Result<(), Fault> {
-        (0..count).try_for_each(|_| self.rounds.go())
+    fn run_rounds(&mut self, count: usize) -> Result<(), StepError> {
+        (0..count).try_for_each(|_| self.rounds.run_once())
     }
 
     /// Checks that no client has received anything unexpected.
-    fn end(&mut self) -> Result<(), Fault> {
-        self.quiet()?;
+    fn finish(&mut self) -> Result<(), StepError> {
+        self.wait_until_idle()?;
         for (who, client) in &mut self.clients {
             let name = &self.scenario.participants[*who].name;
-            if !client.is_over && client.is_bound {
+            if !client.is_closed && client.is_bound {
                 client.ping().map_err(|why| format!("{name} {why}"))?;
             }
-            nothing_left(client).map_err(|why| format!("{name}: {why}"))?;
+            check_nothing_left(client).map_err(|why| format!("{name}: {why}"))?;
         }
         Ok(())
     }
 
-    fn client(&mut self, who: ParticipantIndex) -> Result<&mut Client, Fault> {
+    fn client(&mut self, who: ParticipantIndex) -> Result<&mut Client, StepError> {
         let name = &self.scenario.participants[who].name;
-        self.clients.get_mut(&who).ok_or_else(|| format!("{name} is not there"))
+        self.clients.get_mut(&who).ok_or_else(|| format!("{name} is not connected"))
     }
 
     fn node(&self, who: ParticipantIndex) -> usize {
         who % self.service.count()
     }
 
-    fn full(&self, participant: &Participant) -> String {
+    fn full_jid(&self, participant: &Participant) -> String {
         map(&participant.jid, self.number)
     }
 
-    fn bare(&self, participant: &Participant) -> String {
-        self.full(participant).split('/').next().unwrap_or_default().to_owned()
+    fn bare_jid(&self, participant: &Participant) -> String {
+        self.full_jid(participant).split('/').next().unwrap_or_default().to_owned()
     }
 }
 
@@ -424,17 +442,17 @@ fn is_granted(tree: &Tree, contact: &str) -> bool {
     })
 }
 
-fn nothing_left(client: &Client) -> Result<(), Fault> {
-    if client.heard.is_empty() {
+fn check_nothing_left(client: &Client) -> Result<(), StepError> {
+    if client.received.is_empty() {
         return Ok(());
     }
-    let heard: Vec<String> = client.heard.iter().map(Tree::to_string).collect();
-    Err(report("nobody expects this", &heard, &[]))
+    let received: Vec<String> = client.received.iter().map(Tree::to_string).collect();
+    Err(report("nobody expects this", &received, &[]))
 }
 
-fn report(why: &str, heard: &[String], awaited: &[&Tree]) -> String {
+fn report(why: &str, received: &[String], awaited: &[&Tree]) -> String {
     let mut out = why.to_owned();
-    for stanza in heard {
+    for stanza in received {
         out.push_str(&format!("\n    heard   {stanza}"));
     }
     for stanza in awaited {
@@ -452,8 +470,8 @@ pub fn mapped(config: &[(String, String)], number: usize) -> Vec<(String, String
 fn map(text: &str, number: usize) -> String {
     let mut out = String::new();
     let mut rest = text;
-    while let Some(place) = rest.to_ascii_lowercase().find("@localhost") {
-        let (before, after) = rest.split_at(place);
+    while let Some(index) = rest.to_ascii_lowercase().find("@localhost") {
+        let (before, after) = rest.split_at(index);
         out.push_str(before);
         if before.ends_with(|c: char| c.is_alphanumeric() || c == '-' || c == '_') {
             out.push_str(&format!(".{number}"));

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::client::{Client, Fault, Transport, Unmap};
-use crate::support::{Nodes, SOON, run};
+use super::client::{Client, StepError, Transport, Unmap};
+use crate::support::{Nodes, STEP_TIME_MAX, run};
 
 /// The password of all accounts.
 pub const PASSWORD: &str = "secret";
@@ -48,13 +48,18 @@ impl Service {
     }
 
     /// The indexes of the running nodes.
-    fn alive(&self) -> Vec<usize> {
+    fn running(&self) -> Vec<usize> {
         let nodes = self.nodes();
-        (0..nodes.list.len()).filter(|at| nodes.list[*at].runs()).collect()
+        (0..nodes.list.len()).filter(|at| nodes.list[*at].is_running()).collect()
     }
 
     /// Opens a stream to one of the nodes.
-    pub fn open(&self, node: usize, transport: Transport, unmap: Unmap) -> Result<Client, Fault> {
+    pub fn open(
+        &self,
+        node: usize,
+        transport: Transport,
+        unmap: Unmap,
+    ) -> Result<Client, StepError> {
         Client::open(&self.nodes().list[node], transport, unmap)
     }
 
@@ -64,11 +69,11 @@ impl Service {
     }
 
     /// Sends a request to the control socket of a node.
-    fn control(&self, node: usize, request: &Value) -> Result<Value, Fault> {
+    fn control(&self, node: usize, request: &Value) -> Result<Value, StepError> {
         let socket = self.nodes().list[node].socket();
         let ask = || -> std::io::Result<Value> {
             let mut stream = UnixStream::connect(&socket)?;
-            stream.set_read_timeout(Some(SOON))?;
+            stream.set_read_timeout(Some(STEP_TIME_MAX))?;
             stream.write_all(format!("{request}\n").as_bytes())?;
             let mut answer = String::new();
             BufReader::new(stream).read_line(&mut answer)?;
@@ -78,8 +83,8 @@ impl Service {
     }
 
     /// Creates an account.
-    pub fn account(&self, jid: &str) -> Result<(), Fault> {
-        let node = *self.alive().first().ok_or("no node runs")?;
+    pub fn create_account(&self, jid: &str) -> Result<(), StepError> {
+        let node = *self.running().first().ok_or("no node runs")?;
         let request = json!({ "do": "user-add", "account": jid, "password": PASSWORD });
         let answer = self.control(node, &request)?;
         match answer["message"].as_str() {
@@ -92,29 +97,29 @@ impl Service {
     }
 
     /// Runs a command on the first running node.
-    pub fn operate(&self, words: &[String]) -> Result<std::process::Output, Fault> {
-        let node = *self.alive().first().ok_or("no node runs")?;
+    pub fn run_command(&self, command_line: &[String]) -> Result<std::process::Output, StepError> {
+        let node = *self.running().first().ok_or("no node runs")?;
         let socket = format!("--socket={}", self.nodes().list[node].socket());
-        let (command, rest) = words.split_first().ok_or("no command")?;
+        let (command, rest) = command_line.split_first().ok_or("no command")?;
         let args: Vec<&str> =
             [command, &socket].into_iter().chain(rest).map(String::as_str).collect();
         Ok(run(&args, &format!("{PASSWORD}\n")))
     }
 
     /// Waits until every node sees a session, or until none does.
-    pub fn wait_for_session(&self, jid: &str, is_there: bool) -> Result<(), Fault> {
+    pub fn wait_for_session(&self, jid: &str, is_present: bool) -> Result<(), StepError> {
         let account = jid.split('/').next();
         let request = json!({ "do": "sessions", "account": account, "limit": 1000 });
         let begin = Instant::now();
-        for node in self.alive() {
+        for node in self.running() {
             loop {
                 let answer = self.control(node, &request)?;
                 let list = answer["sessions"].as_array().ok_or(format!("no sessions: {answer}"))?;
-                if list.iter().any(|session| session["jid"] == jid) == is_there {
+                if list.iter().any(|session| session["jid"] == jid) == is_present {
                     break;
                 }
-                if begin.elapsed() > SOON {
-                    let sees = if is_there { "does not see" } else { "still sees" };
+                if begin.elapsed() > STEP_TIME_MAX {
+                    let sees = if is_present { "does not see" } else { "still sees" };
                     return Err(format!("n{node} {sees} {jid}"));
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
@@ -136,52 +141,52 @@ impl Service {
 /// sends a request that the home node of its account answers after all earlier jobs for this
 /// account. A subscription request goes from one home node to another, and an answer comes back. So
 /// the home nodes are asked three times, with two rounds after each, before the test concludes that
-/// nothing more comes.
+/// no more stanzas arrive.
 ///
 /// An account without a session cannot be asked. If its stanzas arrive after all these rounds, they
 /// are unexpected at a later step, or at the end of the scenario. So a scenario can pass wrongly
 /// only if the server sends too much, and later than that.
 pub struct Rounds {
-    lines: Vec<(usize, Client)>,
-    names: Vec<String>,
+    clients: Vec<(usize, Client)>,
+    jids: Vec<String>,
     count: u64,
 }
 
 impl Rounds {
     /// Connects a client of `user` to every running node.
-    pub fn start(service: &Service, user: &str) -> Result<Rounds, Fault> {
+    pub fn start(service: &Service, user: &str) -> Result<Rounds, StepError> {
         let account = format!("{user}@localhost");
-        service.account(&account)?;
-        let mut rounds = Rounds { lines: Vec::new(), names: Vec::new(), count: 0 };
-        for at in service.alive() {
+        service.create_account(&account)?;
+        let mut rounds = Rounds { clients: Vec::new(), jids: Vec::new(), count: 0 };
+        for at in service.running() {
             let mut client = service.open(at, Transport::Direct, Box::new(str::to_owned))?;
             client.authenticate(user, PASSWORD)?.map_err(|why| format!("{user}: {why}"))?;
             client.bind(&format!("n{at}"))?;
-            rounds.lines.push((at, client));
-            rounds.names.push(format!("{account}/n{at}"));
+            rounds.clients.push((at, client));
+            rounds.jids.push(format!("{account}/n{at}"));
         }
-        for name in &rounds.names {
-            service.wait_for_session(name, true)?;
+        for jid in &rounds.jids {
+            service.wait_for_session(jid, true)?;
         }
         Ok(rounds)
     }
 
     /// Runs one round.
-    pub fn go(&mut self) -> Result<(), Fault> {
+    pub fn run_once(&mut self) -> Result<(), StepError> {
         self.count += 1;
         let body = format!("<body>{}</body>", self.count);
-        for (_, client) in &mut self.lines {
-            for name in &self.names {
-                client.say(&format!("<message type='headline' to='{name}'>{body}</message>"));
+        for (_, client) in &mut self.clients {
+            for jid in &self.jids {
+                client.send(&format!("<message type='headline' to='{jid}'>{body}</message>"));
             }
         }
         let count = self.count.to_string();
-        for (_, client) in &mut self.lines {
-            for _ in 0..self.names.len() {
+        for (_, client) in &mut self.clients {
+            for _ in 0..self.jids.len() {
                 let message = client.next()?;
-                let said = message.children.first().map(|body| body.text.as_str());
-                if said != Some(count.as_str()) {
-                    return Err(format!("round {count} heard {message}"));
+                let number = message.children.first().map(|body| body.text.as_str());
+                if number != Some(count.as_str()) {
+                    return Err(format!("round {count} received {message}"));
                 }
             }
         }
@@ -190,7 +195,7 @@ impl Rounds {
 
     /// Removes the client of a node that was killed.
     pub fn forget(&mut self, node: usize) {
-        self.lines.retain(|(at, _)| *at != node);
-        self.names.retain(|name| !name.ends_with(&format!("/n{node}")));
+        self.clients.retain(|(at, _)| *at != node);
+        self.jids.retain(|jid| !jid.ends_with(&format!("/n{node}")));
     }
 }

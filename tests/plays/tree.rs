@@ -110,7 +110,7 @@ impl Tree {
                 Item::Close => is_whole = true,
             }
         }
-        if is_whole { Ok(trees) } else { Err("something is not closed".into()) }
+        if is_whole { Ok(trees) } else { Err("an element is not closed".into()) }
     }
 
     /// An attribute without a namespace.

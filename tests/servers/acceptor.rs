@@ -10,14 +10,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::servers::initiator::{SASL, TLS};
-use crate::support::SOON;
+use crate::support::STEP_TIME_MAX;
 use crate::support::deadline::{self, Deadline};
 use crate::support::web::Wire;
 
 /// An accepted stream, after TLS.
 pub struct Accepted(StreamOwned<ServerConnection, TcpStream>);
 
-fn opened(from: &str, to: &str, features: &str) -> String {
+fn stream_start(from: &str, to: &str, features: &str) -> String {
     format!(
         "<?xml version='1.0'?><stream:stream xmlns='jabber:server' \
          xmlns:stream='http://etherx.jabber.org/streams' \
@@ -27,12 +27,12 @@ fn opened(from: &str, to: &str, features: &str) -> String {
 }
 
 /// Accepts the next stream, and lets the other server authenticate by its certificate. `before` and
-/// `behind`: the stream features offered before and after that.
+/// `after`: the stream features offered before and after that.
 pub fn accept(
     listener: &TcpListener,
     folder: &Path,
     (ours, theirs): (&str, &str),
-    (before, behind): (&str, &str),
+    (before, after): (&str, &str),
 ) -> Accepted {
     let external =
         format!("<mechanisms xmlns='{SASL}'><mechanism>EXTERNAL</mechanism></mechanisms>{before}");
@@ -40,7 +40,7 @@ pub fn accept(
     read_until(&mut stream, "</auth>");
     stream.write_all(format!("<success xmlns='{SASL}'/>").as_bytes()).expect("written");
     read_until(&mut stream, "version='1.0'>");
-    stream.write_all(opened(ours, theirs, behind).as_bytes()).expect("written");
+    stream.write_all(stream_start(ours, theirs, after).as_bytes()).expect("written");
     Accepted(stream)
 }
 
@@ -54,7 +54,7 @@ pub fn secured(
     let mut tcp = deadline::accept(listener);
     read_until(&mut tcp, "version='1.0'>");
     let tls = format!("<starttls xmlns='{TLS}'/>");
-    tcp.write_all(opened(ours, theirs, &tls).as_bytes()).expect("written");
+    tcp.write_all(stream_start(ours, theirs, &tls).as_bytes()).expect("written");
     read_until(&mut tcp, "<starttls");
     tcp.write_all(format!("<proceed xmlns='{TLS}'/>").as_bytes()).expect("written");
     let chain = CertificateDer::pem_file_iter(folder.join("cert.pem")).expect("PEM");
@@ -66,39 +66,39 @@ pub fn secured(
         .expect("versions")
         .with_no_client_auth()
         .with_single_cert(chain, key)
-        .expect("a pair");
+        .expect("the key matches");
     let connection = ServerConnection::new(Arc::new(config)).expect("TLS");
     let mut stream = StreamOwned::new(connection, tcp);
     read_until(&mut stream, "version='1.0'>");
-    stream.write_all(opened(ours, theirs, features).as_bytes()).expect("written");
+    stream.write_all(stream_start(ours, theirs, features).as_bytes()).expect("written");
     Accepted(stream)
 }
 
 #[track_caller]
 fn read_until(stream: &mut impl Wire, end: &str) -> String {
-    let deadline = Deadline::after(SOON);
-    let mut heard = Vec::new();
+    let deadline = Deadline::after(STEP_TIME_MAX);
+    let mut received = Vec::new();
     let mut byte = [0];
     loop {
-        let text = String::from_utf8_lossy(&heard);
+        let text = String::from_utf8_lossy(&received);
         // text after the end of `end` may belong to the same tag
         if text.ends_with('>') && text.contains(end) {
             return text.into_owned();
         }
         match deadline.limit(stream.tcp()).and_then(|()| stream.read(&mut byte)) {
-            Ok(1) => heard.push(byte[0]),
-            other => panic!("{other:?}; heard {text:?}, waited for {end:?}"),
+            Ok(1) => received.push(byte[0]),
+            other => panic!("{other:?}; received {text:?}, waited for {end:?}"),
         }
     }
 }
 
 impl Accepted {
-    pub fn say(&mut self, words: &str) {
-        self.0.write_all(words.as_bytes()).expect("written");
+    pub fn send(&mut self, xml: &str) {
+        self.0.write_all(xml.as_bytes()).expect("written");
     }
 
     #[track_caller]
-    pub fn hear(&mut self, end: &str) -> String {
+    pub fn read_until(&mut self, end: &str) -> String {
         read_until(&mut self.0, end)
     }
 }

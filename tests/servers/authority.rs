@@ -11,7 +11,7 @@ use rcgen::{
 
 /// The certificate of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum CertificateKind {
     /// For its domain, signed by the authority.
     Valid,
     /// Signed by itself.
@@ -19,7 +19,7 @@ pub enum Shown {
     /// Expired.
     Expired,
     /// Expires after this number of seconds.
-    Short(i64),
+    ExpiresIn(i64),
     /// For another domain.
     Other(String),
     /// Valid for its domain and for these.
@@ -62,17 +62,17 @@ impl Authority {
     }
 
     /// Writes `ca.pem`, `cert.pem` and `key.pem` into a folder.
-    pub fn write(&self, folder: &Path, domain: &str, shown: &Shown) -> PathBuf {
+    pub fn write(&self, folder: &Path, domain: &str, kind: &CertificateKind) -> PathBuf {
         let folder = folder.join("tls");
         fs::create_dir_all(&folder).expect("writable");
-        let name = match shown {
-            Shown::Other(name) => name.as_str(),
+        let name = match kind {
+            CertificateKind::Other(name) => name.as_str(),
             _ => domain,
         };
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::DnsName(name.try_into().expect("a name"))];
-        if let Shown::Names(names) = shown {
+        if let CertificateKind::Names(names) = kind {
             let name = |name: &String| SanType::DnsName(name.as_str().try_into().expect("a name"));
             params.subject_alt_names.extend(names.iter().map(name));
         }
@@ -81,15 +81,15 @@ impl Authority {
         let now = time::OffsetDateTime::now_utc();
         params.not_before = now - time::Duration::days(1);
         params.not_after = now + time::Duration::days(30);
-        if *shown == Shown::Expired {
+        if *kind == CertificateKind::Expired {
             params.not_before = date_time_ymd(2019, 1, 1);
             params.not_after = date_time_ymd(2020, 1, 1);
         }
-        if let Shown::Short(seconds) = shown {
+        if let CertificateKind::ExpiresIn(seconds) = kind {
             params.not_after = now + time::Duration::seconds(*seconds);
         }
-        let certificate = match shown {
-            Shown::SelfSigned => params.self_signed(&key),
+        let certificate = match kind {
+            CertificateKind::SelfSigned => params.self_signed(&key),
             _ => params.signed_by(&key, &self.issuer),
         };
         let certificate = certificate.expect("signed");
@@ -102,8 +102,13 @@ impl Authority {
 }
 
 /// Writes a certificate whose chain contains `length` authorities between it and `authority`.
-pub fn write_long(authority: &Authority, folder: &Path, domain: &str, length: usize) -> PathBuf {
-    let folder = authority.write(folder, domain, &Shown::Valid);
+pub fn write_long_chain(
+    authority: &Authority,
+    folder: &Path,
+    domain: &str,
+    length: usize,
+) -> PathBuf {
+    let folder = authority.write(folder, domain, &CertificateKind::Valid);
     let (mut last, mut pem) = (None, String::new());
     for number in 0..length {
         let key = KeyPair::generate().expect("a key");
@@ -113,7 +118,7 @@ pub fn write_long(authority: &Authority, folder: &Path, domain: &str, length: us
         last = Some(Issuer::new(params, key));
     }
     let last = Authority { issuer: last.expect("one or more"), pem: String::new() };
-    last.write(&folder, domain, &Shown::Valid);
+    last.write(&folder, domain, &CertificateKind::Valid);
     let own = fs::read_to_string(folder.join("tls/cert.pem")).expect("readable");
     fs::write(folder.join("tls/cert.pem"), own + &pem).expect("writable");
     folder.join("tls")

@@ -20,13 +20,13 @@ const DATAGRAM_BYTES_MAX: usize = 1232;
 pub enum DnsAnswer {
     Records(Vec<RData>),
     /// Records with a time to live of zero.
-    Brief(Vec<RData>),
+    ZeroTtl(Vec<RData>),
     /// SERVFAIL.
-    Broken,
+    ServFail,
     /// No answer.
-    Silence,
+    NoResponse,
     /// A record with a compressed name that points to itself.
-    Ring,
+    PointerLoop,
 }
 
 type Table = Arc<Mutex<DnsData>>;
@@ -71,18 +71,18 @@ impl Dns {
         };
         let port = udp.local_addr().expect("bound").port();
         let table = Table::default();
-        let (one, other) = (Arc::clone(&table), Arc::clone(&table));
+        let (udp_table, tcp_table) = (Arc::clone(&table), Arc::clone(&table));
         thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok((length, from)) = udp.recv_from(&mut buffer) {
-                if let Some(answer) = answer(&one, &buffer[..length], DATAGRAM_BYTES_MAX) {
+                if let Some(answer) = answer(&udp_table, &buffer[..length], DATAGRAM_BYTES_MAX) {
                     let _ = udp.send_to(&answer, from);
                 }
             }
         });
         thread::spawn(move || {
             while let Ok((mut tcp, _)) = tcp.accept() {
-                let table = Arc::clone(&other);
+                let table = Arc::clone(&tcp_table);
                 thread::spawn(move || {
                     loop {
                         let mut length = [0; 2];
@@ -91,7 +91,7 @@ impl Dns {
                         let Ok(()) = tcp.read_exact(&mut question) else { return };
                         let bytes_max = usize::from(u16::MAX);
                         let Some(bytes) = answer(&table, &question, bytes_max) else { return };
-                        let length = u16::try_from(bytes.len()).expect("not so long");
+                        let length = u16::try_from(bytes.len()).expect("below 64 KiB");
                         let _ = tcp.write_all(&[&length.to_be_bytes()[..], &bytes].concat());
                     }
                 });
@@ -101,16 +101,15 @@ impl Dns {
     }
 
     /// Sets the answer for a name and a record type.
-    pub fn says(&self, text: &str, kind: RecordType, answer: DnsAnswer) {
+    pub fn set_answer(&self, text: &str, kind: RecordType, answer: DnsAnswer) {
         let key = (text.to_owned() + ".", kind);
         self.table.lock().expect("no panic").answers.insert(key, answer);
     }
 
-    /// Signs all answers of this zone from then on. Returns the key, as a file of trust anchors has
-    /// it.
-    pub fn signs(&self, text: &str) -> String {
+    /// Signs all later answers of this zone. Returns the key as a line for a trust anchor file.
+    pub fn sign_zone(&self, text: &str) -> String {
         let zone = Zone::new(&name(&format!("{text}.")));
-        self.says(text, RecordType::DNSKEY, DnsAnswer::Records(vec![zone.key()]));
+        self.set_answer(text, RecordType::DNSKEY, DnsAnswer::Records(vec![zone.key()]));
         let anchor = zone.anchor();
         self.table.lock().expect("no panic").zone = Some(zone);
         anchor
@@ -118,12 +117,12 @@ impl Dns {
 
     /// Sets the SRV records of a name.
     pub fn service(&self, text: &str, records: Vec<RData>) {
-        self.says(text, RecordType::SRV, DnsAnswer::Records(records));
+        self.set_answer(text, RecordType::SRV, DnsAnswer::Records(records));
     }
 
     /// Sets the IPv4 address of a name.
     pub fn address(&self, text: &str, address: [u8; 4]) {
-        self.says(text, RecordType::A, DnsAnswer::Records(vec![a(address)]));
+        self.set_answer(text, RecordType::A, DnsAnswer::Records(vec![a(address)]));
     }
 }
 
@@ -138,16 +137,18 @@ fn answer(table: &Table, question: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
         None => {
             answer.metadata.response_code = ResponseCode::NXDomain;
             if table.zone.is_none() {
-                answer.add_authorities([nothing()]);
+                answer.add_authorities([negative_soa()]);
             }
         }
-        Some(DnsAnswer::Brief(records)) => {
+        Some(DnsAnswer::ZeroTtl(records)) => {
             let record = |data| Record::from_rdata(query.name().clone(), 0, data);
             answer.add_answers(records.into_iter().map(record));
         }
-        Some(DnsAnswer::Broken) => answer.metadata.response_code = ResponseCode::ServFail,
-        Some(DnsAnswer::Silence) => return None,
-        Some(DnsAnswer::Ring) => return Some(ring(answer.to_vec().expect("bytes"))),
+        Some(DnsAnswer::ServFail) => answer.metadata.response_code = ResponseCode::ServFail,
+        Some(DnsAnswer::NoResponse) => return None,
+        Some(DnsAnswer::PointerLoop) => {
+            return Some(add_pointer_loop(answer.to_vec().expect("bytes")));
+        }
         Some(DnsAnswer::Records(records)) => {
             let record = |data| Record::from_rdata(query.name().clone(), TTL, data);
             let records: Vec<Record> = records.into_iter().map(record).collect();
@@ -167,15 +168,15 @@ fn answer(table: &Table, question: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
 }
 
 /// The record that lets resolvers remember for a day that a name does not exist (RFC 2308).
-fn nothing() -> Record {
+fn negative_soa() -> Record {
     let day = 86_400;
     let soa = SOA::new(name("ns.example."), name("who.example."), 1, 60, 60, 60, day);
     Record::from_rdata(name("example."), day, RData::SOA(soa))
 }
 
 /// Adds an SRV record whose name is a compression pointer to itself (RFC 1035 §4.1.4).
-fn ring(mut answer: Vec<u8>) -> Vec<u8> {
-    let [high, low] = u16::try_from(answer.len()).expect("not so long").to_be_bytes();
+fn add_pointer_loop(mut answer: Vec<u8>) -> Vec<u8> {
+    let [high, low] = u16::try_from(answer.len()).expect("below 64 KiB").to_be_bytes();
     // the number of answers
     answer[7] = 1;
     answer.extend([0xc0 | high, low]);

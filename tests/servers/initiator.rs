@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use crate::support::SOON;
+use crate::support::STEP_TIME_MAX;
 use crate::support::deadline::Deadline;
 use crate::support::raw::{is_closed, read_tls};
 
@@ -35,9 +35,9 @@ pub fn header(from: &str, to: &str) -> String {
 
 impl Initiator {
     pub fn plain(port: u16) -> Initiator {
-        let tcp = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
+        let tcp = TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
         // for the TLS handshake, which happens with the first write
-        tcp.set_read_timeout(Some(SOON)).expect("a timeout");
+        tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         Initiator::Plain(tcp)
     }
 
@@ -51,30 +51,30 @@ impl Initiator {
     #[track_caller]
     pub fn secured(port: u16, folder: Option<&Path>, from: &str, to: &str) -> (Initiator, String) {
         let mut initiator = Initiator::plain(port);
-        initiator.say(&header(from, to));
-        initiator.hear("</stream:features>");
-        initiator.say(&format!("<starttls xmlns='{TLS}'/>"));
-        initiator.hear("<proceed");
+        initiator.send(&header(from, to));
+        initiator.read_until("</stream:features>");
+        initiator.send(&format!("<starttls xmlns='{TLS}'/>"));
+        initiator.read_until("<proceed");
         let mut initiator = initiator.over(folder, &[]);
-        initiator.say(&header(from, to));
-        let features = initiator.hear("</stream:features>");
+        initiator.send(&header(from, to));
+        let features = initiator.read_until("</stream:features>");
         (initiator, features)
     }
 
     /// As [`Initiator::secured`], and authenticates by its certificate.
     #[track_caller]
-    pub fn proved(port: u16, folder: &Path, from: &str, to: &str) -> Initiator {
+    pub fn authenticated(port: u16, folder: &Path, from: &str, to: &str) -> Initiator {
         let (mut initiator, features) = Initiator::secured(port, Some(folder), from, to);
         assert!(features.contains("EXTERNAL"), "{features}");
-        initiator.say(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
-        initiator.hear("<success");
-        initiator.say(&header(from, to));
-        initiator.hear("</stream:features>");
+        initiator.send(&format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>=</auth>"));
+        initiator.read_until("<success");
+        initiator.send(&header(from, to));
+        initiator.read_until("</stream:features>");
         initiator
     }
 
     pub fn over(self, folder: Option<&Path>, alpn: &[&[u8]]) -> Initiator {
-        let Initiator::Plain(tcp) = self else { panic!("it is TLS already") };
+        let Initiator::Plain(tcp) = self else { panic!("the connection already uses TLS") };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -87,7 +87,7 @@ impl Initiator {
                 let chain = CertificateDer::pem_file_iter(folder.join("cert.pem")).expect("PEM");
                 let chain = chain.collect::<Result<Vec<_>, _>>().expect("certificates");
                 let key = PrivateKeyDer::from_pem_file(folder.join("key.pem")).expect("a key");
-                config.with_client_auth_cert(chain, key).expect("a pair")
+                config.with_client_auth_cert(chain, key).expect("the key matches")
             }
         };
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
@@ -96,22 +96,23 @@ impl Initiator {
         Initiator::Tls(Box::new(StreamOwned::new(connection, tcp)))
     }
 
-    pub fn say(&mut self, words: &str) {
+    pub fn send(&mut self, xml: &str) {
         // the server may have closed the connection already
         let _ = match self {
-            Initiator::Plain(tcp) => tcp.write_all(words.as_bytes()),
-            Initiator::Tls(tls) => tls.write_all(words.as_bytes()),
+            Initiator::Plain(tcp) => tcp.write_all(xml.as_bytes()),
+            Initiator::Tls(tls) => tls.write_all(xml.as_bytes()),
         };
     }
 
-    /// Reads until `end` has arrived, or until the stream is closed. Returns all that was read.
+    /// Reads until `end` has arrived or, if `end` is empty, until the stream is closed. Returns all
+    /// that was read.
     #[track_caller]
-    pub fn hear(&mut self, end: &str) -> String {
-        let deadline = Deadline::after(SOON);
-        let mut heard = Vec::new();
+    pub fn read_until(&mut self, end: &str) -> String {
+        let deadline = Deadline::after(STEP_TIME_MAX);
+        let mut received = Vec::new();
         let mut buffer = [0; 4096];
         loop {
-            let text = String::from_utf8_lossy(&heard).into_owned();
+            let text = String::from_utf8_lossy(&received).into_owned();
             if !end.is_empty() && text.contains(end) {
                 return text;
             }
@@ -125,18 +126,18 @@ impl Initiator {
             });
             match read {
                 Ok(0) if end.is_empty() => return text,
-                Ok(0) => panic!("closed; heard {text:?}, waited for {end:?}"),
-                Ok(count) => heard.extend_from_slice(&buffer[..count]),
+                Ok(0) => panic!("closed; received {text:?}, waited for {end:?}"),
+                Ok(count) => received.extend_from_slice(&buffer[..count]),
                 Err(error) if end.is_empty() && is_closed(&error) => return text,
-                Err(error) => panic!("{error}; heard {text:?}, waited for {end:?}"),
+                Err(error) => panic!("{error}; received {text:?}, waited for {end:?}"),
             }
         }
     }
 
     /// Checks that the stream ends with this error.
     #[track_caller]
-    pub fn ended(&mut self, condition: &str) {
-        let rest = self.hear("");
+    pub fn expect_stream_error(&mut self, condition: &str) {
+        let rest = self.read_until("");
         assert!(rest.contains(&format!("<{condition} xmlns")), "{condition} is not in {rest}");
         assert!(rest.ends_with("</stream:error></stream:stream>"), "{rest}");
     }

@@ -23,36 +23,36 @@ struct State {
 struct Connection {
     ends: [TcpStream; 2],
     /// Whether this connection discards responses. A later connection is not affected.
-    is_deaf: Arc<AtomicBool>,
+    drops_responses: Arc<AtomicBool>,
 }
 
 impl Proxy {
     /// Forwards connections to a port of this machine.
     pub fn to(port: u16) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let begin = listener.local_addr().expect("bound").port();
+        let own_port = listener.local_addr().expect("bound").port();
         let state = Arc::new(State::default());
         let shared = Arc::clone(&state);
         thread::spawn(move || {
-            while let Ok((near, _)) = listener.accept() {
-                let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+            while let Ok((client, _)) = listener.accept() {
+                let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { continue };
                 shared.connections.fetch_add(1, Ordering::SeqCst);
-                let handles = || [&near, &far].map(|end| end.try_clone().expect("a handle"));
+                let handles = || [&client, &server].map(|end| end.try_clone().expect("a handle"));
                 let (ends, [one, other]) = (handles(), handles());
-                let is_deaf = Arc::<AtomicBool>::default();
-                let connection = Connection { ends, is_deaf: Arc::clone(&is_deaf) };
+                let drops_responses = Arc::<AtomicBool>::default();
+                let connection = Connection { ends, drops_responses: Arc::clone(&drops_responses) };
                 shared.open.lock().expect("no panic").push(connection);
-                thread::spawn(move || copy(near, far, || true));
-                thread::spawn(move || copy(other, one, || !is_deaf.load(Ordering::SeqCst)));
+                thread::spawn(move || copy(client, server, || true));
+                thread::spawn(move || copy(other, one, || !drops_responses.load(Ordering::SeqCst)));
             }
         });
-        Proxy { port: begin, state }
+        Proxy { port: own_port, state }
     }
 
-    /// Discards responses on the current connections. Neither end is told.
-    pub fn deafen(&self) {
+    /// Discards responses on the current connections. The connections stay open.
+    pub fn drop_responses(&self) {
         for connection in &*self.state.open.lock().expect("no panic") {
-            connection.is_deaf.store(true, Ordering::SeqCst);
+            connection.drops_responses.store(true, Ordering::SeqCst);
         }
     }
 
@@ -70,10 +70,10 @@ impl Proxy {
     }
 }
 
-fn copy(mut from: TcpStream, mut to: TcpStream, passes: impl Fn() -> bool) {
+fn copy(mut from: TcpStream, mut to: TcpStream, should_forward: impl Fn() -> bool) {
     let mut bytes = [0; 16 << 10];
     while let Ok(count @ 1..) = from.read(&mut bytes) {
-        if passes() && to.write_all(&bytes[..count]).is_err() {
+        if should_forward() && to.write_all(&bytes[..count]).is_err() {
             break;
         }
     }

@@ -1,6 +1,6 @@
 //! A service under test: nodes of this build with their own domain.
 
-use crate::servers::authority::{Authority, Shown};
+use crate::servers::authority::{Authority, CertificateKind};
 use crate::servers::dns::Dns;
 use crate::support::{Nodes, free_port, wait_for};
 
@@ -11,9 +11,9 @@ pub const PASSWORD: &str = "secret";
 pub struct Plan {
     domain: &'static str,
     nodes: usize,
-    shown: Shown,
+    certificate: CertificateKind,
     rules: String,
-    more: String,
+    extra: String,
     peers: String,
     is_in_dns: bool,
     ports: Vec<Port>,
@@ -38,9 +38,9 @@ impl Plan {
         let plan = Plan {
             domain,
             nodes: 1,
-            shown: Shown::Valid,
+            certificate: CertificateKind::Valid,
             rules: String::new(),
-            more: String::new(),
+            extra: String::new(),
             peers: String::new(),
             is_in_dns: false,
             ports: Vec::new(),
@@ -53,8 +53,8 @@ impl Plan {
         Plan { nodes, ports: (0..nodes).map(port).collect(), ..self }
     }
 
-    pub fn shows(self, shown: Shown) -> Plan {
-        Plan { shown, ..self }
+    pub fn certificate(self, certificate: CertificateKind) -> Plan {
+        Plan { certificate, ..self }
     }
 
     /// Adds lines to `[s2s_manager]`.
@@ -68,7 +68,7 @@ impl Plan {
     }
 
     /// Uses this DNS server.
-    pub fn asks(self, dns: &Dns) -> Plan {
+    pub fn resolver(self, dns: &Dns) -> Plan {
         self.rules(&format!("resolvers = ['127.0.0.1:{}']", dns.port))
     }
 
@@ -78,8 +78,8 @@ impl Plan {
     }
 
     /// Adds whole sections to the configuration.
-    pub fn more(self, more: &str) -> Plan {
-        Plan { more: format!("{}{more}\n", self.more), ..self }
+    pub fn add_config(self, extra: &str) -> Plan {
+        Plan { extra: format!("{}{extra}\n", self.extra), ..self }
     }
 
     pub fn ports(&self) -> Vec<Port> {
@@ -114,8 +114,8 @@ pub fn prepare(plans: Vec<Plan>) -> Vec<Service> {
 impl Plan {
     /// All domains that it serves.
     fn names(&self) -> Vec<String> {
-        let others = match &self.shown {
-            Shown::Names(names) => names.clone(),
+        let others = match &self.certificate {
+            CertificateKind::Names(names) => names.clone(),
             _ => Vec::new(),
         };
         std::iter::once(self.domain.to_owned()).chain(others).collect()
@@ -123,9 +123,9 @@ impl Plan {
 
     fn prepare(self, authority: &Authority, hosts: &str) -> Service {
         let names = self.names();
-        let Plan { domain, nodes, shown, rules, more, peers, ports, is_in_dns: _ } = self;
-        let nodes = Nodes::prepare(nodes, &more);
-        let tls = authority.write(nodes.folder.path(), domain, &shown);
+        let Plan { domain, nodes, certificate, rules, extra, peers, ports, is_in_dns: _ } = self;
+        let nodes = Nodes::prepare(nodes, &extra);
+        let tls = authority.write(nodes.folder.path(), domain, &certificate);
         for (node, port) in nodes.list.iter().zip(&ports) {
             let ours = |file: &str| format!("{:?}", tls.join(file));
             let theirs = |file: &str| format!("{:?}", crate::support::tls().join(file));
@@ -166,7 +166,7 @@ impl Service {
     /// Creates an account, and returns its address.
     pub fn account(&self, user: &str) -> String {
         let jid = format!("{user}@{}", self.domain);
-        let node = self.nodes.list.iter().find(|node| node.runs()).expect("a node runs");
+        let node = self.nodes.list.iter().find(|node| node.is_running()).expect("a node runs");
         let answer = node.jabiru(&["user", "add", &jid], PASSWORD);
         self.nodes.wait_for_account(&jid, &answer);
         jid
@@ -174,14 +174,14 @@ impl Service {
 
     /// Waits until one of the nodes has logged this text.
     #[track_caller]
-    pub fn logged(&self, words: &str) {
-        wait_for(words, || self.has_logged(words));
+    pub fn wait_for_log(&self, message: &str) {
+        wait_for(message, || self.has_logged(message));
     }
 
-    pub fn has_logged(&self, words: &str) -> bool {
-        let plain = |text: String| {
+    pub fn has_logged(&self, message: &str) -> bool {
+        let strip_escapes = |text: String| {
             text.replace("\u{1b}[3m", "").replace("\u{1b}[0m", "").replace("\u{1b}[2m", "")
         };
-        self.nodes.list.iter().any(|node| plain(node.log()).contains(words))
+        self.nodes.list.iter().any(|node| strip_escapes(node.log()).contains(message))
     }
 }

@@ -39,12 +39,12 @@ impl Zone {
     }
 
     /// The signature of the records of a name; `None`: the name is not in this zone.
-    pub fn signature(&self, name: &Name, kind: RecordType, said: &[Record]) -> Option<Record> {
-        if !self.name.zone_of(name) || said.is_empty() {
+    pub fn signature(&self, name: &Name, kind: RecordType, records: &[Record]) -> Option<Record> {
+        if !self.name.zone_of(name) || records.is_empty() {
             return None;
         }
         let mut set = RecordSet::with_ttl(name.clone(), kind, TTL);
-        for record in said {
+        for record in records {
             set.insert(record.clone(), 0);
         }
         let since = time::OffsetDateTime::now_utc() - time::Duration::minutes(10);

@@ -14,8 +14,8 @@
 //! 6. **No dead nodes**: no node sees two incarnations of one name at the same time, or rows of a
 //!    hidden node. When all faults are over, it sees no dead node.
 //! 7. **No false alarm**: a lost link, a lost datagram or a short stall hides no node.
-//! 8. **Dead nodes are hidden soon**: within [`KILL_SEEN`] after a process was killed, and within
-//!    [`GOODBYE_SEEN`] after a node has left.
+//! 8. **Dead nodes are hidden soon**: within [`KILL_DETECTION_MAX`] after a process was killed, and
+//!    within [`GOODBYE_DETECTION_MAX`] after a node has left.
 //! 9. **Row changes are complete**: applied one after the other, the reported changes give the rows
 //!    of the table.
 //! 10. **Checksums agree**: replicas of the same version have the same rows.
@@ -39,7 +39,7 @@ use crate::world::World;
 
 /// Maximum time until a killed process is hidden. Mostly it takes a few milliseconds. If no other
 /// node can be asked, gossip must have been silent for 150 ms.
-pub const KILL_SEEN: Time = 400 * MILLISECOND;
+pub const KILL_DETECTION_MAX: Time = 400 * MILLISECOND;
 
 #[derive(Debug)]
 struct Envelope {
@@ -47,7 +47,7 @@ struct Envelope {
     to: NodeId,
     sent: Time,
     delivered: Option<Time>,
-    taken: bool,
+    processed: bool,
     returned: Option<(Time, ReturnReason)>,
     /// Whether a frame can hold it.
     fits: bool,
@@ -63,7 +63,7 @@ struct IncarnationRecord {
     /// The nodes that it sees, each with the time since when.
     seen: BTreeMap<NodeId, (ClusterNode, Time)>,
     /// The nodes that were hidden from it, each with the time.
-    unseen: Vec<(NodeId, Time)>,
+    hidden: Vec<(NodeId, Time)>,
     /// All rows, as reported by row changes.
     reported_rows: BTreeMap<(NodeId, u64), EphemeralRow>,
     /// The nodes for which it reports a blocked queue.
@@ -75,7 +75,7 @@ struct IncarnationRecord {
 }
 
 /// Maximum time until a node that has left is hidden.
-pub const GOODBYE_SEEN: Time = 20 * MILLISECOND;
+pub const GOODBYE_DETECTION_MAX: Time = 20 * MILLISECOND;
 
 /// What happened in a simulation run.
 #[derive(Debug, Default)]
@@ -87,20 +87,20 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn born(&mut self, now: Time, id: NodeId, slot: Slot) {
+    pub fn add_incarnation(&mut self, now: Time, id: NodeId, slot: Slot) {
         self.trace.push(format!("{now} n{slot} is {id}"));
-        let born = IncarnationRecord {
+        let incarnation = IncarnationRecord {
             slot,
             ended: None,
             last: BTreeMap::new(),
             seen: BTreeMap::new(),
-            unseen: Vec::new(),
+            hidden: Vec::new(),
             reported_rows: BTreeMap::new(),
             blocked: BTreeSet::new(),
             states: vec![NodeState::Joining],
             seen_states: BTreeMap::new(),
         };
-        self.incarnations.insert(id, born);
+        self.incarnations.insert(id, incarnation);
     }
 
     pub fn announces(&mut self, id: NodeId, state: NodeState) {
@@ -134,8 +134,8 @@ impl Record {
         self.incarnations.entry(id).and_modify(|incarnation| incarnation.ended = Some((now, true)));
     }
 
-    pub fn ghost(&mut self, now: Time, id: NodeId) {
-        panic!("{now}: {id} believes to be a ghost, and no name was ever used twice at a time");
+    pub fn replaced(&mut self, now: Time, id: NodeId) {
+        panic!("{now}: {id} reports that it was replaced, but no other process has its name");
     }
 
     pub fn slot_of(&self, id: NodeId) -> Option<Slot> {
@@ -150,27 +150,30 @@ impl Record {
     }
 
     pub fn sent(&mut self, now: Time, envelope: u64, (from, to): (NodeId, NodeId), fits: bool) {
-        let (delivered, taken, returned) = (None, false, None);
-        let kept = Envelope { from, to, sent: now, delivered, taken, returned, fits };
-        self.envelopes.insert(envelope, kept);
+        let (delivered, processed, returned) = (None, false, None);
+        let entry = Envelope { from, to, sent: now, delivered, processed, returned, fits };
+        self.envelopes.insert(envelope, entry);
     }
 
     pub fn blocked(&mut self, now: Time, id: NodeId, to: NodeId) {
-        self.trace.push(format!("{now} envelopes of {id} to {to} do not move"));
+        self.trace.push(format!("{now} the queue of {id} to {to} is blocked"));
         let is_new = self
             .incarnations
             .get_mut(&id)
             .is_some_and(|incarnation| incarnation.blocked.insert(to));
-        assert!(is_new, "{now}: {id} says twice that envelopes to {to} do not move (18)");
+        assert!(is_new, "{now}: {id} reports twice that its queue to {to} is blocked (18)");
     }
 
     pub fn unblocked(&mut self, now: Time, id: NodeId, to: NodeId) {
-        self.trace.push(format!("{now} envelopes of {id} to {to} move again"));
-        let was = self
+        self.trace.push(format!("{now} the queue of {id} to {to} is unblocked"));
+        let was_blocked = self
             .incarnations
             .get_mut(&id)
             .is_some_and(|incarnation| incarnation.blocked.remove(&to));
-        assert!(was, "{now}: envelopes of {id} to {to} have always moved (18)");
+        assert!(
+            was_blocked,
+            "{now}: the queue of {id} to {to} is unblocked, but was not blocked (18)"
+        );
     }
 
     /// Live nodes report a blocked queue for each envelope that was sent between these times,
@@ -181,44 +184,48 @@ impl Record {
         let waits =
             |envelope: &&Envelope| envelope.returned.is_none() && envelope.delivered.is_none();
         for envelope in sent.map(|(_, envelope)| envelope).filter(waits) {
-            let is_said = self.incarnations[&envelope.from].blocked.contains(&envelope.to);
+            let is_reported = self.incarnations[&envelope.from].blocked.contains(&envelope.to);
             assert!(
-                is_said,
-                "{} does not say that envelopes to {} wait (18)",
+                is_reported,
+                "{} does not report that its queue to {} is blocked (18)",
                 envelope.from, envelope.to
             );
         }
     }
 
     pub fn delivered(&mut self, now: Time, number: u64, at: NodeId) {
-        self.trace.push(format!("{now} {number} handed up at {at}"));
-        let envelope = self.envelopes.get_mut(&number).expect("only what was sent arrives");
-        assert_eq!(envelope.to, at, "{now}: envelope {number} reached somebody else");
-        assert_eq!(envelope.delivered, None, "{now}: envelope {number} was handed up twice (2)");
+        self.trace.push(format!("{now} {number} delivered at {at}"));
+        let envelope = self.envelopes.get_mut(&number).expect("a sent envelope");
+        assert_eq!(envelope.to, at, "{now}: envelope {number} reached the wrong node");
+        assert_eq!(envelope.delivered, None, "{now}: envelope {number} was delivered twice (2)");
         assert_eq!(
             envelope.returned, None,
-            "{now}: envelope {number} was handed up after it came back (2)"
+            "{now}: envelope {number} was delivered after it was returned (2)"
         );
         assert!(envelope.fits, "{now}: envelope {number} cannot have been written (17)");
         envelope.delivered = Some(now);
         let from = envelope.from;
         let incarnation = self.incarnations.get_mut(&at).expect("the node runs");
         let last = incarnation.last.insert(from, number).unwrap_or(0);
-        assert!(last < number, "{now}: envelope {number} came after {last} (4)");
+        assert!(last < number, "{now}: envelope {number} was delivered after {last} (4)");
     }
 
-    pub fn taken(&mut self, _now: Time, number: u64) {
-        self.envelopes.entry(number).and_modify(|envelope| envelope.taken = true);
+    pub fn processed(&mut self, _now: Time, number: u64) {
+        self.envelopes.entry(number).and_modify(|envelope| envelope.processed = true);
     }
 
     pub fn returned(&mut self, now: Time, number: u64, reason: ReturnReason) {
-        self.trace.push(format!("{now} {number} came back: {reason:?}"));
-        let envelope = self.envelopes.get_mut(&number).expect("only what was sent comes back");
-        assert_eq!(envelope.returned, None, "{now}: envelope {number} came back twice (2)");
-        let honest = envelope.delivered.is_none() || reason == ReturnReason::OutcomeUnknown;
-        assert!(honest, "{now}: envelope {number} was handed up, and came back as {reason:?} (3)");
-        let is_fair = reason != ReturnReason::TooLarge || !envelope.fits;
-        assert!(is_fair, "{now}: envelope {number} fits, and came back as too large (17)");
+        self.trace.push(format!("{now} {number} returned: {reason:?}"));
+        let envelope = self.envelopes.get_mut(&number).expect("a sent envelope");
+        assert_eq!(envelope.returned, None, "{now}: envelope {number} was returned twice (2)");
+        let is_right_reason =
+            envelope.delivered.is_none() || reason == ReturnReason::OutcomeUnknown;
+        assert!(
+            is_right_reason,
+            "{now}: envelope {number} was delivered, and returned as {reason:?} (3)"
+        );
+        let is_right_size = reason != ReturnReason::TooLarge || !envelope.fits;
+        assert!(is_right_size, "{now}: envelope {number} fits, but was returned as too large (17)");
         envelope.returned = Some((now, reason));
     }
 
@@ -238,7 +245,7 @@ impl Record {
             incarnation.seen.insert(node.id, (node, since));
         }
         for gone in before.keys().filter(|gone| !incarnation.seen.contains_key(gone)) {
-            incarnation.unseen.push((*gone, now));
+            incarnation.hidden.push((*gone, now));
         }
     }
 
@@ -250,9 +257,10 @@ impl Record {
                 None => incarnation.reported_rows.remove(&(owner, number)),
             };
             // no changes were reported while the owner was hidden
-            let sure = owner == id || incarnation.unseen.iter().all(|(gone, _)| *gone != owner);
+            let is_tracked =
+                owner == id || incarnation.hidden.iter().all(|(gone, _)| *gone != owner);
             assert!(
-                !sure || before == old,
+                !is_tracked || before == old,
                 "{id}: row {number} of {owner} was {before:?}, reported as {old:?} (9)"
             );
         }
@@ -268,36 +276,36 @@ impl Record {
         });
     }
 
-    fn living(&self) -> Vec<NodeId> {
-        let living =
+    fn live_nodes(&self) -> Vec<NodeId> {
+        let live_nodes =
             self.incarnations.iter().filter(|(_, incarnation)| incarnation.ended.is_none());
-        living.map(|(id, _)| *id).collect()
+        live_nodes.map(|(id, _)| *id).collect()
     }
 
     /// No node was hidden while it was alive.
-    pub fn check_no_alarm(&self) {
+    pub fn check_no_false_alarm(&self) {
         for (id, incarnation) in &self.incarnations {
-            for (gone, at) in &incarnation.unseen {
+            for (gone, at) in &incarnation.hidden {
                 let ended = self.incarnations.get(gone).and_then(|gone| gone.ended);
-                let fair = ended.is_some_and(|(ended, _)| ended <= *at);
-                assert!(fair, "{at}: {id} lost sight of {gone}, which lives (7)");
+                let had_ended = ended.is_some_and(|(ended, _)| ended <= *at);
+                assert!(had_ended, "{at}: {id} has hidden {gone}, which is alive (7)");
             }
         }
     }
 
     /// A node that has ended was hidden from all live nodes within `limit`.
-    pub fn check_seen_within(&self, limit: Time) {
+    pub fn check_detected_within(&self, limit: Time) {
         for (gone, dead) in
             self.incarnations.iter().filter(|(_, incarnation)| incarnation.ended.is_some())
         {
             let (ended, _) = dead.ended.unwrap_or_default();
-            for id in self.living() {
+            for id in self.live_nodes() {
                 let incarnation = &self.incarnations[&id];
                 assert!(
                     !incarnation.seen.contains_key(gone),
                     "{id} sees {gone}, which ended at {ended} (8)"
                 );
-                for (_, at) in incarnation.unseen.iter().filter(|(unseen, _)| unseen == gone) {
+                for (_, at) in incarnation.hidden.iter().filter(|(hidden, _)| hidden == gone) {
                     let took = at.saturating_sub(ended);
                     assert!(took <= limit, "{id} saw {gone} for {took} µs after its end (8)");
                 }
@@ -309,7 +317,7 @@ impl Record {
     pub fn check_outcomes_are_known(&self) {
         for (number, envelope) in &self.envelopes {
             let both = envelope.delivered.is_some() && envelope.returned.is_some();
-            assert!(!both, "envelope {number} was handed up and came back (3)");
+            assert!(!both, "envelope {number} was delivered and returned (3)");
         }
     }
 
@@ -320,12 +328,12 @@ impl Record {
             .iter()
             .filter(|(_, envelope)| envelope.sent >= from && envelope.sent < to);
         for (number, envelope) in sent {
-            let incarnations = self.incarnations[&envelope.from].ended.is_none()
+            let both_alive = self.incarnations[&envelope.from].ended.is_none()
                 && self.incarnations[&envelope.to].ended.is_none();
-            let is_due = incarnations && envelope.fits;
+            let is_due = both_alive && envelope.fits;
             assert!(
                 !is_due || envelope.delivered.is_some(),
-                "envelope {number} does not come (16)"
+                "envelope {number} was not delivered (16)"
             );
         }
     }
@@ -335,27 +343,36 @@ impl Record {
             if self.incarnations[&envelope.from].ended.is_some() {
                 continue;
             }
-            let done = envelope.taken || envelope.returned.is_some();
+            let done = envelope.processed || envelope.returned.is_some();
             assert!(done, "envelope {number} is lost: {envelope:?} (1)");
         }
     }
 }
 
 /// Checks what must hold some time after the last fault.
-pub fn after_calm(world: &World) {
+pub fn check_final_state(world: &World) {
     let record = &world.record;
     record.check_envelopes();
-    let living = record.living();
+    let live_nodes = record.live_nodes();
     for incarnation in world.incarnations.iter().flatten() {
         let mut seen = record.seen_by(incarnation.id);
         seen.push(incarnation.id);
         seen.sort();
-        assert_eq!(seen, living, "{} sees other nodes than those that run (5, 6)", incarnation.id);
-        assert_eq!(incarnation.core.counts().mismatches, 0, "{}: sums differ (10)", incarnation.id);
+        assert_eq!(
+            seen, live_nodes,
+            "{} sees other nodes than those that run (5, 6)",
+            incarnation.id
+        );
+        assert_eq!(
+            incarnation.core.counts().mismatches,
+            0,
+            "{}: checksums differ (10)",
+            incarnation.id
+        );
         let blocked = &record.incarnations[&incarnation.id].blocked;
         assert!(
             blocked.is_empty(),
-            "{} says that envelopes to {blocked:?} wait (18)",
+            "{} still reports blocked queues to {blocked:?} (18)",
             incarnation.id
         );
         for owner in world.incarnations.iter().flatten() {
@@ -365,7 +382,7 @@ pub fn after_calm(world: &World) {
             let rows = rows_of(world, incarnation.id, owner.id);
             assert_eq!(rows, owner.rows, "{} has other rows of {} (5)", incarnation.id, owner.id);
             let was_hidden = record.incarnations[&incarnation.id]
-                .unseen
+                .hidden
                 .iter()
                 .any(|(gone, _)| *gone == owner.id);
             if !was_hidden {
@@ -385,8 +402,8 @@ pub fn after_calm(world: &World) {
         for user in 0..6 {
             for entry in incarnation.tables.sessions.find(&format!("u{user}@im")) {
                 assert!(
-                    living.contains(&entry.owner),
-                    "{} has rows of the dead (6)",
+                    live_nodes.contains(&entry.owner),
+                    "{} has rows of a dead node (6)",
                     incarnation.id
                 );
             }

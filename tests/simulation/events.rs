@@ -30,7 +30,7 @@ pub enum Event {
     /// An attempt to connect has succeeded or failed.
     Connected { from: (NodeId, Slot), to: (NodeId, Slot) },
     /// The node has processed an envelope that its core had delivered.
-    Written { at: (NodeId, Slot), from: NodeId, number: u64, envelope: u64 },
+    Processed { at: (NodeId, Slot), from: NodeId, number: u64, envelope: u64 },
     /// The node changes a row or sends an envelope.
     Work(NodeId, Slot),
     /// The end of a network fault in one direction, for datagrams, connections or both.
@@ -48,14 +48,14 @@ pub struct Events {
 }
 
 impl Events {
-    pub fn put(&mut self, at: Time, event: Event) {
+    pub fn schedule(&mut self, at: Time, event: Event) {
         self.next += 1;
         self.events.insert(self.next, event);
         self.heap.push(Reverse((at, self.next)));
     }
 
     /// Removes and returns the next event; `None`: there is none before `end`.
-    pub fn take(&mut self, end: Time) -> Option<(Time, Event)> {
+    pub fn pop_until(&mut self, end: Time) -> Option<(Time, Event)> {
         let Reverse((at, _)) = *self.heap.peek()?;
         if at > end {
             return None;

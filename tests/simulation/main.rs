@@ -27,17 +27,17 @@ use run::Run;
 /// Number of runs if `JABIRU_SEEDS` is not set.
 const SEEDS: u64 = 1_000;
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 /// Simulates one run for each seed, on all cores, and names the first seed that fails.
 fn simulate(kind: &str, seeds: u64, run: impl Fn(u64) + Sync) {
-    simulate_seeds(kind, number("JABIRU_SEEDS").unwrap_or(seeds), run);
+    simulate_seeds(kind, env_number("JABIRU_SEEDS").unwrap_or(seeds), run);
 }
 
 fn simulate_seeds(kind: &str, seeds: u64, run: impl Fn(u64) + Sync) {
-    if let Some(seed) = number("JABIRU_SEED") {
+    if let Some(seed) = env_number("JABIRU_SEED") {
         return run(seed);
     }
     let workers = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
@@ -106,8 +106,8 @@ const NODES: u64 = 25;
 
 #[test]
 fn invariants_hold_with_many_nodes() {
-    let nodes = number("JABIRU_NODES").unwrap_or(NODES).max(5) as usize;
-    let runs = number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS / 2);
+    let nodes = env_number("JABIRU_NODES").unwrap_or(NODES).max(5) as usize;
+    let runs = env_number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS / 2);
     simulate_seeds("many nodes", runs, |seed| Run::of_many(seed, nodes).run_and_check());
 }
 

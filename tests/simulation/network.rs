@@ -50,12 +50,12 @@ impl Network {
     }
 
     /// Whether connections carry data from one slot to another.
-    pub fn passes(&self, from: Slot, to: Slot) -> bool {
+    pub fn is_passable(&self, from: Slot, to: Slot) -> bool {
         !self.cut_links.contains(&(from, to))
     }
 
     /// All connections that this incarnation of a node has open, each with its end.
-    pub fn of(&self, incarnation: NodeId) -> Vec<(u64, usize)> {
+    pub fn connections_of(&self, incarnation: NodeId) -> Vec<(u64, usize)> {
         let ends = |(id, connection): (&u64, &Connection)| {
             let end = connection.ends.iter().position(|(other, _)| *other == incarnation)?;
             connection.open[end].then_some((*id, end))
@@ -64,9 +64,9 @@ impl Network {
     }
 
     /// Encodes a frame, so that the receiver reads it as from a real connection.
-    pub fn bytes(frame: &MeshFrame) -> Vec<u8> {
+    pub fn encode(frame: &MeshFrame) -> Vec<u8> {
         let mut bytes = Vec::new();
-        frame.encode(Protocol::NEWEST, &mut bytes).expect("our own frames fit");
+        frame.encode(Protocol::NEWEST, &mut bytes).expect("a frame within the size limit");
         bytes
     }
 }

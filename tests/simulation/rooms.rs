@@ -1,7 +1,7 @@
-//! A chat room on two nodes, from one seed: its people come, leave, and change settings and
-//! affiliations by real stanzas, while the nodes lose each other and meet again. What only one side
-//! has changed must hold, a ban must hold in any case, and everyone who was on the other side is in
-//! the room or is told that they are not.
+//! Simulates a chat room on two nodes, from one seed. Users join, leave, and change settings and
+//! affiliations by real stanzas, while the nodes are partitioned and reconnected. After a merge, a
+//! change that only one side has made must be kept, and a ban in any case. Each occupant of either
+//! side must be in the room, or be notified of the removal.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -24,9 +24,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-/// Number of people besides the owner. Those with even numbers are connected to one node, the rest
+/// Number of users besides the owner. Those with even numbers are connected to one node, the rest
 /// to the other.
-const PEOPLE: usize = 8;
+const USERS: usize = 8;
 
 const SETTINGS: [(&str, &[&str]); 4] = [
     ("roomname", &["one", "two", "three"]),
@@ -41,15 +41,15 @@ pub struct Run {
     random: StdRng,
     config: Config,
     now: SystemTime,
-    mark: u64,
+    dedup_id: u64,
     /// The room at its home node.
     home: RoomState,
     /// Its copy at the backup node.
     copy: RoomState,
 }
 
-fn jid(person: usize) -> Jid {
-    Jid::parse(&format!("p{person}@im/x")).expect("an address")
+fn jid(user: usize) -> Jid {
+    Jid::parse(&format!("p{user}@im/x")).expect("an address")
 }
 
 fn node(number: usize) -> NodeId {
@@ -57,18 +57,18 @@ fn node(number: usize) -> NodeId {
 }
 
 /// Settings and affiliations by name, as an owner would list them.
-fn fields(kept: &StoredRoom) -> BTreeMap<String, String> {
-    let settings = &kept.settings;
+fn fields(stored: &StoredRoom) -> BTreeMap<String, String> {
+    let settings = &stored.settings;
     let mut fields = BTreeMap::from([
         ("roomname".into(), settings.name.to_string()),
         ("roomdesc".into(), settings.description.to_string()),
         ("membersonly".into(), settings.is_members_only.to_string()),
         ("moderatedroom".into(), settings.is_moderated.to_string()),
     ]);
-    for person in 0..PEOPLE {
-        let account = jid(person).bare();
+    for user in 0..USERS {
+        let account = jid(user).bare();
         let affiliation =
-            kept.affiliations.get(&account).map_or("none", |one| one.affiliation.word());
+            stored.affiliations.get(&account).map_or("none", |one| one.affiliation.word());
         fields.insert(account.as_str().into(), affiliation.into());
     }
     fields
@@ -81,9 +81,9 @@ impl Run {
         let now = UNIX_EPOCH + Duration::from_secs(1_790_000_000);
         let random = StdRng::seed_from_u64(seed);
         let (config, copy) = (Config::default(), empty.clone());
-        let mut run = Self { random, config, now, mark: 0, home: empty, copy };
+        let mut run = Self { random, config, now, dedup_id: 0, home: empty, copy };
         let mut home = run.home.clone();
-        run.say(
+        run.send_stanza(
             &mut home,
             "owner",
             0,
@@ -95,17 +95,23 @@ impl Run {
         run
     }
 
-    /// Has the room handle a stanza of a person who is connected to this node.
-    fn say(&mut self, state: &mut RoomState, name: &str, at: usize, stanza: &str) -> RoomStep {
+    /// Passes the room a stanza of the user `name`, who is connected to the node `at`.
+    fn send_stanza(
+        &mut self,
+        state: &mut RoomState,
+        name: &str,
+        at: usize,
+        stanza: &str,
+    ) -> RoomStep {
         let stanza = Stanza::parse_bytes(Bytes::copy_from_slice(stanza.as_bytes()));
         let from = Some(Jid::parse(&format!("{name}@im/x")).expect("an address"));
         let stanza = Stanza { from, ..stanza.expect("a stanza") };
-        self.mark += 1;
+        self.dedup_id += 1;
         self.now += Duration::from_secs(1);
-        let slot = Some(SessionRef { owner: node(at), number: 1 });
-        let heard = RoomInput { stanza, session_ref: slot, dedup_id: self.mark };
+        let session_ref = Some(SessionRef { owner: node(at), number: 1 });
+        let input = RoomInput { stanza, session_ref, dedup_id: self.dedup_id };
         let (config, now) = (&self.config, self.now);
-        let world = RoomContext {
+        let context = RoomContext {
             config,
             secret: b"secret",
             now,
@@ -116,16 +122,16 @@ impl Run {
             archived_message: None,
             vcard: None,
         };
-        handle_stanza(state, &heard, world)
+        handle_stanza(state, &input, context)
     }
 
-    fn ask(&mut self, state: &mut RoomState, ns: &str, content: &str) {
+    fn send_owner_request(&mut self, state: &mut RoomState, ns: &str, content: &str) {
         let query = format!("<query xmlns='http://jabber.org/protocol/{ns}'>{content}</query>");
         let iq = format!("<iq to='hall@conference.im' type='set' id='i'>{query}</iq>");
-        let step = self.say(state, "owner", 0, &iq);
+        let step = self.send_stanza(state, "owner", 0, &iq);
         assert!(
             step.outputs.iter().all(|output| !format!("{output:?}").contains("type='error'")),
-            "the owner may do this: {content}: {step:?}"
+            "the owner's request was refused: {content}: {step:?}"
         );
     }
 
@@ -133,84 +139,88 @@ impl Run {
         let value = format!("<value>{value}</value>");
         let field = format!("<field var='muc#roomconfig_{name}'>{value}</field>");
         let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
-        self.ask(state, "muc#owner", &form);
+        self.send_owner_request(state, "muc#owner", &form);
     }
 
-    /// Something that happens in the room; `sides`: the nodes whose people can reach it.
-    fn happen(&mut self, state: &mut RoomState, sides: &[usize]) {
-        let person = self.random.random_range(0..PEOPLE);
+    /// Performs a random action in the room; `sides`: the nodes whose users can reach it.
+    fn act_randomly(&mut self, state: &mut RoomState, sides: &[usize]) {
+        let user = self.random.random_range(0..USERS);
         match self.random.random_range(0..4) {
             0 => {
-                let (name, values) = SETTINGS.choose(&mut self.random).expect("some");
-                let value = values.choose(&mut self.random).expect("some");
+                let (name, values) = SETTINGS.choose(&mut self.random).expect("not empty");
+                let value = values.choose(&mut self.random).expect("not empty");
                 self.configure(state, (name, value));
             }
             1 => {
-                let affiliation = AFFILIATIONS.choose(&mut self.random).expect("some");
-                let jid = jid(person).bare();
+                let affiliation = AFFILIATIONS.choose(&mut self.random).expect("not empty");
+                let jid = jid(user).bare();
                 let item = format!("<item jid='{jid}' affiliation='{affiliation}'/>");
-                self.ask(state, "muc#admin", &item);
+                self.send_owner_request(state, "muc#admin", &item);
             }
-            action if sides.contains(&(person % 2)) => {
+            action if sides.contains(&(user % 2)) => {
                 let kind = if action == 2 { "" } else { " type='unavailable'" };
-                // two people want some of the nicknames
+                // two users compete for some of the nicknames
                 let presence = format!(
                     "<presence to='hall@conference.im/n{}'{kind}>\
                      <x xmlns='http://jabber.org/protocol/muc'/></presence>",
-                    person % (PEOPLE - 2)
+                    user % (USERS - 2)
                 );
-                self.say(state, &format!("p{person}"), person, &presence);
+                self.send_stanza(state, &format!("p{user}"), user, &presence);
             }
             _ => {}
         }
     }
 
-    fn happen_often(&mut self, state: &mut RoomState, sides: &[usize]) {
+    fn act_repeatedly(&mut self, state: &mut RoomState, sides: &[usize]) {
         for _ in 0..self.random.random_range(0..12) {
-            self.happen(state, sides);
+            self.act_randomly(state, sides);
         }
     }
 
     pub fn run_and_check(mut self) {
         for _ in 0..self.random.random_range(1..5) {
-            self.live_together();
-            self.part_and_meet();
+            self.run_connected();
+            self.partition_and_merge();
         }
     }
 
-    fn live_together(&mut self) {
+    fn run_connected(&mut self) {
         let mut home = self.home.clone();
-        self.happen_often(&mut home, &[0, 1]);
+        self.act_repeatedly(&mut home, &[0, 1]);
         home.mark_replicated();
         self.copy = home.clone();
         // the backup node may be lost before it has the latest change
         if self.random.random_bool(0.5) {
-            self.happen(&mut home, &[0, 1]);
+            self.act_randomly(&mut home, &[0, 1]);
         }
         self.home = home;
     }
 
-    fn part_and_meet(&mut self) {
+    fn partition_and_merge(&mut self) {
         let (mut here, mut there) = (self.home.clone(), self.copy.clone());
         let base = fields(&there.stored);
         for (state, lost, name) in [(&mut here, 1, "there"), (&mut there, 0, "here")] {
             state.begin_fork(name);
-            self.mark += 1;
-            remove_lost_sessions(state, |slot| slot.owner == node(lost), self.mark);
+            self.dedup_id += 1;
+            remove_lost_sessions(
+                state,
+                |session_ref| session_ref.owner == node(lost),
+                self.dedup_id,
+            );
         }
-        self.happen_often(&mut here, &[0]);
-        self.happen_often(&mut there, &[1]);
+        self.act_repeatedly(&mut here, &[0]);
+        self.act_repeatedly(&mut there, &[1]);
         // either node may be the home node afterwards
         if self.random.random_bool(0.5) {
             std::mem::swap(&mut here, &mut there);
         }
         let expected = merged(&base, &fields(&here.stored), &fields(&there.stored));
         let before = here.clone();
-        self.mark += 1;
-        let step = merge_replicas(&mut here, there.clone(), self.mark);
-        assert_eq!(fields(&here.stored), expected, "what one side has changed holds");
+        self.dedup_id += 1;
+        let step = merge_replicas(&mut here, there.clone(), self.dedup_id);
+        assert_eq!(fields(&here.stored), expected, "a change of one side is kept");
         assert_eq!(here.clone().rebuild_indexes(), here, "its size is counted correctly");
-        check_people(&here, [&before, &there], &step);
+        check_occupants(&here, [&before, &there], &step);
         here.mark_replicated();
         self.home = here;
     }
@@ -230,20 +240,20 @@ fn merged(
     ours.keys().map(|name| (name.clone(), field(name))).collect()
 }
 
-/// Everyone who was on one of the sides is in the room, or is told not to be.
-fn check_people(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
+/// Each occupant of either side is in the room, or is notified of the removal.
+fn check_occupants(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
     for occupant in room.occupants() {
         let affiliation = room.affiliation(&occupant.account);
-        let least = match room.stored.settings.is_members_only {
+        let affiliation_min = match room.stored.settings.is_members_only {
             true => Affiliation::Member,
             false => Affiliation::None,
         };
-        assert!(affiliation >= least, "{} may not be in the room", occupant.account);
+        assert!(affiliation >= affiliation_min, "{} may not be in the room", occupant.account);
     }
     let is_notified = |jid: &Jid| {
-        step.outputs.iter().any(|telling| match telling {
-            RoomOutput::Stanza(RoomRecipients::Addresses(those), stanza) => {
-                those.contains(jid) && String::from_utf8_lossy(stanza).contains("unavailable")
+        step.outputs.iter().any(|output| match output {
+            RoomOutput::Stanza(RoomRecipients::Addresses(addresses), stanza) => {
+                addresses.contains(jid) && String::from_utf8_lossy(stanza).contains("unavailable")
             }
             _ => false,
         })
@@ -251,7 +261,7 @@ fn check_people(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
     for jid in sides.iter().flat_map(|side| side.occupants()).flat_map(|one| one.jids()) {
         assert!(
             room.occupant_by_jid(&jid).is_some() || is_notified(&jid),
-            "{jid} hears nothing of it"
+            "{jid} was removed without notification"
         );
     }
 }

@@ -4,13 +4,13 @@
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use crate::checks::{self, GOODBYE_SEEN, KILL_SEEN};
+use crate::checks::{self, GOODBYE_DETECTION_MAX, KILL_DETECTION_MAX};
 use crate::events::{Event, MILLISECOND, SECOND, Slot, Time};
-use crate::world::{QUICK_WAY, World};
+use crate::world::{LAN_DELAY, World};
 
 /// Time after the last fault until all nodes must agree. A node that could not be reached is
 /// connected again within a second, and a silent connection is closed in less.
-const CALM: Time = 8 * SECOND;
+const SETTLE_TIME: Time = 8 * SECOND;
 
 pub struct Run {
     world: World,
@@ -23,8 +23,8 @@ enum Kind {
     FalseAlarms,
     OneKill,
     OneGoodbye,
-    SlowWays,
-    FaultsOnSlowWays,
+    SlowPaths,
+    FaultsOnSlowPaths,
     LongFreeze,
     LostEnvelopes,
     Many,
@@ -48,11 +48,11 @@ impl Run {
     }
 
     pub fn of_slow_paths(seed: u64) -> Run {
-        Run::new(seed, Kind::SlowWays, 2)
+        Run::new(seed, Kind::SlowPaths, 2)
     }
 
     pub fn of_faults_on_slow_paths(seed: u64) -> Run {
-        Run::new(seed, Kind::FaultsOnSlowWays, 2)
+        Run::new(seed, Kind::FaultsOnSlowPaths, 2)
     }
 
     pub fn of_a_long_freeze(seed: u64) -> Run {
@@ -67,7 +67,7 @@ impl Run {
     pub fn of_many(seed: u64, slots: usize) -> Run {
         let mut run = Run::new(seed, Kind::Many, 2);
         run.world.incarnations.resize_with(slots, || None);
-        run.world.silent.resize(slots, false);
+        run.world.powered_off.resize(slots, false);
         run
     }
 
@@ -75,14 +75,14 @@ impl Run {
         let mut world = World::new(seed, 0);
         let slots = world.random.random_range(slots_min..=9);
         world.incarnations.resize_with(slots, || None);
-        world.silent.resize(slots, false);
+        world.powered_off.resize(slots, false);
         Run { world, kind }
     }
 
     /// Simulates the run, and checks the invariants.
     pub fn run_and_check(mut self) {
         self.simulate();
-        checks::after_calm(&self.world);
+        checks::check_final_state(&self.world);
     }
 
     /// Simulates the run, and returns the log of what happened.
@@ -95,71 +95,71 @@ impl Run {
         let slots = self.world.incarnations.len();
         for slot in 0..slots {
             let at = self.world.random.random_range(0..300 * MILLISECOND);
-            self.world.events.put(at, Event::Start(slot));
+            self.world.events.schedule(at, Event::Start(slot));
         }
         self.world.run_until(2 * SECOND);
         match self.kind {
             Kind::Any => self.any_faults(),
             Kind::FalseAlarms => self.false_alarms(),
-            Kind::OneKill => self.one_end(World::kill),
-            Kind::OneGoodbye => self.one_end(World::leave),
-            Kind::SlowWays => self.slow_ways(),
-            Kind::FaultsOnSlowWays => {
-                self.slow();
+            Kind::OneKill => self.stop_one_node(World::kill),
+            Kind::OneGoodbye => self.stop_one_node(World::leave),
+            Kind::SlowPaths => self.slow_paths(),
+            Kind::FaultsOnSlowPaths => {
+                self.slow_down_links();
                 self.any_faults();
-                self.world.way = QUICK_WAY;
+                self.world.delay = LAN_DELAY;
             }
             Kind::LongFreeze => {
-                let slot = self.slot();
+                let slot = self.random_slot();
                 let until = self.world.now + 60 * SECOND;
                 self.freeze(slot, until);
                 self.world.run_until(until + SECOND);
             }
             Kind::LostEnvelopes => self.lost_envelopes(),
-            Kind::Many => self.many(),
+            Kind::Many => self.large_cluster_faults(),
         }
-        self.world.busy = false;
+        self.world.is_busy = false;
         // a large cluster takes long to simulate, and its faults are over
-        let calm = if self.kind == Kind::Many { 2 * SECOND } else { CALM };
-        let end = self.world.now + calm;
+        let settle_time = if self.kind == Kind::Many { 2 * SECOND } else { SETTLE_TIME };
+        let end = self.world.now + settle_time;
         self.world.run_until(end);
         match self.kind {
-            Kind::Any | Kind::FaultsOnSlowWays | Kind::LongFreeze => {}
-            Kind::SlowWays | Kind::LostEnvelopes => self.world.record.check_no_alarm(),
+            Kind::Any | Kind::FaultsOnSlowPaths | Kind::LongFreeze => {}
+            Kind::SlowPaths | Kind::LostEnvelopes => self.world.record.check_no_false_alarm(),
             Kind::Many => {
-                self.world.record.check_no_alarm();
-                self.world.record.check_seen_within(KILL_SEEN);
+                self.world.record.check_no_false_alarm();
+                self.world.record.check_detected_within(KILL_DETECTION_MAX);
             }
             Kind::FalseAlarms => {
-                self.world.record.check_no_alarm();
+                self.world.record.check_no_false_alarm();
                 self.world.record.check_outcomes_are_known();
             }
             Kind::OneKill | Kind::OneGoodbye => {
                 let goodbye = self.kind == Kind::OneGoodbye;
-                let limit = if goodbye { GOODBYE_SEEN } else { KILL_SEEN };
-                self.world.record.check_no_alarm();
-                self.world.record.check_seen_within(limit);
+                let limit = if goodbye { GOODBYE_DETECTION_MAX } else { KILL_DETECTION_MAX };
+                self.world.record.check_no_false_alarm();
+                self.world.record.check_detected_within(limit);
             }
         }
     }
 
     /// Slows all connections. Some frames take longer than others.
-    fn slow(&mut self) {
-        let least = self.world.random.random_range(20..300) * MILLISECOND;
+    fn slow_down_links(&mut self) {
+        let delay_min = self.world.random.random_range(20..300) * MILLISECOND;
         let jitter = self.world.random.random_range(1..60) * MILLISECOND;
-        self.world.way = (least, least + jitter);
+        self.world.delay = (delay_min, delay_min + jitter);
     }
 
     /// All links are slow, and there is no other fault.
-    fn slow_ways(&mut self) {
-        self.slow();
+    fn slow_paths(&mut self) {
+        self.slow_down_links();
         // until all nodes have measured how slow the links are
-        let learned = self.world.now + 5 * SECOND;
-        self.world.run_until(learned);
-        let last = learned + 4 * SECOND;
+        let measured = self.world.now + 5 * SECOND;
+        self.world.run_until(measured);
+        let last = measured + 4 * SECOND;
         self.world.run_until(last + 2 * SECOND);
-        self.world.record.check_flow(learned, last);
-        self.world.way = QUICK_WAY;
+        self.world.record.check_flow(measured, last);
+        self.world.delay = LAN_DELAY;
     }
 
     /// Nodes see each other, but their envelopes do not arrive.
@@ -175,7 +175,7 @@ impl Run {
 
     /// In a large cluster one node dies, two others cannot reach each other for a while, and the
     /// connection between two more is interrupted several times.
-    fn many(&mut self) {
+    fn large_cluster_faults(&mut self) {
         self.world.kill(0);
         let begin = self.world.now;
         for (one, other) in [(1, 2), (2, 1)] {
@@ -193,10 +193,10 @@ impl Run {
     fn any_faults(&mut self) {
         let count = self.world.random.random_range(1..12);
         // sometimes a node is idle after the fault: then no later frame shows that one was lost
-        let quiet = self.world.random.random_range(0..count * 2);
+        let idle_from = self.world.random.random_range(0..count * 2);
         for at in 0..count {
-            self.world.busy &= at != quiet;
-            self.fault();
+            self.world.is_busy &= at != idle_from;
+            self.inject_fault();
             let pause = match self.world.random.random_range(0..3) {
                 0 => self.world.random.random_range(0..20 * MILLISECOND),
                 1 => self.world.random.random_range(0..SECOND),
@@ -208,13 +208,13 @@ impl Run {
         self.end_all_faults();
     }
 
-    fn slot(&mut self) -> Slot {
+    fn random_slot(&mut self) -> Slot {
         let slots = self.world.incarnations.len();
         self.world.random.random_range(0..slots)
     }
 
-    fn fault(&mut self) {
-        let (one, other) = (self.slot(), self.slot());
+    fn inject_fault(&mut self) {
+        let (one, other) = (self.random_slot(), self.random_slot());
         let span =
             *[20, 100, 250, 500, 800, 1_500, 4_000].choose(&mut self.world.random).unwrap_or(&100);
         let span = self.world.random.random_range(1..=span) * MILLISECOND;
@@ -222,9 +222,9 @@ impl Run {
         match self.world.random.random_range(0..10) {
             0 | 1 => {
                 self.world.kill(one);
-                self.world.events.put(until, Event::Start(one));
+                self.world.events.schedule(until, Event::Start(one));
             }
-            2 => self.fall_silent(one, until),
+            2 => self.power_off(one, until),
             3 => self.freeze(one, until),
             4 => {
                 let both = self.world.random.random_bool(0.5);
@@ -245,11 +245,11 @@ impl Run {
             8 => self.without_gossip(one, until),
             _ => {
                 self.world.leave(one);
-                self.world.events.put(until, Event::Start(one));
+                self.world.events.schedule(until, Event::Start(one));
             }
         }
         if self.world.random.random_bool(0.2) {
-            self.world.loss = self.world.random.random_range(0..40);
+            self.world.loss_percent = self.world.random.random_range(0..40);
         }
     }
 
@@ -263,7 +263,7 @@ impl Run {
         if links {
             self.world.network.cut_links.insert((from, to));
         }
-        self.world.events.put(until, Event::Heal { from, to, gossip, links });
+        self.world.events.schedule(until, Event::Heal { from, to, gossip, links });
     }
 
     fn split(&mut self, until: Time) {
@@ -280,17 +280,17 @@ impl Run {
     /// Freezes the process. Its kernel still accepts data.
     fn freeze(&mut self, slot: Slot, until: Time) {
         if let Some(incarnation) = &mut self.world.incarnations[slot] {
-            incarnation.frozen = incarnation.frozen.max(until);
+            incarnation.frozen_until = incarnation.frozen_until.max(until);
         }
     }
 
     /// Turns off the host, with all that runs there.
-    fn fall_silent(&mut self, slot: Slot, until: Time) {
-        self.world.silent[slot] = true;
+    fn power_off(&mut self, slot: Slot, until: Time) {
+        self.world.powered_off[slot] = true;
         self.world.kill(slot);
         let end = until.max(self.world.now + 10 * MILLISECOND);
         self.world.run_until(end);
-        self.world.silent[slot] = false;
+        self.world.powered_off[slot] = false;
         self.world.wake_connections();
         self.world.start(slot);
     }
@@ -298,21 +298,21 @@ impl Run {
     /// Gossip fails everywhere, so only links show that a node is alive. Then the links of one node
     /// are reset, or carry nothing.
     fn without_gossip(&mut self, slot: Slot, until: Time) {
-        let quiet = self.world.now + 900 * MILLISECOND;
+        let gossip_expired = self.world.now + 900 * MILLISECOND;
         let slots = self.world.incarnations.len();
         for from in 0..slots {
             for to in 0..slots {
-                self.cut(from, to, quiet + SECOND, true, false);
+                self.cut(from, to, gossip_expired + SECOND, true, false);
             }
         }
-        self.world.run_until(quiet);
+        self.world.run_until(gossip_expired);
         let is_reset = self.world.random.random_bool(0.5);
         for other in 0..slots {
             if is_reset {
                 self.reset(slot, other);
             } else {
-                self.cut(slot, other, until.max(quiet), false, true);
-                self.cut(other, slot, until.max(quiet), false, true);
+                self.cut(slot, other, until.max(gossip_expired), false, true);
+                self.cut(other, slot, until.max(gossip_expired), false, true);
             }
         }
     }
@@ -332,7 +332,7 @@ impl Run {
     }
 
     fn end_all_faults(&mut self) {
-        self.world.loss = 0;
+        self.world.loss_percent = 0;
         self.world.network.cut_gossip.clear();
         self.world.network.cut_links.clear();
         self.world.wake_connections();
@@ -349,7 +349,7 @@ impl Run {
     fn false_alarms(&mut self) {
         let slots = self.world.incarnations.len();
         for _ in 0..self.world.random.random_range(1..15) {
-            let (one, other) = (self.slot(), self.slot());
+            let (one, other) = (self.random_slot(), self.random_slot());
             match self.world.random.random_range(0..6) {
                 0 | 1 => self.reset(one, other),
                 2 => {
@@ -358,8 +358,8 @@ impl Run {
                         self.world.now + self.world.random.random_range(1..400) * MILLISECOND;
                     self.freeze(one, until);
                 }
-                3 => self.deaf_then_stalled(one),
-                4 if slots > 2 => self.rejected(one, other),
+                3 => self.cut_inbound_then_freeze(one),
+                4 if slots > 2 => self.reject_connections(one, other),
                 _ if slots > 2 => {
                     // two nodes cannot reach each other, but the others reach both
                     let until =
@@ -369,20 +369,20 @@ impl Run {
                     let end = until + SECOND;
                     self.world.run_until(end);
                 }
-                _ => self.world.loss = 30,
+                _ => self.world.loss_percent = 30,
             }
             let end = self.world.now + self.world.random.random_range(0..SECOND);
             self.world.run_until(end);
         }
-        self.world.loss = 0;
+        self.world.loss_percent = 0;
     }
 
     /// A node receives nothing for a moment, and is frozen before that ends. It must not conclude
     /// that all other nodes were silent all the time.
-    fn deaf_then_stalled(&mut self, slot: Slot) {
-        let calm = self.world.now + SECOND;
-        self.world.run_until(calm);
-        let stalled = calm + 350 * MILLISECOND;
+    fn cut_inbound_then_freeze(&mut self, slot: Slot) {
+        let begin = self.world.now + SECOND;
+        self.world.run_until(begin);
+        let stalled = begin + 350 * MILLISECOND;
         for from in 0..self.world.incarnations.len() {
             self.cut(from, slot, stalled + 200 * MILLISECOND, true, true);
         }
@@ -393,21 +393,21 @@ impl Run {
 
     /// A firewall closes the connection between two nodes, and refuses new ones as if the hosts
     /// did. The other nodes reach both.
-    fn rejected(&mut self, one: Slot, other: Slot) {
-        let calm = self.world.now + SECOND;
-        self.world.run_until(calm);
+    fn reject_connections(&mut self, one: Slot, other: Slot) {
+        let begin = self.world.now + SECOND;
+        self.world.run_until(begin);
         let both = [(one, other), (other, one)];
         self.world.network.rejects.extend(both);
         self.reset(one, other);
-        let until = calm + self.world.random.random_range(1..3_000) * MILLISECOND;
+        let until = begin + self.world.random.random_range(1..3_000) * MILLISECOND;
         self.world.run_until(until);
         self.world.network.rejects.clear();
         self.world.run_until(until + 2 * SECOND);
     }
 
-    fn one_end(&mut self, end: fn(&mut World, Slot)) {
-        let slot = self.slot();
-        end(&mut self.world, slot);
+    fn stop_one_node(&mut self, stop: fn(&mut World, Slot)) {
+        let slot = self.random_slot();
+        stop(&mut self.world, slot);
         let until = self.world.now + 3 * SECOND;
         self.world.run_until(until);
     }

@@ -26,7 +26,7 @@ use crate::network::Network;
 /// Interval of the timer of each core.
 const TICK: Time = 25 * MILLISECOND;
 
-/// The states that a node announces, again and again.
+/// The states that a node announces, in a cycle.
 const STATES: [NodeState; 4] =
     [NodeState::Joining, NodeState::Serving, NodeState::Draining, NodeState::Leaving];
 
@@ -37,10 +37,10 @@ pub struct Incarnation {
     pub tables: Arc<EphemeralTables>,
     pub gossip: Gossip,
     started: Time,
-    /// How much too fast its clock runs, in parts per million.
-    pace: i64,
+    /// Drift of its clock, in parts per million; positive: too fast.
+    drift_ppm: i64,
     /// The process is frozen until this time.
-    pub frozen: Time,
+    pub frozen_until: Time,
     flush_due: bool,
     /// Its own rows, as the modules above the cluster know them.
     pub rows: BTreeMap<u64, EphemeralRow>,
@@ -51,7 +51,7 @@ impl Incarnation {
     /// The time by its clock.
     fn moment(&self, now: Time) -> Moment {
         let elapsed = i64::try_from(now - self.started).expect("a short run");
-        let micros = elapsed + elapsed * self.pace / 1_000_000;
+        let micros = elapsed + elapsed * self.drift_ppm / 1_000_000;
         Moment::from_micros(micros as u64)
     }
 }
@@ -63,17 +63,17 @@ pub struct World {
     pub network: Network,
     pub incarnations: Vec<Option<Incarnation>>,
     /// Hosts that are turned off: they do not even refuse connections.
-    pub silent: Vec<bool>,
+    pub powered_off: Vec<bool>,
     pub record: Record,
     pub settings: CoreSettings,
     generation: u64,
     next_envelope: u64,
-    /// How many of 100 datagrams are lost.
-    pub loss: u32,
+    /// Share of datagrams that are lost.
+    pub loss_percent: u32,
     /// Minimum and maximum time that a frame takes.
-    pub way: (Time, Time),
+    pub delay: (Time, Time),
     /// Whether nodes change rows and send envelopes.
-    pub busy: bool,
+    pub is_busy: bool,
     /// Whether connections lose envelopes, and nothing else.
     pub loses_envelopes: bool,
 }
@@ -100,7 +100,7 @@ fn is_unwritable(envelope: u64) -> bool {
 }
 
 /// Minimum and maximum time that a frame takes within one data centre.
-pub const QUICK_WAY: (Time, Time) = (100, 2 * MILLISECOND);
+pub const LAN_DELAY: (Time, Time) = (100, 2 * MILLISECOND);
 
 fn name(slot: Slot) -> NodeName {
     format!("n{slot}").parse().expect("a name")
@@ -127,22 +127,22 @@ impl World {
             events: Events::default(),
             network: Network::default(),
             incarnations: (0..slots).map(|_| None).collect(),
-            silent: vec![false; slots],
+            powered_off: vec![false; slots],
             record: Record::default(),
             settings,
             generation: 1_000,
             next_envelope: 0,
-            loss: 0,
-            way: QUICK_WAY,
-            busy: true,
+            loss_percent: 0,
+            delay: LAN_DELAY,
+            is_busy: true,
             loses_envelopes: false,
         }
     }
 
     pub fn run_until(&mut self, end: Time) {
-        while let Some((at, event)) = self.events.take(end) {
+        while let Some((at, event)) = self.events.pop_until(end) {
             self.now = self.now.max(at);
-            self.happen(event);
+            self.handle_event(event);
         }
         self.now = end;
     }
@@ -165,25 +165,25 @@ impl World {
             tables,
             gossip,
             started: self.now.saturating_sub(self.random.random_range(0..5_000_000)),
-            pace: self.random.random_range(-200..200),
-            frozen: 0,
+            drift_ppm: self.random.random_range(-200..200),
+            frozen_until: 0,
             flush_due: false,
             rows: BTreeMap::new(),
             next_row: 1,
         });
-        self.record.born(self.now, id, slot);
+        self.record.add_incarnation(self.now, id, slot);
         self.change_state_later(id, slot, NodeState::Joining);
         let first = self.random.random_range(0..TICK);
-        self.events.put(self.now + first, Event::Tick(id, slot));
-        self.events.put(self.now + first, Event::Gossip(id, slot));
-        self.events.put(self.now + first, Event::Work(id, slot));
+        self.events.schedule(self.now + first, Event::Tick(id, slot));
+        self.events.schedule(self.now + first, Event::Gossip(id, slot));
+        self.events.schedule(self.now + first, Event::Work(id, slot));
     }
 
     /// Kills the process. Its host closes its connections, unless the host is turned off.
     pub fn kill(&mut self, slot: Slot) {
         let Some(incarnation) = self.incarnations[slot].take() else { return };
         self.record.died(self.now, incarnation.id);
-        for (connection, end) in self.network.of(incarnation.id) {
+        for (connection, end) in self.network.connections_of(incarnation.id) {
             self.close(connection, end, true);
         }
     }
@@ -197,19 +197,19 @@ impl World {
         self.record.left(self.now, id);
         self.incarnations[slot] = None;
         // what was written before is still sent
-        for (connection, end) in self.network.of(id) {
+        for (connection, end) in self.network.connections_of(id) {
             self.close(connection, end, false);
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let owner = match &event {
             Event::Core(id, slot, _)
             | Event::Flush(id, slot)
             | Event::Tick(id, slot)
             | Event::Gossip(id, slot)
             | Event::Work(id, slot)
-            | Event::Written { at: (id, slot), .. } => Some((*id, *slot)),
+            | Event::Processed { at: (id, slot), .. } => Some((*id, *slot)),
             _ => None,
         };
         if let Some((id, slot)) = owner {
@@ -218,14 +218,14 @@ impl World {
             else {
                 return;
             };
-            if incarnation.frozen > self.now {
-                let then = incarnation.frozen;
-                return self.events.put(then, event);
+            if incarnation.frozen_until > self.now {
+                let then = incarnation.frozen_until;
+                return self.events.schedule(then, event);
             }
         }
         match event {
             // the states no longer change when all faults are over
-            Event::Core(_, _, CoreEvent::StateChanged(_)) if !self.busy => {}
+            Event::Core(_, _, CoreEvent::StateChanged(_)) if !self.is_busy => {}
             Event::Core(id, slot, CoreEvent::StateChanged(state)) => {
                 self.record.announces(id, state);
                 self.core_event(id, slot, CoreEvent::StateChanged(state));
@@ -240,13 +240,13 @@ impl World {
             }
             Event::Tick(id, slot) => {
                 self.step_core(id, slot, CoreEvent::Tick);
-                self.events.put(self.now + TICK, Event::Tick(id, slot));
+                self.events.schedule(self.now + TICK, Event::Tick(id, slot));
             }
             Event::Gossip(id, slot) => self.gossip(id, slot),
             Event::Arrive(connection, end) => self.arrive(connection, end),
             Event::Connected { from, to } => self.connected(from, to),
-            Event::Written { at: (id, slot), from, number, envelope } => {
-                self.record.taken(self.now, envelope);
+            Event::Processed { at: (id, slot), from, number, envelope } => {
+                self.record.processed(self.now, envelope);
                 self.core_event(id, slot, CoreEvent::DeliveryProcessed { from, number });
             }
             Event::Work(id, slot) => self.work(id, slot),
@@ -261,7 +261,7 @@ impl World {
         let next = STATES[next % STATES.len()];
         let longest = if self.random.random_bool(0.5) { 300 } else { 6_000 };
         let later = self.now + self.random.random_range(3..longest) * MILLISECOND;
-        self.events.put(later, Event::Core(id, slot, CoreEvent::StateChanged(next)));
+        self.events.schedule(later, Event::Core(id, slot, CoreEvent::StateChanged(next)));
     }
 
     /// Passes an event to a core, and lets it flush soon after.
@@ -270,7 +270,7 @@ impl World {
         let Some(incarnation) = &mut self.incarnations[slot] else { return };
         if !std::mem::replace(&mut incarnation.flush_due, true) {
             let soon = self.random.random_range(5..200);
-            self.events.put(self.now + soon, Event::Flush(id, slot));
+            self.events.schedule(self.now + soon, Event::Flush(id, slot));
         }
     }
 
@@ -283,11 +283,11 @@ impl World {
         };
         let (moment, mut out) = (incarnation.moment(now), Vec::new());
         incarnation.core.handle(moment, input, &mut out);
-        let moved = out.iter().any(|output| matches!(output, CoreAction::Members(_)));
+        let members_changed = out.iter().any(|output| matches!(output, CoreAction::Members(_)));
         for output in out {
             self.carry_out(id, slot, output);
         }
-        if moved && let Some(incarnation) = &self.incarnations[slot] {
+        if members_changed && let Some(incarnation) = &self.incarnations[slot] {
             self.record.check_hidden(now, id, &incarnation.tables);
         }
     }
@@ -297,10 +297,10 @@ impl World {
             CoreAction::SendFrame { link, frame } => self.send(link, &frame),
             CoreAction::Connect { peer } => {
                 let Some(to) = self.record.slot_of(peer) else { return };
-                let there_and_back = if self.way == QUICK_WAY { 0 } else { 2 * self.way.1 };
-                let later = there_and_back + self.random.random_range(500..3 * MILLISECOND);
+                let round_trip = if self.delay == LAN_DELAY { 0 } else { 2 * self.delay.1 };
+                let later = round_trip + self.random.random_range(500..3 * MILLISECOND);
                 let event = Event::Connected { from: (id, slot), to: (peer, to) };
-                self.events.put(self.now + later, event);
+                self.events.schedule(self.now + later, event);
             }
             CoreAction::CloseLink { link } => {
                 let (connection, end) = (link.0 / 2, (link.0 % 2) as usize);
@@ -313,8 +313,8 @@ impl World {
                     0 => self.random.random_range(0..200 * MILLISECOND),
                     _ => self.random.random_range(0..2 * MILLISECOND),
                 };
-                let event = Event::Written { at: (id, slot), from, number, envelope };
-                self.events.put(self.now + later, event);
+                let event = Event::Processed { at: (id, slot), from, number, envelope };
+                self.events.schedule(self.now + later, event);
             }
             CoreAction::Returned { body, reason, .. } => {
                 let envelope = number_of(&body);
@@ -333,7 +333,7 @@ impl World {
             | CoreAction::PathChanged { .. } => {}
             CoreAction::QueueBlocked { node, .. } => self.record.blocked(self.now, id, node.id),
             CoreAction::QueueUnblocked { node, .. } => self.record.unblocked(self.now, id, node.id),
-            CoreAction::Replaced { .. } => self.record.ghost(self.now, id),
+            CoreAction::Replaced { .. } => self.record.replaced(self.now, id),
         }
     }
 
@@ -345,7 +345,7 @@ impl World {
                 let (id, slot) = connection.ends[end];
                 let core_event = CoreEvent::FrameTooLarge { link, frame: frame.clone() };
                 let soon = self.now + self.random.random_range(1..MILLISECOND);
-                return self.events.put(soon, Event::Core(id, slot, core_event));
+                return self.events.schedule(soon, Event::Core(id, slot, core_event));
             }
             if self.loses_envelopes {
                 return;
@@ -353,7 +353,7 @@ impl World {
         }
         let (id, end) = (link.0 / 2, (link.0 % 2) as usize);
         let other = 1 - end;
-        let mut at = self.now + self.random.random_range(self.way.0..self.way.1);
+        let mut at = self.now + self.random.random_range(self.delay.0..self.delay.1);
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         if !connection.open[end] {
             return;
@@ -366,8 +366,8 @@ impl World {
         if let Some((last, _)) = pipe.frames.back() {
             at = at.max(*last);
         }
-        pipe.frames.push_back((at, Network::bytes(frame)));
-        self.events.put(at, Event::Arrive(id, other));
+        pipe.frames.push_back((at, Network::encode(frame)));
+        self.events.schedule(at, Event::Arrive(id, other));
     }
 
     /// The network resets the connection between two healthy nodes.
@@ -385,7 +385,7 @@ impl World {
         pipe.closed = true;
         let last = pipe.frames.back().map_or(up, |(at, _)| *at);
         let at = last.max(self.now) + self.random.random_range(50..MILLISECOND);
-        self.events.put(at, Event::Arrive(id, end));
+        self.events.schedule(at, Event::Arrive(id, end));
     }
 
     /// Closes one end of a connection. `hard`: the other end may lose the last frames that it has
@@ -406,9 +406,9 @@ impl World {
         pipe.closed = true;
         let last = pipe.frames.back().map_or(up, |(at, _)| *at);
         let at = last.max(self.now) + self.random.random_range(50..MILLISECOND);
-        let silent = self.silent[connection.ends[end].1];
-        if !silent {
-            self.events.put(at, Event::Arrive(id, other));
+        let powered_off = self.powered_off[connection.ends[end].1];
+        if !powered_off {
+            self.events.schedule(at, Event::Arrive(id, other));
         }
     }
 
@@ -416,21 +416,23 @@ impl World {
         let Some(connection) = self.network.connections.get(&id) else { return };
         let (incarnation, slot) = connection.ends[end];
         let from = connection.ends[1 - end].1;
-        let held = !self.network.passes(from, slot) || self.silent[from] || self.silent[slot];
+        let held = !self.network.is_passable(from, slot)
+            || self.powered_off[from]
+            || self.powered_off[slot];
         if held || !connection.open[end] {
             return;
         }
-        let frozen = self.incarnations[slot].as_ref().map_or(0, |incarnation| incarnation.frozen);
-        if frozen > self.now {
-            return self.events.put(frozen, Event::Arrive(id, end));
+        let frozen_until =
+            self.incarnations[slot].as_ref().map_or(0, |incarnation| incarnation.frozen_until);
+        if frozen_until > self.now {
+            return self.events.schedule(frozen_until, Event::Arrive(id, end));
         }
         let now = self.now;
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         let pipe = &mut connection.pipes[end];
         let link = link_of(id, end);
         if let Some((_, bytes)) = pipe.frames.pop_front_if(|(at, _)| *at <= now) {
-            let frame =
-                MeshFrame::decode(Protocol::NEWEST, &bytes).expect("our own frames are read");
+            let frame = MeshFrame::decode(Protocol::NEWEST, &bytes).expect("a valid frame");
             self.core_event(incarnation, slot, CoreEvent::FrameReceived { link, frame });
         } else if pipe.frames.is_empty() && pipe.closed {
             connection.open[end] = false;
@@ -443,14 +445,16 @@ impl World {
 
     fn connected(&mut self, from: (NodeId, Slot), to: (NodeId, Slot)) {
         let reaches = |one: Slot, other: Slot| {
-            self.network.passes(one, other) && !self.silent[one] && !self.silent[other]
+            self.network.is_passable(one, other)
+                && !self.powered_off[one]
+                && !self.powered_off[other]
         };
         let both = reaches(from.1, to.1) && reaches(to.1, from.1);
-        let failed = |how| CoreEvent::ConnectFailed { peer: to.0, failure: how };
+        let failed = |failure| CoreEvent::ConnectFailed { peer: to.0, failure };
         if !both {
             let later = self.now + 1_000 * MILLISECOND;
             let event = Event::Core(from.0, from.1, failed(DialFailure::Unreachable));
-            return self.events.put(later, event);
+            return self.events.schedule(later, event);
         }
         let listens = self.incarnations[to.1].as_ref();
         let Some(listener) = listens else {
@@ -476,7 +480,7 @@ impl World {
                 connection.up[end] = later;
             }
             let event = Event::Core(own.0, own.1, CoreEvent::LinkUp { node, link, dialed });
-            self.events.put(later, event);
+            self.events.schedule(later, event);
         }
     }
 
@@ -498,7 +502,7 @@ impl World {
                 for number in 0..count {
                     let at = self.now + number as u64;
                     let last = connection.pipes[end].frames.back().map_or(at, |(last, _)| *last);
-                    self.events.put(at.max(last), Event::Arrive(*id, end));
+                    self.events.schedule(at.max(last), Event::Arrive(*id, end));
                 }
             }
         }
@@ -507,7 +511,7 @@ impl World {
     /// Tells the core which nodes are alive, and asks other nodes if one may be lost or new.
     fn gossip(&mut self, id: NodeId, slot: Slot) {
         let now = self.now;
-        self.events.put(now + INTERVAL, Event::Gossip(id, slot));
+        self.events.schedule(now + INTERVAL, Event::Gossip(id, slot));
         let Some(incarnation) = self.incarnations[slot].as_mut() else { return };
         // a node that sees no other one asks its seeds
         let is_due =
@@ -519,12 +523,12 @@ impl World {
         }
         incarnation.gossip.publish(id, slot, incarnation.core.announced_state());
         let live = incarnation.gossip.live(id);
-        let peers = live.iter().map(|(other, heard)| GossipPeer {
-            node: ClusterNode { id: *other, name: name(heard.slot) },
+        let peers = live.iter().map(|(other, known)| GossipPeer {
+            node: ClusterNode { id: *other, name: name(known.slot) },
             address: ([127, 0, 0, 1], 4369).into(),
-            state: heard.state.0,
-            state_since: Some(heard.state.1),
-            heartbeat: heard.count,
+            state: known.state.0,
+            state_since: Some(known.state.1),
+            heartbeat: known.count,
             is_of_first_release: false,
         });
         let peers = peers.collect();
@@ -534,13 +538,13 @@ impl World {
         else {
             return;
         };
-        let doubtful = incarnation.core.needs_gossip(incarnation.moment(now));
+        let suspected = incarnation.core.needs_gossip(incarnation.moment(now));
         let undecided = incarnation.gossip.undecided();
-        incarnation.gossip.is_resting = doubtful.is_none() && undecided.is_empty();
+        incarnation.gossip.is_resting = suspected.is_none() && undecided.is_empty();
         if incarnation.gossip.is_resting && !is_due {
             return;
         }
-        let asked = doubtful.into_iter().flatten().chain(undecided);
+        let asked = suspected.into_iter().flatten().chain(undecided);
         let mut asked: Vec<Slot> = asked.filter_map(|id| self.record.slot_of(id)).collect();
         for _ in 0..live.len().min(3) {
             asked.push(live[self.random.random_range(0..live.len())].1.slot);
@@ -550,24 +554,24 @@ impl World {
         asked.sort_unstable();
         asked.dedup();
         for to in asked.into_iter().filter(|to| *to != slot) {
-            self.ask(slot, to);
+            self.exchange_gossip(slot, to);
         }
     }
 
-    /// Two nodes exchange the heartbeats that they have heard.
-    fn ask(&mut self, slot: Slot, to: Slot) {
+    /// Two nodes exchange the heartbeats that they know.
+    fn exchange_gossip(&mut self, slot: Slot, to: Slot) {
         for (from, to) in [(slot, to), (to, slot)] {
-            let is_lost = self.random.random_range(0..100) < self.loss
+            let is_lost = self.random.random_range(0..100) < self.loss_percent
                 || self.network.cut_gossip.contains(&(from, to))
-                || self.silent[from]
-                || self.silent[to];
+                || self.powered_off[from]
+                || self.powered_off[to];
             let Some(sender) = self.incarnations[from].as_mut() else { return };
             sender.gossip.beat(sender.id, from);
             let (id, table) = (sender.id, sender.gossip.clone());
             let now = self.now;
             let listener = self.incarnations[to]
                 .as_mut()
-                .filter(|incarnation| !is_lost && incarnation.frozen <= now);
+                .filter(|incarnation| !is_lost && incarnation.frozen_until <= now);
             let Some(listener) = listener else { return };
             listener.gossip.merge(id, &table);
         }
@@ -577,8 +581,8 @@ impl World {
         // each node of a large cluster does less
         let share = (self.incarnations.len() as u64).div_ceil(9);
         let pause = share * self.random.random_range(MILLISECOND..60 * MILLISECOND);
-        self.events.put(self.now + pause, Event::Work(id, slot));
-        if !self.busy {
+        self.events.schedule(self.now + pause, Event::Work(id, slot));
+        if !self.is_busy {
             return;
         }
         match self.random.random_range(0..10) {
@@ -623,7 +627,7 @@ impl World {
         let to = others[self.random.random_range(0..others.len())];
         self.next_envelope += 1;
         let envelope = self.next_envelope;
-        let size = self.size();
+        let size = self.random_envelope_size();
         let fits = size <= ENVELOPE_BYTES_MAX && !is_unwritable(envelope);
         self.record.sent(self.now, envelope, (id, to), fits);
         let mut body = envelope.to_le_bytes().to_vec();
@@ -636,7 +640,7 @@ impl World {
     }
 
     /// The size of an envelope: mostly small, and sometimes close to the maximum.
-    fn size(&mut self) -> usize {
+    fn random_envelope_size(&mut self) -> usize {
         match self.random.random_range(0..1_500) {
             0 => ENVELOPE_BYTES_MAX - self.random.random_range(0..3),
             1 => ENVELOPE_BYTES_MAX + self.random.random_range(1..200),

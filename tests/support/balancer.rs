@@ -16,15 +16,15 @@ pub(crate) struct Balancer {
     log: PathBuf,
 }
 
-/// Nodes that clients reach only through load balancers, with the ports for these.
-pub(crate) struct Behind {
+/// Nodes that clients reach only through load balancers, with the ports that the balancers use.
+pub(crate) struct BalancedNodes {
     pub(crate) nodes: Nodes,
     plain: Vec<u16>,
     direct: Vec<u16>,
 }
 
-impl Behind {
-    pub(crate) fn start(count: usize, extra: &str) -> Behind {
+impl BalancedNodes {
+    pub(crate) fn start(count: usize, extra: &str) -> BalancedNodes {
         let mut nodes = Nodes::prepare(count, extra);
         let ports = || (0..count).map(|_| free_port()).collect::<Vec<_>>();
         let (plain, direct) = (ports(), ports());
@@ -37,7 +37,7 @@ impl Behind {
             node.start();
         }
         nodes.wait_until_all_agree();
-        Behind { nodes, plain, direct }
+        BalancedNodes { nodes, plain, direct }
     }
 
     pub(crate) fn haproxy(&self) -> Balancer {
@@ -62,15 +62,15 @@ impl Behind {
         let shipped = fs::read_to_string(shipped).expect("readable");
         let (plain, direct) = (free_port(), free_port());
         // the tests use no web clients and no other servers
-        let [web, servers, others, nobody] = [(); 4].map(|()| free_port());
+        let [web, servers, others, unused_port] = [(); 4].map(|()| free_port());
         let mut config = String::new();
         for line in shipped.lines().filter(|line| !line.trim_start().starts_with('#')) {
             let mut line = line.to_owned();
             for (port, ours) in
                 [(5222, plain), (5223, direct), (5443, web), (5269, servers), (5270, others)]
             {
-                let place = format!("{} 127.0.0.1:{ours}", bind.trim_end_matches([' ', ':']));
-                line = line.replace(&format!("{bind}{port}"), &place);
+                let directive = format!("{} 127.0.0.1:{ours}", bind.trim_end_matches([' ', ':']));
+                line = line.replace(&format!("{bind}{port}"), &directive);
             }
             for (at, node) in self.nodes.list.iter().enumerate() {
                 let host = format!("node{}.example.org", at + 1);
@@ -78,9 +78,9 @@ impl Behind {
                     line = line
                         .replace(&format!("{host}:5222"), &format!("127.0.0.1:{}", self.plain[at]))
                         .replace(&format!("{host}:5223"), &format!("127.0.0.1:{}", self.direct[at]))
-                        .replace(&format!("{host}:5443"), &format!("127.0.0.1:{nobody}"))
-                        .replace(&format!("{host}:5269"), &format!("127.0.0.1:{nobody}"))
-                        .replace(&format!("{host}:5270"), &format!("127.0.0.1:{nobody}"))
+                        .replace(&format!("{host}:5443"), &format!("127.0.0.1:{unused_port}"))
+                        .replace(&format!("{host}:5269"), &format!("127.0.0.1:{unused_port}"))
+                        .replace(&format!("{host}:5270"), &format!("127.0.0.1:{unused_port}"))
                         .replace("port 5280", &format!("port {}", node.ports.http));
                 }
             }
@@ -120,10 +120,10 @@ impl Balancer {
             .stdout(Stdio::null())
             .stderr(file)
             .spawn()
-            .expect("it starts");
+            .expect("the process starts");
         let mut balancer = Balancer { child, plain, direct, log };
         wait_for(&format!("{program} listens"), || {
-            let ended = balancer.child.try_wait().expect("it is ours");
+            let ended = balancer.child.try_wait().expect("a child process");
             assert!(ended.is_none(), "{program}: {}", balancer.log());
             TcpStream::connect(("127.0.0.1", plain)).is_ok()
         });
@@ -135,7 +135,7 @@ impl Balancer {
     }
 
     /// Replaces the client ports of a node by those of the balancer.
-    pub(crate) fn as_node<'a>(&self, node: &'a mut Node) -> &'a Node {
+    pub(crate) fn put_in_front_of<'a>(&self, node: &'a mut Node) -> &'a Node {
         node.ports.plain = self.plain;
         node.ports.direct = self.direct;
         node

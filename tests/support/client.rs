@@ -11,7 +11,7 @@ use tokio_xmpp::parsers::presence::{Presence, Type};
 use tokio_xmpp::stanzastream::{Event, StanzaStage, StanzaState, StanzaStream, StreamEvent};
 use tokio_xmpp::xmlstream::Timeouts;
 
-use super::{DOMAIN, Node, SOON};
+use super::{DOMAIN, Node, STEP_TIME_MAX};
 
 /// How many stanzas may wait in each direction.
 const QUEUE_DEPTH: usize = 16;
@@ -49,12 +49,12 @@ fn connect(
     let (jid, password) = (address(user, resource), password.to_owned());
     match tls_mode {
         TlsMode::StartTls => {
-            let addr = format!("{}:{}", node.place.host, node.ports.plain);
+            let addr = format!("{}:{}", node.placement.host, node.ports.plain);
             let connector = StartTlsServerConnector(DnsConfig::Addr { addr });
             StanzaStream::new_c2s(connector, jid, password, timeouts(), QUEUE_DEPTH)
         }
         TlsMode::Direct => {
-            let addr = format!("{}:{}", node.place.host, node.ports.direct);
+            let addr = format!("{}:{}", node.placement.host, node.ports.direct);
             let connector = DirectTlsServerConnector(DnsConfig::Addr { addr });
             StanzaStream::new_c2s(connector, jid, password, timeouts(), QUEUE_DEPTH)
         }
@@ -80,10 +80,10 @@ impl XmppClient {
                 }
             }
         };
-        let jid = tokio::time::timeout(SOON, online).await.expect("online in time");
-        let mut one = XmppClient { stream, jid };
-        one.send(Presence::new(Type::None).into()).await;
-        one
+        let jid = tokio::time::timeout(STEP_TIME_MAX, online).await.expect("online in time");
+        let mut client = XmppClient { stream, jid };
+        client.send(Presence::new(Type::None).into()).await;
+        client
     }
 
     pub async fn send(&mut self, stanza: Stanza) {
@@ -94,7 +94,7 @@ impl XmppClient {
     }
 
     /// Sends a chat message whose id is its text.
-    pub async fn say(&mut self, to: &Jid, text: &str) {
+    pub async fn send_chat(&mut self, to: &Jid, text: &str) {
         let mut message = Message::new(Some(to.clone()));
         message.type_ = MessageType::Chat;
         message.id = Some(Id(text.to_owned()));
@@ -113,13 +113,13 @@ impl XmppClient {
                 }
             }
         };
-        tokio::time::timeout(SOON, next).await.expect("a message in time")
+        tokio::time::timeout(STEP_TIME_MAX, next).await.expect("a message in time")
     }
 
     /// The sender and the text of the next message.
-    pub async fn hear(&mut self) -> (Jid, String) {
+    pub async fn next_chat(&mut self) -> (Jid, String) {
         let message = self.message().await;
         let text = message.bodies.values().next().cloned().unwrap_or_default();
-        (message.from.expect("servers say who it is from"), text)
+        (message.from.expect("the server sets `from`"), text)
     }
 }

@@ -8,29 +8,29 @@ use sha1::{Digest, Sha1};
 
 use super::deadline::Deadline;
 use super::raw::is_closed;
-use super::{Node, SOON};
+use super::{Node, STEP_TIME_MAX};
 
 pub struct Component {
     tcp: TcpStream,
-    heard: String,
+    received: String,
 }
 
 impl Component {
     /// Connects, and sends nothing.
     pub fn connect(node: &Node) -> Component {
-        Component::at(&node.place.host.to_string(), node.ports.component)
+        Component::at(&node.placement.host.to_string(), node.ports.component)
     }
 
     /// As [`Component::connect`], to another address.
     pub fn at(host: &str, port: u16) -> Component {
-        let tcp = TcpStream::connect((host, port)).expect("it listens");
-        Component { tcp, heard: String::new() }
+        let tcp = TcpStream::connect((host, port)).expect("the port is open");
+        Component { tcp, received: String::new() }
     }
 
-    /// Opens a stream, and waits for the answer to the header.
+    /// Opens a stream, without waiting for the response.
     pub fn open(node: &Node, to: &str) -> Component {
         let mut component = Component::connect(node);
-        component.say(&header(to));
+        component.send(&header(to));
         component
     }
 
@@ -39,7 +39,11 @@ impl Component {
     pub fn online(node: &Node, to: &str, secret: &str) -> Component {
         let mut component = Component::open(node, to);
         component.prove(secret);
-        assert_eq!(component.hear("<handshake/>"), "<handshake/>", "all stanzas come after it");
+        assert_eq!(
+            component.read_until("<handshake/>"),
+            "<handshake/>",
+            "all stanzas come after it"
+        );
         component
     }
 
@@ -49,56 +53,56 @@ impl Component {
     }
 
     pub fn prove(&mut self, secret: &str) {
-        let heard = self.hear("'>");
-        self.say(&format!("<handshake>{}</handshake>", proof(&heard, secret)));
+        let received = self.read_until("'>");
+        self.send(&format!("<handshake>{}</handshake>", proof(&received, secret)));
     }
 
-    pub fn say(&mut self, words: &str) {
+    pub fn send(&mut self, text: &str) {
         // the server may have closed the connection already
-        let _ = self.tcp.write_all(words.as_bytes());
+        let _ = self.tcp.write_all(text.as_bytes());
     }
 
     /// Reads until `end` has arrived, or until the stream is closed. Returns all that was read.
     #[track_caller]
-    pub fn hear(&mut self, end: &str) -> String {
-        let deadline = Deadline::after(SOON);
+    pub fn read_until(&mut self, end: &str) -> String {
+        let deadline = Deadline::after(STEP_TIME_MAX);
         let mut buffer = [0; 65_536];
         loop {
             if !end.is_empty()
-                && let Some(at) = self.heard.find(end)
+                && let Some(at) = self.received.find(end)
             {
-                let rest = self.heard.split_off(at + end.len());
-                return std::mem::replace(&mut self.heard, rest);
+                let rest = self.received.split_off(at + end.len());
+                return std::mem::replace(&mut self.received, rest);
             }
             match deadline.limit(&self.tcp).and_then(|()| self.tcp.read(&mut buffer)) {
-                Ok(0) => return std::mem::take(&mut self.heard),
-                Ok(count) => self.heard.push_str(&String::from_utf8_lossy(&buffer[..count])),
-                Err(error) if is_closed(&error) => return std::mem::take(&mut self.heard),
-                Err(error) => panic!("{error}; heard {:?}, waited for {end:?}", self.heard),
+                Ok(0) => return std::mem::take(&mut self.received),
+                Ok(count) => self.received.push_str(&String::from_utf8_lossy(&buffer[..count])),
+                Err(error) if is_closed(&error) => return std::mem::take(&mut self.received),
+                Err(error) => panic!("{error}; received {:?}, waited for {end:?}", self.received),
             }
         }
     }
 
     /// Whether this text has arrived already.
-    pub fn has(&mut self, words: &str) -> bool {
+    pub fn has_received(&mut self, text: &str) -> bool {
         let mut buffer = [0; 65_536];
         self.tcp.set_read_timeout(Some(Duration::from_millis(5))).expect("a timeout");
         if let Ok(count) = self.tcp.read(&mut buffer) {
-            self.heard.push_str(&String::from_utf8_lossy(&buffer[..count]));
+            self.received.push_str(&String::from_utf8_lossy(&buffer[..count]));
         }
-        self.heard.contains(words)
+        self.received.contains(text)
     }
 
     /// Reads until the server closes the connection.
     #[track_caller]
-    pub fn rest(&mut self) -> String {
-        self.hear("")
+    pub fn read_until_closed(&mut self) -> String {
+        self.read_until("")
     }
 }
 
-/// The digest that proves a secret. `heard`: the server's stream header, which has the stream id.
-pub fn proof(heard: &str, secret: &str) -> String {
-    let id = heard.split(" id='").nth(1).and_then(|rest| rest.split('\'').next());
+/// The digest that proves a secret. `received`: the server's stream header, with the stream id.
+pub fn proof(received: &str, secret: &str) -> String {
+    let id = received.split(" id='").nth(1).and_then(|rest| rest.split('\'').next());
     let digest = Sha1::new().chain_update(id.expect("an id")).chain_update(secret).finalize();
     data_encoding::HEXLOWER.encode(&digest)
 }

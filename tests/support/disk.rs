@@ -18,26 +18,26 @@ impl SmallDisk {
         let mut mount = Command::new("mount");
         let mount = mount.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at);
         if !output(mount, "").status.success() {
-            super::skip("this machine lets us mount no disk");
+            super::skip("this machine does not allow mounting a file system");
             return None;
         }
         Some(Self(at.to_owned()))
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn filler(&self) -> PathBuf {
         self.0.join("ballast")
     }
 
     /// Fills it completely.
     pub fn fill(&self) {
         use std::io::Write;
-        let mut ballast = std::fs::File::create(self.ballast()).expect("writable");
-        while ballast.write_all(&[0; 4096]).is_ok() {}
+        let mut filler = std::fs::File::create(self.filler()).expect("writable");
+        while filler.write_all(&[0; 4096]).is_ok() {}
     }
 
     /// Frees the space again.
-    pub fn relieve(&self) {
-        std::fs::remove_file(self.ballast()).expect("it was full");
+    pub fn free_space(&self) {
+        std::fs::remove_file(self.filler()).expect("`fill` was called");
     }
 }
 

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// Maximum time that a step of a test takes, also on a busy machine.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const STEP_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The domain of all test clusters.
 pub const DOMAIN: &str = "localhost";
@@ -46,37 +46,36 @@ pub struct Node {
     pub name: String,
     pub folder: PathBuf,
     pub ports: Ports,
-    pub place: Place,
+    pub placement: Placement,
     child: Option<Child>,
 }
 
 /// The environment in which a node runs.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct Placement {
     /// The address that it listens on.
     pub host: IpAddr,
     /// The program: this build, or another.
     pub program: String,
-    /// The command before it, with its arguments: to run it in a network namespace, or with a
-    /// limit.
-    pub wrap: Vec<String>,
+    /// A command, with arguments, that runs the program: in a network namespace, or with a limit.
+    pub wrapper: Vec<String>,
     /// Additional environment variables.
     pub environment: Vec<(String, String)>,
 }
 
-impl Default for Place {
+impl Default for Placement {
     /// This build on loopback.
     fn default() -> Self {
         let host = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let program = JABIRU.to_owned();
-        Self { host, program, wrap: Vec::new(), environment: Vec::new() }
+        Self { host, program, wrapper: Vec::new(), environment: Vec::new() }
     }
 }
 
 /// Where Debian has libfaketime.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-impl Place {
+impl Placement {
     /// Changes its time of day, but not how fast its clock runs.
     pub fn shift_clock(&mut self, by: &str) {
         assert!(Path::new(FAKETIME).exists(), "this test needs libfaketime: apt install faketime");
@@ -109,12 +108,12 @@ pub fn tls() -> PathBuf {
     let folder = root.join("tls");
     if !folder.join("ca.pem").exists() {
         fs::create_dir_all(&root).expect("writable");
-        let made = tempfile::tempdir_in(&root).expect("writable").keep();
-        let made = made.join("tls");
-        let out = made.to_str().expect("a text");
+        let temporary = tempfile::tempdir_in(&root).expect("writable").keep();
+        let temporary = temporary.join("tls");
+        let out = temporary.to_str().expect("UTF-8");
         succeed(&["cert", "--domain", DOMAIN, "--domain", "other.localhost", "--out", out], "");
         // if several processes create the files at the same time, all use those of the first
-        let _ = fs::rename(&made, &folder);
+        let _ = fs::rename(&temporary, &folder);
     }
     folder
 }
@@ -142,7 +141,7 @@ fn reserve_ports() -> Range<u16> {
         let name = SocketAddr::from_abstract_name(format!("jabiru-tests-{first}")).expect("a name");
         UnixListener::bind_addr(&name).map(std::mem::forget).is_ok()
     });
-    let first = reserved.expect("other tests leave some ports");
+    let first = reserved.expect("a free port range");
     first..first + 100
 }
 
@@ -160,59 +159,59 @@ pub fn ports() -> Ports {
 
 /// Runs a command of this build.
 pub fn run(args: &[&str], input: &str) -> Output {
-    run_by(JABIRU, args, input)
+    run_program(JABIRU, args, input)
 }
 
 /// Runs a command of any build.
-pub fn run_by(program: &str, args: &[&str], input: &str) -> Output {
+pub fn run_program(program: &str, args: &[&str], input: &str) -> Output {
     deadline::output(Command::new(program).args(args), input)
 }
 
 /// Runs a command that must succeed, and returns its output.
 #[track_caller]
 pub fn succeed(args: &[&str], input: &str) -> String {
-    printed(args, &run(args, input))
+    checked_stdout(args, &run(args, input))
 }
 
 #[track_caller]
-fn printed(args: &[&str], output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{args:?}: {said}");
+fn checked_stdout(args: &[&str], output: &Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{args:?}: {stderr}");
     String::from_utf8(output.stdout.clone()).expect("text")
 }
 
-/// Skips a test that this machine does not allow. That is a failure, unless
+/// Skips a test that cannot run on this machine. That is a failure, unless
 /// `JABIRU_WITHOUT_NAMESPACES` is set, as `scripts/test` does if it does not run as root. In CI it
 /// is always a failure.
 #[track_caller]
 pub fn skip(why: &str) {
-    let is_excused = std::env::var_os("JABIRU_WITHOUT_NAMESPACES").is_some();
+    let may_skip = std::env::var_os("JABIRU_WITHOUT_NAMESPACES").is_some();
     assert!(
-        is_excused && std::env::var_os("CI").is_none(),
-        "{why}: be root and have iproute2 and iptables (scripts/test installs them), or set \
-         JABIRU_WITHOUT_NAMESPACES=1 to go on without this test"
+        may_skip && std::env::var_os("CI").is_none(),
+        "{why}: run as root with iproute2 and iptables (scripts/test installs them), or set \
+         JABIRU_WITHOUT_NAMESPACES=1 to skip this test"
     );
     eprintln!("not tested: {why}");
 }
 
 /// Waits for a state.
 #[track_caller]
-pub fn wait_for(what: &str, is_so: impl FnMut() -> bool) {
-    wait_within(SOON, what, is_so);
+pub fn wait_for(what: &str, condition: impl FnMut() -> bool) {
+    wait_within(STEP_TIME_MAX, what, condition);
 }
 
 /// As [`wait_for`], for a state that may take this long.
 #[track_caller]
-pub fn wait_within(time: Duration, what: &str, mut is_so: impl FnMut() -> bool) {
+pub fn wait_within(time: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < time, "waited in vain: {what}");
+    while !condition() {
+        assert!(begin.elapsed() < time, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 impl Nodes {
-    /// Starts so many nodes, and waits until they agree.
+    /// Starts `count` nodes, and waits until they agree.
     pub fn start(count: usize) -> Nodes {
         Nodes::start_with(count, "")
     }
@@ -229,28 +228,31 @@ impl Nodes {
 
     /// Creates the files of nodes without starting them.
     pub fn prepare(count: usize, extra: &str) -> Nodes {
-        Nodes::prepare_at(vec![Place::default(); count], extra)
+        Nodes::prepare_at(vec![Placement::default(); count], extra)
     }
 
-    /// As [`Nodes::prepare`], with one node for each place.
-    pub fn prepare_at(places: Vec<Place>, extra: &str) -> Nodes {
+    /// As [`Nodes::prepare`], with one node for each placement.
+    pub fn prepare_at(placements: Vec<Placement>, extra: &str) -> Nodes {
         let folder = tempfile::tempdir().expect("a folder");
         let cookie = folder.path().join("cookie");
         succeed(&["cookie", "--write", cookie.to_str().expect("text")], "");
         let mut nodes = Nodes { folder, list: Vec::new(), extra: extra.to_owned() };
-        let ports: Vec<Ports> = places.iter().map(|_| ports()).collect();
-        let seeds: Vec<String> = places
+        let ports: Vec<Ports> = placements.iter().map(|_| ports()).collect();
+        let seeds: Vec<String> = placements
             .iter()
             .zip(&ports)
-            .map(|(place, ports)| format!("\"{}:{}\"", place.host, ports.mesh))
+            .map(|(placement, ports)| format!("\"{}:{}\"", placement.host, ports.mesh))
             .collect();
-        for (at, (place, port)) in places.into_iter().zip(ports).enumerate() {
+        for (at, (placement, port)) in placements.into_iter().zip(ports).enumerate() {
             let name = format!("n{at}");
             let folder = nodes.folder.path().join(&name);
             fs::create_dir_all(&folder).expect("writable");
-            fs::write(folder.join("jabiru.toml"), nodes.config(&name, place.host, port, &seeds))
-                .expect("writable");
-            nodes.list.push(Node { name, folder, ports: port, place, child: None });
+            fs::write(
+                folder.join("jabiru.toml"),
+                nodes.config(&name, placement.host, port, &seeds),
+            )
+            .expect("writable");
+            nodes.list.push(Node { name, folder, ports: port, placement, child: None });
         }
         nodes
     }
@@ -289,25 +291,28 @@ impl Nodes {
     /// Creates an account. When this returns, all nodes have it.
     #[track_caller]
     pub fn account(&self, user: &str, password: &str) {
-        let node = self.list.iter().find(|node| node.runs()).expect("a node runs");
+        let node = self.list.iter().find(|node| node.is_running()).expect("a node runs");
         let jid = format!("{user}@{DOMAIN}");
         let answer = node.jabiru(&["user", "add", &jid], password);
         self.wait_for_account(&jid, &answer);
     }
 
-    /// Waits until all nodes have a new account. `answer`: that of the command that has created it.
-    /// It counts the nodes for which the command did not wait, because their disks are slow.
+    /// Waits until all nodes have a new account. `answer` is the output of `user add`, which
+    /// counts as late the nodes that it did not wait for because their disks are slow.
     #[track_caller]
     pub fn wait_for_account(&self, jid: &str, answer: &str) {
-        for node in self.list.iter().filter(|node| node.runs() && answer.contains(" late")) {
-            wait_for(&format!("{} has {jid}", node.name), || node.standing(jid, "").is_some());
+        for node in self.list.iter().filter(|node| node.is_running() && answer.contains(" late")) {
+            wait_for(&format!("{} has {jid}", node.name), || {
+                node.subscription_state(jid, "").is_some()
+            });
         }
     }
 
     /// Waits until all running nodes serve and agree on the cluster.
     #[track_caller]
     pub fn wait_until_all_agree(&self) {
-        let running: Vec<usize> = (0..self.list.len()).filter(|at| self.list[*at].runs()).collect();
+        let running: Vec<usize> =
+            (0..self.list.len()).filter(|at| self.list[*at].is_running()).collect();
         self.wait_until_those_agree(&running);
     }
 
@@ -319,7 +324,7 @@ impl Nodes {
             count => format!("{count} nodes, all agree"),
         };
         for node in those.iter().map(|at| &self.list[*at]) {
-            wait_for(&format!("{} says: {wanted}", node.name), || {
+            wait_for(&format!("{} reports: {wanted}", node.name), || {
                 let Some(status) = node.status() else { return false };
                 let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
                 let is_serving = |node: &serde_json::Value| node["state"] == "serving";
@@ -333,11 +338,11 @@ impl Node {
     /// Starts the node and waits until it serves.
     pub fn start(&mut self) {
         self.spawn();
-        self.wait_until_it_serves();
+        self.wait_until_serving();
     }
 
     /// Waits until the started node serves.
-    pub fn wait_until_it_serves(&mut self) {
+    pub fn wait_until_serving(&mut self) {
         let name = self.name.clone();
         wait_for(&format!("{name} serves"), || {
             let ended = self
@@ -356,18 +361,18 @@ impl Node {
             .append(true)
             .open(self.folder.join("log"))
             .expect("writable");
-        let program = self.place.program.as_str();
-        let mut words = self.place.wrap.iter().map(String::as_str).chain([program]);
-        let child = Command::new(words.next().expect("a command"))
-            .args(words)
+        let program = self.placement.program.as_str();
+        let mut argv = self.placement.wrapper.iter().map(String::as_str).chain([program]);
+        let child = Command::new(argv.next().expect("a command"))
+            .args(argv)
             .args(["serve", "-c"])
             .arg(self.folder.join("jabiru.toml"))
-            .envs(self.place.environment.iter().cloned())
+            .envs(self.placement.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .expect("it starts");
+            .expect("the process starts");
         self.child = Some(child);
     }
 
@@ -380,41 +385,41 @@ impl Node {
     }
 
     /// Whether its configuration contains this text.
-    pub fn says(&self, words: &str) -> bool {
+    pub fn config_contains(&self, text: &str) -> bool {
         let path = self.folder.join("jabiru.toml");
-        fs::read_to_string(path).expect("a config").contains(words)
+        fs::read_to_string(path).expect("a config").contains(text)
     }
 
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
     /// Kills the process, as a crash would.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        child.kill().expect("it is ours");
-        child.wait().expect("it has ended");
+        let mut child = self.child.take().expect("the node is running");
+        child.kill().expect("a child process");
+        child.wait().expect("an exit status");
     }
 
     /// Returns the process, so that it can be killed while other threads use the node.
-    pub fn doom(&mut self) -> NodeProcess {
-        NodeProcess(self.child.take().expect("it runs"))
+    pub fn take_process(&mut self) -> NodeProcess {
+        NodeProcess(self.child.take().expect("the node is running"))
     }
 
     /// Stops the node with `jabiru stop`.
     pub fn stop(&mut self) {
         self.jabiru(&["stop"], "");
-        let mut child = self.child.take().expect("it runs");
-        assert!(deadline::ended(&mut child).success(), "{}", self.log());
+        let mut child = self.child.take().expect("the node is running");
+        assert!(deadline::wait_for_exit(&mut child).success(), "{}", self.log());
     }
 
     /// Waits until the process has ended by itself, and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
-        deadline::ended(&mut self.child.take().expect("it runs")).code()
+        deadline::wait_for_exit(&mut self.child.take().expect("the node is running")).code()
     }
 
     pub fn id(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
     /// Sends its process a signal, for example `-STOP`.
@@ -435,12 +440,12 @@ impl Node {
     /// Runs a command that must succeed, with the control socket of this node. Returns its output.
     #[track_caller]
     pub fn jabiru(&self, args: &[&str], input: &str) -> String {
-        printed(args, &self.run(args, input))
+        checked_stdout(args, &self.run(args, input))
     }
 
     /// Runs a command with the control socket of this node, using the build of the node.
     fn run(&self, args: &[&str], input: &str) -> Output {
-        run_by(&self.place.program, &self.with_socket(args), input)
+        run_program(&self.placement.program, &self.with_socket(args), input)
     }
 
     fn with_socket<'a>(&self, args: &[&'a str]) -> Vec<&'a str> {
@@ -458,20 +463,20 @@ impl Node {
 
     /// The subscription state between an account and a contact, and the pending requests, as the
     /// node knows them. `None`: the node does not answer, or does not have the account.
-    pub fn standing(&self, account: &str, contact: &str) -> Option<(String, String)> {
+    pub fn subscription_state(&self, account: &str, contact: &str) -> Option<(String, String)> {
         use std::io::{BufRead, BufReader, Write};
         let socket = self.folder.join("control.sock");
         let mut socket = std::os::unix::net::UnixStream::connect(socket).ok()?;
-        socket.set_read_timeout(Some(SOON)).ok()?;
-        let ask = serde_json::json!({ "do": "roster", "account": account });
-        writeln!(socket, "{ask}").ok()?;
+        socket.set_read_timeout(Some(STEP_TIME_MAX)).ok()?;
+        let request = serde_json::json!({ "do": "roster", "account": account });
+        writeln!(socket, "{request}").ok()?;
         let mut line = String::new();
         BufReader::new(socket).read_line(&mut line).ok()?;
         let answer: serde_json::Value = serde_json::from_str(&line).ok()?;
         let contacts = answer["contacts"].as_array()?;
         let found = contacts.iter().find(|one| one["jid"] == contact);
-        let word = |name: &str| Some(found?[name].as_str()?.to_owned());
-        Some((word("subscription").unwrap_or("none".into()), word("pending").unwrap_or_default()))
+        let field = |name: &str| Some(found?[name].as_str()?.to_owned());
+        Some((field("subscription").unwrap_or("none".into()), field("pending").unwrap_or_default()))
     }
 
     pub fn verdict(&self) -> Option<String> {
@@ -479,15 +484,16 @@ impl Node {
     }
 
     /// Whether its HTTP port accepts connections.
-    pub fn listens(&self) -> bool {
-        TcpStream::connect((self.place.host, self.ports.http)).is_ok()
+    pub fn is_listening(&self) -> bool {
+        TcpStream::connect((self.placement.host, self.ports.http)).is_ok()
     }
 
     /// The response of its HTTP port to a GET request.
     pub fn http(&self, path: &str) -> String {
-        let mut tcp = TcpStream::connect((self.place.host, self.ports.http)).expect("it listens");
+        let mut tcp =
+            TcpStream::connect((self.placement.host, self.ports.http)).expect("the port is open");
         write!(tcp, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").expect("sent");
-        tcp.set_read_timeout(Some(SOON)).expect("a timeout");
+        tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         let mut answer = String::new();
         tcp.read_to_string(&mut answer).expect("an answer");
         answer
@@ -521,8 +527,8 @@ pub struct NodeProcess(Child);
 impl NodeProcess {
     /// Kills the process, as a crash would.
     pub fn kill(&mut self) {
-        self.0.kill().expect("it is ours");
-        self.0.wait().expect("it has ended");
+        self.0.kill().expect("a child process");
+        self.0.wait().expect("an exit status");
     }
 }
 

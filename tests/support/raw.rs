@@ -13,10 +13,10 @@ use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, Strea
 
 use super::deadline::Deadline;
 use super::web::Web;
-use super::{DOMAIN, Node, SOON};
+use super::{DOMAIN, Node, STEP_TIME_MAX};
 
-/// Default time to wait for input: see [`Raw::hear`].
-const PATIENCE: Duration = SOON;
+/// Default time to wait for input: see [`Raw::read_until`].
+const READ_TIMEOUT: Duration = STEP_TIME_MAX;
 
 pub enum Raw {
     Plain(TcpStream),
@@ -47,8 +47,9 @@ pub fn config(
 
 impl Raw {
     pub fn plain(node: &Node) -> Raw {
-        let tcp = TcpStream::connect((node.place.host, node.ports.plain)).expect("it listens");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let tcp =
+            TcpStream::connect((node.placement.host, node.ports.plain)).expect("the port is open");
+        tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         Raw::Plain(tcp)
     }
 
@@ -59,51 +60,54 @@ impl Raw {
 
     /// Connects by WebSocket inside TLS.
     pub fn web(node: &Node) -> Raw {
-        Raw::web_over(TcpStream::connect((node.place.host, node.ports.web)).expect("it listens"))
+        Raw::web_over(
+            TcpStream::connect((node.placement.host, node.ports.web)).expect("the port is open"),
+        )
     }
 
     /// As [`Raw::web`], on an existing connection, which may have been used before.
     pub fn web_over(tcp: TcpStream) -> Raw {
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         match Raw::over(tcp, config(&[b"h2", b"http/1.1"], rustls::DEFAULT_VERSIONS)) {
-            Raw::Tls(tls) => Raw::Web(Box::new(Web::ask(tls, &[]).expect("a WebSocket"))),
+            Raw::Tls(tls) => Raw::Web(Box::new(Web::connect(tls, &[]).expect("a WebSocket"))),
             raw => raw,
         }
     }
 
     /// Connects to any HTTPS port of this machine.
     pub fn https(port: u16) -> Raw {
-        let tcp = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let tcp = TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
+        tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         Raw::over(tcp, config(&[b"http/1.1"], rustls::DEFAULT_VERSIONS))
     }
 
     /// As [`Raw::direct`], to any server.
     pub fn direct_at(endpoint: std::net::SocketAddr) -> Raw {
-        Raw::tls_over(TcpStream::connect(endpoint).expect("it listens"))
+        Raw::tls_over(TcpStream::connect(endpoint).expect("the port is open"))
     }
 
     /// As [`Raw::direct`], on an existing connection.
     pub fn tls_over(tcp: TcpStream) -> Raw {
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         Raw::over(tcp, config(&[b"xmpp-client"], rustls::DEFAULT_VERSIONS))
     }
 
     pub fn direct_with(node: &Node, versions: &[&'static rustls::SupportedProtocolVersion]) -> Raw {
-        let tcp = TcpStream::connect((node.place.host, node.ports.direct)).expect("it listens");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let tcp =
+            TcpStream::connect((node.placement.host, node.ports.direct)).expect("the port is open");
+        tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         Raw::over(tcp, config(&[b"xmpp-client"], versions))
     }
 
     /// As [`Raw::direct`], with the TLS session tickets of earlier connections in `config`.
     pub fn direct_as(node: &Node, config: &Arc<ClientConfig>) -> Raw {
-        Raw::tls_with((node.place.host, node.ports.direct).into(), config)
+        Raw::tls_with((node.placement.host, node.ports.direct).into(), config)
     }
 
     /// As [`Raw::direct_as`], to any server.
     pub fn tls_with(address: std::net::SocketAddr, config: &Arc<ClientConfig>) -> Raw {
-        let tcp = TcpStream::connect(address).expect("it listens");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let tcp = TcpStream::connect(address).expect("the port is open");
+        tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         tcp.set_nodelay(true).expect("a socket");
         Raw::over(tcp, Arc::clone(config))
     }
@@ -126,7 +130,7 @@ impl Raw {
     pub fn secured(self) -> Raw {
         match self {
             Raw::Plain(tcp) => Raw::over(tcp, config(&[], rustls::DEFAULT_VERSIONS)),
-            Raw::Tls(_) | Raw::Web(_) => panic!("it is TLS already"),
+            Raw::Tls(_) | Raw::Web(_) => panic!("the connection already uses TLS"),
         }
     }
 
@@ -148,18 +152,18 @@ impl Raw {
     }
 
     /// Sets how long to wait for input.
-    pub fn patience(&self, patience: Duration) {
-        self.tcp().set_read_timeout(Some(patience)).expect("a timeout");
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.tcp().set_read_timeout(Some(timeout)).expect("a timeout");
     }
 
-    /// Adds the next input to `heard`, if there is any in time. `false`: the stream has ended.
-    pub fn more(&mut self, heard: &mut String) -> bool {
+    /// Appends the next input to `received`, unless the read times out. `false`: end of stream.
+    pub fn read_more(&mut self, received: &mut String) -> bool {
         let mut buffer = [0; 16_384];
         let read = self.read(&mut buffer);
         match read {
             Ok(0) => false,
             Ok(count) => {
-                heard.push_str(&String::from_utf8_lossy(&buffer[..count]));
+                received.push_str(&String::from_utf8_lossy(&buffer[..count]));
                 true
             }
             Err(error) => matches!(
@@ -170,138 +174,138 @@ impl Raw {
     }
 
     /// Removes the limit for the time to wait for input.
-    pub fn wait_for_ever(&self) {
+    pub fn clear_timeout(&self) {
         self.tcp().set_read_timeout(None).expect("no timeout");
     }
 
-    pub fn say(&mut self, words: &[u8]) {
+    pub fn send(&mut self, bytes: &[u8]) {
         // the server may have closed the connection already
         let _ = match self {
-            Raw::Plain(tcp) => tcp.write_all(words),
-            Raw::Tls(tls) => tls.write_all(words),
-            Raw::Web(web) => web.say(words),
+            Raw::Plain(tcp) => tcp.write_all(bytes),
+            Raw::Tls(tls) => tls.write_all(bytes),
+            Raw::Web(web) => web.send(bytes),
         };
     }
 
     /// Reads until `end` has arrived, or until the stream is closed. Returns all that was read.
     #[track_caller]
-    pub fn hear(&mut self, end: &str) -> String {
-        self.hear_on(String::new(), end)
+    pub fn read_until(&mut self, end: &str) -> String {
+        self.read_more_until(String::new(), end)
     }
 
-    /// As [`Raw::hear`]; `before` was read earlier, and may contain `end` already.
+    /// As [`Raw::read_until`]; `before` was read earlier, and may contain `end` already.
     #[track_caller]
-    pub fn hear_on(&mut self, before: String, end: &str) -> String {
-        self.hear_one_of(before, &[end])
+    pub fn read_more_until(&mut self, before: String, end: &str) -> String {
+        self.read_more_until_any(before, &[end])
     }
 
-    /// As [`Raw::hear_on`], until one of `ends` has arrived.
+    /// As [`Raw::read_more_until`], until one of `ends` has arrived.
     #[track_caller]
-    pub fn hear_one_of(&mut self, before: String, ends: &[&str]) -> String {
-        let patience = self.tcp().read_timeout().expect("a timeout");
-        let deadline = patience.map(Deadline::after);
-        let mut heard = before.into_bytes();
+    pub fn read_more_until_any(&mut self, before: String, ends: &[&str]) -> String {
+        let timeout = self.tcp().read_timeout().expect("a timeout");
+        let deadline = timeout.map(Deadline::after);
+        let mut received = before.into_bytes();
         let mut buffer = [0; 16_384];
         // searching a large roster again after each read would take long
         let (mut searched, longest) = (0, ends.iter().map(|end| end.len()).max().unwrap_or(0));
         loop {
-            let new = heard.get(searched..).unwrap_or_default();
+            let new = received.get(searched..).unwrap_or_default();
             let is_in_new =
                 |end: &&str| !end.is_empty() && memchr::memmem::find(new, end.as_bytes()).is_some();
             if ends.iter().any(is_in_new) {
                 break;
             }
-            searched = (heard.len() + 1).saturating_sub(longest.max(1));
+            searched = (received.len() + 1).saturating_sub(longest.max(1));
             let limited = deadline.map_or(Ok(()), |deadline| deadline.limit(self.tcp()));
             let read = limited.and_then(|()| self.read(&mut buffer));
             match read {
                 Ok(0) => break,
-                Ok(count) => heard.extend_from_slice(&buffer[..count]),
+                Ok(count) => received.extend_from_slice(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if is_closed(&error) => break,
                 Err(error) => {
-                    let heard = String::from_utf8_lossy(&heard);
-                    panic!("{error}; heard {heard:?}, waited for {ends:?}");
+                    let received = String::from_utf8_lossy(&received);
+                    panic!("{error}; received {received:?}, waited for {ends:?}");
                 }
             }
         }
         // fails if the server has closed the connection
-        let _ = self.tcp().set_read_timeout(patience);
-        String::from_utf8_lossy(&heard).into_owned()
+        let _ = self.tcp().set_read_timeout(timeout);
+        String::from_utf8_lossy(&received).into_owned()
     }
 
-    /// Reads until nothing has arrived for a moment.
-    pub fn gather(&mut self) -> String {
+    /// Reads until nothing has arrived for 50 ms.
+    pub fn read_available(&mut self) -> String {
         let tcp = self.tcp().try_clone().expect("a socket");
         let before = tcp.read_timeout().expect("a timeout");
         tcp.set_read_timeout(Some(Duration::from_millis(50))).expect("a timeout");
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let mut buffer = [0; 4096];
         loop {
             let read = self.read(&mut buffer);
             match read {
-                Ok(count) if count > 0 => heard.extend_from_slice(&buffer[..count]),
+                Ok(count) if count > 0 => received.extend_from_slice(&buffer[..count]),
                 Ok(_) | Err(_) => break,
             }
         }
         tcp.set_read_timeout(before).expect("a timeout");
-        String::from_utf8_lossy(&heard).into_owned()
+        String::from_utf8_lossy(&received).into_owned()
     }
 
     /// Reads until the server closes the connection.
     #[track_caller]
-    pub fn rest(&mut self) -> String {
-        self.hear("")
+    pub fn read_until_closed(&mut self) -> String {
+        self.read_until("")
     }
 
     /// Logs in by PLAIN and binds a resource.
     #[track_caller]
     pub fn bind(&mut self, user: &str, password: &str, resource: &str) {
         self.authenticate(user, password);
-        self.take(resource);
+        self.bind_resource(resource);
     }
 
     /// Logs in by PLAIN, and returns the stream features that follow.
     #[track_caller]
     pub fn authenticate(&mut self, user: &str, password: &str) -> String {
-        self.say_plain(user, password);
-        self.hear("<success");
-        self.open()
+        self.send_plain(user, password);
+        self.read_until("<success");
+        self.open_stream()
     }
 
     /// Opens a stream and sends a password by PLAIN.
     #[track_caller]
-    fn say_plain(&mut self, user: &str, password: &str) {
+    fn send_plain(&mut self, user: &str, password: &str) {
         use base64::Engine as _;
-        self.say(HEADER.as_bytes());
-        self.hear("</stream:features>");
+        self.send(HEADER.as_bytes());
+        self.read_until("</stream:features>");
         let plain = format!("\0{user}\0{password}");
         let plain = base64::engine::general_purpose::STANDARD.encode(plain);
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-        self.say(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
+        self.send(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
     }
 
     /// Sends the stream header and a SASL2 request (XEP-0388) at once, without waiting for
     /// features.
-    pub fn say_all(&mut self, (mechanism, message): (&str, &[u8]), inside: &str) {
+    pub fn send_sasl2(&mut self, (mechanism, message): (&str, &[u8]), inside: &str) {
         use base64::Engine as _;
         let message = base64::engine::general_purpose::STANDARD.encode(message);
         let begin = format!("<authenticate xmlns='urn:xmpp:sasl:2' mechanism='{mechanism}'>");
         let first = format!("<initial-response>{message}</initial-response>");
-        self.say(format!("{HEADER}{begin}{first}{inside}</authenticate>").as_bytes());
+        self.send(format!("{HEADER}{begin}{first}{inside}</authenticate>").as_bytes());
     }
 
-    /// As [`Raw::say_all`], with a login token (XEP-0484).
-    pub fn redeem(&mut self, user: &str, token: &str, inside: &str) {
+    /// As [`Raw::send_sasl2`], with a login token (XEP-0484).
+    pub fn send_fast_token(&mut self, user: &str, token: &str, inside: &str) {
         let hash = HashFunction::Sha256.hmac(token.as_bytes(), b"Initiator");
         let message = [user.as_bytes(), &[0], &hash].concat();
-        self.say_all(("HT-SHA-256-NONE", &message), inside);
+        self.send_sasl2(("HT-SHA-256-NONE", &message), inside);
     }
 
     /// Whether a login with this password succeeds.
-    pub fn is_admitted(&mut self, user: &str, password: &str) -> bool {
-        self.say_plain(user, password);
-        self.hear_one_of(String::new(), &["<success", "<failure"]).contains("<success")
+    pub fn can_log_in(&mut self, user: &str, password: &str) -> bool {
+        self.send_plain(user, password);
+        self.read_more_until_any(String::new(), &["<success", "<failure"]).contains("<success")
     }
 
     /// Logs in by SCRAM-SHA-256 and binds a resource.
@@ -334,9 +338,9 @@ impl Raw {
         let iterations = field(&challenge, "i=").parse().expect("a number");
         let salted = hash.pbkdf2(password.as_bytes(), &salt, iterations);
         self.prove(hash, &salted, &bare, &challenge);
-        self.say(header.as_bytes());
-        self.hear("</stream:features>");
-        self.take(resource);
+        self.send(header.as_bytes());
+        self.read_until("</stream:features>");
+        self.bind_resource(resource);
     }
 
     /// The salt that the server sends for a user name in SCRAM-SHA-256 (RFC 5802 §5.1).
@@ -350,15 +354,15 @@ impl Raw {
     pub fn challenge(&mut self, header: &str, user: &str, mechanism: &str) -> (String, String) {
         use base64::Engine as _;
         use base64::engine::general_purpose::STANDARD;
-        self.say(header.as_bytes());
-        self.hear("</stream:features>");
+        self.send(header.as_bytes());
+        self.read_until("</stream:features>");
         let bare = format!("n={user},r=abcdef");
         let first = STANDARD.encode(format!("n,,{bare}"));
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
         let auth = format!("<auth xmlns='{sasl}' mechanism='{mechanism}'>{first}</auth>");
-        self.say(auth.as_bytes());
-        let heard = self.hear("</challenge>");
-        let inside = heard.split_once("</challenge>").expect("a challenge").0;
+        self.send(auth.as_bytes());
+        let received = self.read_until("</challenge>");
+        let inside = received.split_once("</challenge>").expect("a challenge").0;
         let challenge = STANDARD.decode(inside.rsplit('>').next().expect("text")).expect("base64");
         (bare, String::from_utf8(challenge).expect("text"))
     }
@@ -382,20 +386,20 @@ impl Raw {
         let proof: Vec<u8> = client_key.iter().zip(signature).map(|(a, b)| a ^ b).collect();
         let last = STANDARD.encode(format!("{without_proof},p={}", STANDARD.encode(proof)));
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-        self.say(format!("<response xmlns='{sasl}'>{last}</response>").as_bytes());
-        self.hear("</success>")
+        self.send(format!("<response xmlns='{sasl}'>{last}</response>").as_bytes());
+        self.read_until("</success>")
     }
 
-    fn open(&mut self) -> String {
-        self.say(HEADER.as_bytes());
-        self.hear("</stream:features>")
+    fn open_stream(&mut self) -> String {
+        self.send(HEADER.as_bytes());
+        self.read_until("</stream:features>")
     }
 
-    fn take(&mut self, resource: &str) {
+    fn bind_resource(&mut self, resource: &str) {
         let bind = "urn:ietf:params:xml:ns:xmpp-bind";
         let bind = format!("<bind xmlns='{bind}'><resource>{resource}</resource></bind>");
-        self.say(format!("<iq type='set' id='b'>{bind}</iq>").as_bytes());
-        self.hear("</iq>");
+        self.send(format!("<iq type='set' id='b'>{bind}</iq>").as_bytes());
+        self.read_until("</iq>");
     }
 }
 
@@ -433,9 +437,9 @@ pub fn field(challenge: &str, name: &str) -> String {
 }
 
 /// Opens and closes a stream. Returns all that the server sends.
-pub fn greet(mut raw: Raw) -> String {
-    raw.say(format!("{HEADER}</stream:stream>").as_bytes());
-    raw.rest()
+pub fn open_and_close(mut raw: Raw) -> String {
+    raw.send(format!("{HEADER}</stream:stream>").as_bytes());
+    raw.read_until_closed()
 }
 
 /// The first certificate in a file.
@@ -444,25 +448,26 @@ pub fn certificate(file: &std::path::Path) -> Vec<u8> {
 }
 
 /// The certificate that a client gets if it sends this name in TLS (SNI).
-pub fn shown(node: &Node, name: &str) -> Vec<u8> {
-    let tcp = TcpStream::connect((node.place.host, node.ports.direct)).expect("it listens");
-    shown_on(tcp, Some(name))
+pub fn certificate_for(node: &Node, name: &str) -> Vec<u8> {
+    let tcp =
+        TcpStream::connect((node.placement.host, node.ports.direct)).expect("the port is open");
+    peer_certificate(tcp, Some(name))
 }
 
 /// The certificate that a client gets for a stream to this domain if it sends no name in TLS.
-pub fn shown_after_starttls(node: &Node, domain: &str) -> Vec<u8> {
+pub fn certificate_after_starttls(node: &Node, domain: &str) -> Vec<u8> {
     let mut raw = Raw::plain(node);
-    raw.say(HEADER.replace("to='localhost'", &format!("to='{domain}'")).as_bytes());
-    raw.hear("</stream:features>");
-    raw.say(b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>");
-    raw.hear("<proceed");
+    raw.send(HEADER.replace("to='localhost'", &format!("to='{domain}'")).as_bytes());
+    raw.read_until("</stream:features>");
+    raw.send(b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>");
+    raw.read_until("<proceed");
     match raw {
-        Raw::Plain(tcp) => shown_on(tcp, None),
-        Raw::Tls(_) | Raw::Web(_) => panic!("it was plain"),
+        Raw::Plain(tcp) => peer_certificate(tcp, None),
+        Raw::Tls(_) | Raw::Web(_) => panic!("the connection is not plain"),
     }
 }
 
-fn shown_on(tcp: TcpStream, name: Option<&str>) -> Vec<u8> {
+fn peer_certificate(tcp: TcpStream, name: Option<&str>) -> Vec<u8> {
     let mut client = config(&[], rustls::DEFAULT_VERSIONS);
     // only the certificate itself matters, not who has signed it
     client.dangerous().set_certificate_verifier(AnyCertificateVerifier::new());
@@ -471,6 +476,6 @@ fn shown_on(tcp: TcpStream, name: Option<&str>) -> Vec<u8> {
     let connection = ClientConnection::new(Arc::new(client), name).expect("TLS");
     let mut tls = StreamOwned::new(connection, tcp);
     tls.conn.complete_io(&mut tls.sock).expect("a handshake");
-    let shown = tls.conn.peer_certificates().and_then(|chain| chain.first());
-    shown.expect("a certificate").to_vec()
+    let leaf = tls.conn.peer_certificates().and_then(|chain| chain.first());
+    leaf.expect("a certificate").to_vec()
 }

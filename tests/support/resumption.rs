@@ -1,4 +1,4 @@
-//! Clients with stream management (XEP-0198): they count what they receive, and resume their sessions.
+//! Clients with stream management (XEP-0198), which count stanzas and resume their sessions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,68 +6,68 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::raw::Raw;
-use super::{Nodes, SOON};
+use super::{Nodes, STEP_TIME_MAX};
 
 pub const SM: &str = "urn:xmpp:sm:3";
 
 /// A client that counts the stanzas that it receives.
-pub struct Person {
+pub struct ResumableClient {
     pub raw: Raw,
     pub id: String,
     /// Number of stanzas received since stream management was enabled.
-    pub had: usize,
-    pub heard: String,
+    pub handled: usize,
+    pub received: String,
 }
 
 /// Number of stanzas that begin in this text.
-pub fn stanzas(heard: &str) -> usize {
-    ["<message", "<presence", "<iq"].iter().map(|name| heard.matches(name).count()).sum()
+pub fn stanzas(received: &str) -> usize {
+    ["<message", "<presence", "<iq"].iter().map(|name| received.matches(name).count()).sum()
 }
 
-pub fn attribute(heard: &str, name: &str) -> String {
-    let (_, rest) = heard.split_once(&format!("{name}='")).expect("an attribute");
+pub fn attribute(received: &str, name: &str) -> String {
+    let (_, rest) = received.split_once(&format!("{name}='")).expect("an attribute");
     rest.split('\'').next().expect("its end").to_owned()
 }
 
-impl Person {
+impl ResumableClient {
     /// Logs in, enables stream management, and becomes available.
-    pub fn online(nodes: &Nodes, at: usize, resource: &str) -> Person {
+    pub fn online(nodes: &Nodes, at: usize, resource: &str) -> ResumableClient {
         let mut raw = Raw::direct(&nodes.list[at]);
         raw.bind("romeo", "r0m30", resource);
-        raw.say(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-        let enabled = raw.hear("/>");
+        raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+        let enabled = raw.read_until("/>");
         assert!(enabled.contains("resume='true'"), "{enabled}");
         let id = attribute(&enabled, " id");
-        let mut person = Person { raw, id, had: 0, heard: String::new() };
-        person.raw.say(b"<presence/>");
-        person.hear("<presence");
-        person
+        let mut client = ResumableClient { raw, id, handled: 0, received: String::new() };
+        client.raw.send(b"<presence/>");
+        client.read_until("<presence");
+        client
     }
 
     /// Reads until `end` has arrived, and counts the stanzas.
-    pub fn hear(&mut self, end: &str) {
-        let mut heard = std::mem::take(&mut self.heard);
-        let before = stanzas(&heard);
-        heard = self.raw.hear_on(heard, end);
-        self.had += stanzas(&heard) - before;
-        self.heard = heard;
+    pub fn read_until(&mut self, end: &str) {
+        let mut received = std::mem::take(&mut self.received);
+        let before = stanzas(&received);
+        received = self.raw.read_more_until(received, end);
+        self.handled += stanzas(&received) - before;
+        self.received = received;
     }
 
     pub fn acknowledge(&mut self) {
-        self.raw.say(format!("<a xmlns='{SM}' h='{}'/>", self.had).as_bytes());
+        self.raw.send(format!("<a xmlns='{SM}' h='{}'/>", self.handled).as_bytes());
     }
 
     /// Resumes the session at this node. Returns the answer of the server.
-    pub fn come_back(&mut self, nodes: &Nodes, at: usize) -> String {
+    pub fn resume(&mut self, nodes: &Nodes, at: usize) -> String {
         self.raw = Raw::direct(&nodes.list[at]);
         let features = self.raw.authenticate("romeo", "r0m30");
         assert!(features.contains(&format!("<sm xmlns='{SM}'")), "{features}");
-        let resume = format!("<resume xmlns='{SM}' h='{}' previd='{}'/>", self.had, self.id);
-        self.raw.say(resume.as_bytes());
-        let heard = self.raw.hear("/>");
-        let (first, rest) = heard.split_at(heard.find("/>").expect("an end") + 2);
-        self.heard = rest.to_owned();
-        self.had += stanzas(rest);
+        let resume = format!("<resume xmlns='{SM}' h='{}' previd='{}'/>", self.handled, self.id);
+        self.raw.send(resume.as_bytes());
+        let received = self.raw.read_until("/>");
+        let (first, rest) = received.split_at(received.find("/>").expect("an end") + 2);
+        self.received = rest.to_owned();
+        self.handled += stanzas(rest);
         first.to_owned()
     }
 }
@@ -75,69 +75,78 @@ impl Person {
 pub fn juliet(nodes: &Nodes, at: usize) -> Raw {
     let mut juliet = Raw::direct(&nodes.list[at]);
     juliet.bind("juliet", "jul13t", "balcony");
-    juliet.say(b"<presence/>");
+    juliet.send(b"<presence/>");
     juliet
 }
 
-pub fn say(from: &mut Raw, to: &str, number: usize) {
+pub fn send_numbered(from: &mut Raw, to: &str, number: usize) {
     let body = format!("<body>word {number}.</body>");
-    from.say(format!("<message to='{to}' type='chat' id='m{number}'>{body}</message>").as_bytes());
+    from.send(format!("<message to='{to}' type='chat' id='m{number}'>{body}</message>").as_bytes());
 }
 
 /// The numbers of the messages in this text, in order of arrival.
-pub fn words(heard: &str) -> Vec<usize> {
-    let number = |(at, _)| heard[at + 11..].split('.').next()?.parse().ok();
-    heard.match_indices("<body>word ").filter_map(number).collect()
+pub fn message_numbers(received: &str) -> Vec<usize> {
+    let number = |(at, _)| received[at + 11..].split('.').next()?.parse().ok();
+    received.match_indices("<body>word ").filter_map(number).collect()
 }
 
 /// Interval at which the sender sends messages.
-const PACE: Duration = Duration::from_millis(5);
+const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of messages that the client receives at a node before it moves on.
-const STAY: usize = 6;
+const MESSAGES_PER_NODE: usize = 6;
 
 /// How often the client changes its node in one round.
 const MOVES: usize = 12;
 
 /// A client that counts only complete stanzas, because it may lose its connection at any byte.
-struct Phone {
+struct MovingClient {
     raw: Raw,
     id: String,
     /// Number of stanzas that it received before the first message.
     before: usize,
-    heard: String,
+    received: String,
 }
 
-impl Phone {
-    fn online(nodes: &Nodes, at: usize) -> Phone {
-        let Person { raw, id, had, .. } = Person::online(nodes, at, "phone");
-        Phone { raw, id, before: had, heard: String::new() }
+impl MovingClient {
+    fn online(nodes: &Nodes, at: usize) -> MovingClient {
+        let ResumableClient { raw, id, handled, .. } = ResumableClient::online(nodes, at, "phone");
+        MovingClient { raw, id, before: handled, received: String::new() }
     }
 
-    fn had(&self) -> usize {
-        self.before + stanzas(&self.heard)
+    fn handled(&self) -> usize {
+        self.before + stanzas(&self.received)
     }
 
-    /// Reads until so many messages have arrived.
-    fn hear_until(&mut self, count: usize) {
+    /// Reads until `count` messages have arrived.
+    fn read_messages(&mut self, count: usize) {
         let begin = Instant::now();
-        while self.heard.matches("</message>").count() < count {
-            assert!(begin.elapsed() < SOON, "{count} messages: {:?}", words(&self.heard));
-            assert!(self.raw.more(&mut self.heard), "the stream has ended: {}", self.heard);
+        while self.received.matches("</message>").count() < count {
+            assert!(
+                begin.elapsed() < STEP_TIME_MAX,
+                "{count} messages: {:?}",
+                message_numbers(&self.received)
+            );
+            assert!(
+                self.raw.read_more(&mut self.received),
+                "the stream has ended: {}",
+                self.received
+            );
         }
     }
 
     /// Loses its connection, and resumes its session at this node.
     fn move_to(&mut self, nodes: &Nodes, at: usize) {
-        let whole = self.heard.rfind("</message>").map_or(0, |at| at + "</message>".len());
-        self.heard.truncate(whole);
+        let complete_len =
+            self.received.rfind("</message>").map_or(0, |at| at + "</message>".len());
+        self.received.truncate(complete_len);
         self.raw = Raw::direct(&nodes.list[at]);
         self.raw.authenticate("romeo", "r0m30");
-        let (had, id) = (self.had(), &self.id);
-        self.raw.say(format!("<resume xmlns='{SM}' h='{had}' previd='{id}'/>").as_bytes());
-        let answer = self.raw.hear("/>");
+        let (handled, id) = (self.handled(), &self.id);
+        self.raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+        let answer = self.raw.read_until("/>");
         assert!(answer.starts_with("<resumed"), "{answer}");
-        self.heard.push_str(&answer[answer.find("/>").expect("an end") + 2..]);
+        self.received.push_str(&answer[answer.find("/>").expect("an end") + 2..]);
     }
 }
 
@@ -146,47 +155,47 @@ impl Phone {
 #[track_caller]
 pub fn check_quick_moves(nodes: &Nodes, rounds: usize) {
     let rounds: Vec<_> = (0..rounds).map(|at| move_quickly(nodes, at % nodes.list.len())).collect();
-    let is_well = |(out_of_order, again): &(Vec<usize>, Vec<usize>)| {
+    let is_correct = |(out_of_order, again): &(Vec<usize>, Vec<usize>)| {
         out_of_order.is_empty() && again.is_empty()
     };
-    assert!(rounds.iter().all(is_well), "out of order, and heard again: {rounds:?}");
+    assert!(rounds.iter().all(is_correct), "out of order, and received again: {rounds:?}");
 }
 
 /// The messages that arrived out of order, and those that arrived once more at the next login.
 fn move_quickly(nodes: &Nodes, sender: usize) -> (Vec<usize>, Vec<usize>) {
-    let mut phone = Phone::online(nodes, 0);
+    let mut phone = MovingClient::online(nodes, 0);
     let mut juliet = juliet(nodes, sender);
-    let ends = Arc::new(AtomicBool::new(false));
-    let has_ended = Arc::clone(&ends);
-    let speaking = thread::spawn(move || {
-        let mut said = 0;
-        while !has_ended.load(Ordering::Relaxed) {
-            said += 1;
-            say(&mut juliet, "romeo@localhost", said);
-            thread::sleep(PACE);
+    let stop = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::clone(&stop);
+    let sending = thread::spawn(move || {
+        let mut sent = 0;
+        while !should_stop.load(Ordering::Relaxed) {
+            sent += 1;
+            send_numbered(&mut juliet, "romeo@localhost", sent);
+            thread::sleep(SEND_INTERVAL);
         }
-        (juliet, said)
+        (juliet, sent)
     });
     for at in 1..=MOVES {
-        phone.hear_until(at * STAY);
+        phone.read_messages(at * MESSAGES_PER_NODE);
         phone.move_to(nodes, at % nodes.list.len());
     }
-    ends.store(true, Ordering::Relaxed);
-    let (mut juliet, said) = speaking.join().expect("she speaks to the end");
-    phone.hear_until(said);
-    phone.raw.say(format!("<a xmlns='{SM}' h='{}'/></stream:stream>", phone.had()).as_bytes());
-    phone.raw.rest();
-    let heard = words(&phone.heard);
-    let expected = (1..=said).zip(&heard);
+    stop.store(true, Ordering::Relaxed);
+    let (mut juliet, sent) = sending.join().expect("the sender does not panic");
+    phone.read_messages(sent);
+    phone.raw.send(format!("<a xmlns='{SM}' h='{}'/></stream:stream>", phone.handled()).as_bytes());
+    phone.raw.read_until_closed();
+    let received = message_numbers(&phone.received);
+    let expected = (1..=sent).zip(&received);
     let out_of_order = expected.filter(|(one, other)| one != *other).map(|(one, _)| one).collect();
     // stored messages would arrive first
     let mut again = Raw::direct(&nodes.list[MOVES % nodes.list.len()]);
     again.bind("romeo", "r0m30", "phone");
-    again.say(b"<presence/>");
-    say(&mut juliet, "romeo@localhost", 0);
-    let mut heard = words(&again.hear("word 0."));
-    heard.retain(|word| *word != 0);
-    again.say(b"</stream:stream>");
-    again.rest();
-    (out_of_order, heard)
+    again.send(b"<presence/>");
+    send_numbered(&mut juliet, "romeo@localhost", 0);
+    let mut received = message_numbers(&again.read_until("word 0."));
+    received.retain(|number| *number != 0);
+    again.send(b"</stream:stream>");
+    again.read_until_closed();
+    (out_of_order, received)
 }

@@ -7,14 +7,14 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::Receiver;
 
 use super::deadline::{Deadline, lines};
-use super::{Node, SOON};
+use super::{Node, STEP_TIME_MAX};
 
 /// A process of Python or Node that runs several clients.
 pub struct Slix {
     child: Child,
     input: ChildStdin,
     lines: Receiver<String>,
-    pub heard: Vec<String>,
+    pub received: Vec<String>,
 }
 
 impl Slix {
@@ -50,15 +50,18 @@ impl Slix {
     }
 
     fn run(mut command: Command) -> Slix {
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the process starts");
         let input = child.stdin.take().expect("piped");
         let lines = lines(child.stdout.take().expect("piped"));
-        Slix { child, input, lines, heard: Vec::new() }
+        Slix { child, input, lines, received: Vec::new() }
     }
 
     pub fn send_command(&mut self, line: &str) {
-        writeln!(self.input, "{line}").expect("it reads");
+        writeln!(self.input, "{line}").expect("the process reads its input");
     }
 
     pub fn connect(
@@ -81,22 +84,22 @@ impl Slix {
         self.send_command(&format!("component {name} {to} {secret} {}", node.ports.component));
     }
 
-    /// Takes the lines that the process has printed so far.
-    pub fn gather(&mut self) {
-        self.heard.extend(self.lines.try_iter());
+    /// Appends the lines that the process has printed so far to `received`.
+    pub fn read_available(&mut self) {
+        self.received.extend(self.lines.try_iter());
     }
 
     /// Waits for a line with this beginning.
     #[track_caller]
     pub fn wait_for(&mut self, begin: &str) -> String {
-        let deadline = Deadline::after(SOON);
+        let deadline = Deadline::after(STEP_TIME_MAX);
         loop {
-            if let Some(at) = self.heard.iter().position(|line| line.starts_with(begin)) {
-                return self.heard.remove(at);
+            if let Some(at) = self.received.iter().position(|line| line.starts_with(begin)) {
+                return self.received.remove(at);
             }
             match self.lines.recv_timeout(deadline.left()) {
-                Ok(line) => self.heard.push(line),
-                Err(_) => panic!("waited in vain for {begin:?}; heard {:?}", self.heard),
+                Ok(line) => self.received.push(line),
+                Err(_) => panic!("timed out waiting for {begin:?}; received {:?}", self.received),
             }
         }
     }

@@ -40,19 +40,19 @@ impl Wire for rustls::StreamOwned<rustls::ServerConnection, TcpStream> {
 
 pub struct Web {
     pub socket: WebSocket<Box<dyn Wire>>,
-    heard: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl Web {
     /// Opens the WebSocket. `headers` are added to the HTTP request.
-    pub fn ask(wire: Box<dyn Wire>, headers: &[(&str, &str)]) -> Result<Web, String> {
+    pub fn connect(wire: Box<dyn Wire>, headers: &[(&str, &str)]) -> Result<Web, String> {
         let uri = "ws://localhost/xmpp-websocket".parse().expect("an address");
         let mut request = ClientRequestBuilder::new(uri).with_sub_protocol("xmpp");
         for (name, value) in headers {
             request = request.with_header(*name, *value);
         }
-        let asked = tungstenite::client(request, wire).map_err(|error| error.to_string());
-        asked.map(|(socket, _)| Web { socket, heard: Vec::new() })
+        let result = tungstenite::client(request, wire).map_err(|error| error.to_string());
+        result.map(|(socket, _)| Web { socket, received: Vec::new() })
     }
 
     pub fn tcp(&self) -> &TcpStream {
@@ -60,36 +60,36 @@ impl Web {
     }
 
     /// Sends each element in a message of its own, and text that is no element as it is.
-    pub fn say(&mut self, words: &[u8]) -> io::Result<()> {
-        let mut words = std::str::from_utf8(words).expect("text").to_owned();
-        if let Some(rest) = words.strip_prefix(OPENING) {
-            return self.send(format!("<open xmlns='{FRAMING}'{}", rest.replace('>', "/>")));
+    pub fn send(&mut self, xml: &[u8]) -> io::Result<()> {
+        let mut xml = std::str::from_utf8(xml).expect("text").to_owned();
+        if let Some(rest) = xml.strip_prefix(OPENING) {
+            return self.send_text(format!("<open xmlns='{FRAMING}'{}", rest.replace('>', "/>")));
         }
-        let is_last = words.ends_with(CLOSING);
-        words.truncate(words.len() - if is_last { CLOSING.len() } else { 0 });
-        match pieces(&Bytes::from(words.clone())) {
-            Err(_) => self.send(words)?,
+        let is_last = xml.ends_with(CLOSING);
+        xml.truncate(xml.len() - if is_last { CLOSING.len() } else { 0 });
+        match pieces(&Bytes::from(xml.clone())) {
+            Err(_) => self.send_text(xml)?,
             Ok(pieces) => {
                 for piece in pieces {
                     let mut text = String::from_utf8(piece.bytes.to_vec()).expect("text");
                     if piece.head.ns == Ns::Inherited {
                         text.insert_str(piece.head.name.range().end, " xmlns='jabber:client'");
                     }
-                    self.send(text)?;
+                    self.send_text(text)?;
                 }
             }
         }
-        if is_last { self.send(format!("<close xmlns='{FRAMING}'/>")) } else { Ok(()) }
+        if is_last { self.send_text(format!("<close xmlns='{FRAMING}'/>")) } else { Ok(()) }
     }
 
-    fn send(&mut self, text: String) -> io::Result<()> {
+    fn send_text(&mut self, text: String) -> io::Result<()> {
         self.socket.send(Message::Text(text.into())).map_err(io_error)
     }
 }
 
 impl Read for Web {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.heard.is_empty() {
+        if self.received.is_empty() {
             let text = match self.socket.read() {
                 Ok(Message::Text(text)) => text.to_string(),
                 // a ping has no data for the caller, which then checks its deadline
@@ -100,15 +100,15 @@ impl Read for Web {
             // the attributes may be in any order
             let framing = format!(" xmlns='{FRAMING}'");
             let open = text.strip_prefix("<open").filter(|rest| rest.contains(&framing));
-            self.heard = match open.map(|rest| rest.replacen(&framing, "", 1)) {
+            self.received = match open.map(|rest| rest.replacen(&framing, "", 1)) {
                 Some(rest) => format!("{OPENING}{}", rest.replace("/>", ">")).into_bytes(),
                 None if text.starts_with("<close ") => CLOSING.into(),
                 None => text.into_bytes(),
             };
         }
-        let count = self.heard.len().min(buffer.len());
-        buffer[..count].copy_from_slice(&self.heard[..count]);
-        self.heard.drain(..count);
+        let count = self.received.len().min(buffer.len());
+        buffer[..count].copy_from_slice(&self.received[..count]);
+        self.received.drain(..count);
         Ok(count)
     }
 }

@@ -50,7 +50,7 @@ pub fn trust_in(authority: &Path) -> TlsConnector {
 }
 
 /// Accepts any certificate.
-pub fn careless() -> TlsConnector {
+pub fn trust_any() -> TlsConnector {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -92,30 +92,30 @@ impl Wire {
             let stream = trust.connect(name, tcp).await?;
             let header = HEADER.replace(DOMAIN, domain);
             let mut wire = Wire { stream, buffer: Vec::new() };
-            wire.begin(&header).await?;
+            wire.open_stream(&header).await?;
             let plain = format!("\0{user}\0{user}");
             let plain = base64::engine::general_purpose::STANDARD.encode(plain);
             let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-            wire.say(&format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>")).await?;
+            wire.send(&format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>")).await?;
             wire.expect("<success").await?;
-            wire.begin(&header).await?;
+            wire.open_stream(&header).await?;
             let bind = "urn:ietf:params:xml:ns:xmpp-bind";
             let bind = format!("<bind xmlns='{bind}'><resource>{resource}</resource></bind>");
-            wire.say(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
+            wire.send(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
             wire.expect("<iq").await?;
             Ok(wire)
         };
         timeout(LOGIN_TIME_MAX, login).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    async fn begin(&mut self, header: &str) -> io::Result<()> {
-        self.say(header).await?;
+    async fn open_stream(&mut self, header: &str) -> io::Result<()> {
+        self.send(header).await?;
         self.expect("<stream:features").await
     }
 
-    async fn expect(&mut self, begin: &str) -> io::Result<()> {
+    async fn expect(&mut self, prefix: &str) -> io::Result<()> {
         while let Some(element) = self.next().await? {
-            if element.starts_with(begin) {
+            if element.starts_with(prefix) {
                 return Ok(());
             }
             if element.starts_with("<failure") || element.starts_with("<stream:error") {
@@ -125,8 +125,8 @@ impl Wire {
         Err(io::ErrorKind::UnexpectedEof.into())
     }
 
-    pub async fn say(&mut self, words: &str) -> io::Result<()> {
-        self.stream.write_all(words.as_bytes()).await?;
+    pub async fn send(&mut self, xml: &str) -> io::Result<()> {
+        self.stream.write_all(xml.as_bytes()).await?;
         self.stream.flush().await
     }
 
@@ -134,7 +134,7 @@ impl Wire {
     /// the future is dropped before it has finished.
     pub async fn next(&mut self) -> io::Result<Option<String>> {
         loop {
-            if let Some(end) = whole(&self.buffer) {
+            if let Some(end) = element_end(&self.buffer) {
                 let element = self.buffer.drain(..end).collect::<Vec<u8>>();
                 return Ok(Some(String::from_utf8_lossy(&element).trim_start().to_owned()));
             }
@@ -146,7 +146,7 @@ impl Wire {
 }
 
 /// The end of the first whole element. Stream tags and the XML declaration count as whole elements.
-pub fn whole(bytes: &[u8]) -> Option<usize> {
+pub fn element_end(bytes: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0);
     loop {
         at += bytes.get(at..)?.iter().position(|byte| *byte == b'<')?;

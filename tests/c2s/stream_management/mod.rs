@@ -7,13 +7,15 @@ mod silent_clients;
 mod stored_copies;
 
 use crate::support::raw::Raw;
-use crate::support::resumption::{Person, SM, attribute, juliet, say, stanzas, words};
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered, stanzas,
+};
 use crate::support::{Nodes, wait_for};
 
-fn start(count: usize, more: &str) -> Nodes {
+fn start(count: usize, c2s_keys: &str) -> Nodes {
     let mut nodes = Nodes::prepare(count, "");
     for node in &mut nodes.list {
-        node.configure("[c2s]\n", &format!("[c2s]\n{more}\n"));
+        node.configure("[c2s]\n", &format!("[c2s]\n{c2s_keys}\n"));
         node.start();
     }
     nodes.wait_until_all_agree();
@@ -27,101 +29,101 @@ fn start(count: usize, more: &str) -> Nodes {
 }
 
 /// The client resumes its session. Its contacts do not see it leave or return.
-fn comes_back_at(from: usize, to: usize) {
+fn check_resumption(from: usize, to: usize) {
     let nodes = start(if from == to { 1 } else { 2 }, "");
-    let mut romeo = Person::online(&nodes, from, "garden");
+    let mut romeo = ResumableClient::online(&nodes, from, "garden");
     let mut juliet = juliet(&nodes, to);
-    juliet.hear("from='romeo@localhost/garden'");
-    romeo.hear("from='juliet@localhost/balcony'");
+    juliet.read_until("from='romeo@localhost/garden'");
+    romeo.read_until("from='juliet@localhost/balcony'");
     for number in 1..=3 {
-        say(&mut juliet, "romeo@localhost", number);
+        send_numbered(&mut juliet, "romeo@localhost", number);
     }
-    romeo.hear("word 3.");
+    romeo.read_until("word 3.");
     // the client has received only the first message; the other two were in transit
-    romeo.had -= 2;
+    romeo.handled -= 2;
     romeo.raw = Raw::plain(&nodes.list[from]);
-    say(&mut juliet, "romeo@localhost/garden", 4);
-    say(&mut juliet, "romeo@localhost", 5);
-    juliet.say(
+    send_numbered(&mut juliet, "romeo@localhost/garden", 4);
+    send_numbered(&mut juliet, "romeo@localhost", 5);
+    juliet.send(
         b"<iq type='get' id='q' to='romeo@localhost/garden'><ping xmlns='urn:xmpp:ping'/></iq>",
     );
-    let resumed = romeo.come_back(&nodes, to);
+    let resumed = romeo.resume(&nodes, to);
     assert!(resumed.starts_with("<resumed"), "{resumed}");
     assert_eq!(attribute(&resumed, "previd"), romeo.id);
-    assert_eq!(attribute(&resumed, " h"), "1", "its presence");
-    romeo.hear("word 5.");
-    if !romeo.heard.contains("id='q'") {
-        romeo.hear("id='q'");
+    assert_eq!(attribute(&resumed, " h"), "1", "the server has handled the client's presence");
+    romeo.read_until("word 5.");
+    if !romeo.received.contains("id='q'") {
+        romeo.read_until("id='q'");
     }
-    assert_eq!(words(&romeo.heard), [2, 3, 4, 5]);
+    assert_eq!(message_numbers(&romeo.received), [2, 3, 4, 5]);
     // the session is the same for contacts
-    romeo.raw.say(b"<iq type='result' id='q' to='juliet@localhost/balcony'/>");
-    let heard = juliet.hear("id='q'");
-    assert!(!heard.contains("<presence") && !heard.contains("type='error'"), "{heard}");
+    romeo.raw.send(b"<iq type='result' id='q' to='juliet@localhost/balcony'/>");
+    let received = juliet.read_until("id='q'");
+    assert!(!received.contains("<presence") && !received.contains("type='error'"), "{received}");
     // the session can be resumed again, with the same id
     romeo.acknowledge();
-    let again = romeo.come_back(&nodes, from);
+    let again = romeo.resume(&nodes, from);
     assert!(again.starts_with("<resumed"), "{again}");
     assert_eq!(attribute(&again, " h"), "2");
 }
 
 #[test]
 fn resumes_on_the_same_node() {
-    comes_back_at(0, 0);
+    check_resumption(0, 0);
 }
 
 #[test]
 fn resumes_on_another_node() {
-    comes_back_at(0, 1);
+    check_resumption(0, 1);
 }
 
 #[test]
 fn messages_for_a_disconnected_client_survive_its_node() {
     let mut nodes = start(3, "acknowledgement_timeout = \"3s\"");
-    let mut romeo = Person::online(&nodes, 0, "garden");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let mut juliet = juliet(&nodes, 1);
-    say(&mut juliet, "romeo@localhost", 1);
-    romeo.hear("word 1.");
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    romeo.read_until("word 1.");
     romeo.acknowledge();
     // the client stops answering, but its connection stays open
-    say(&mut juliet, "romeo@localhost", 2);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
     let stored = |nodes: &Nodes| {
         let lines = nodes.list[2].jabiru(&["offline", "romeo@localhost"], "");
         lines.matches("juliet@localhost").count()
     };
-    wait_for("what it may not have had is stored", || stored(&nodes) == 1);
-    say(&mut juliet, "romeo@localhost", 3);
-    wait_for("and what comes meanwhile", || stored(&nodes) == 2);
+    wait_for("the unacknowledged message is stored", || stored(&nodes) == 1);
+    send_numbered(&mut juliet, "romeo@localhost", 3);
+    wait_for("the next message is stored", || stored(&nodes) == 2);
     nodes.list[0].kill();
-    let failed = romeo.come_back(&nodes, 2);
+    let failed = romeo.resume(&nodes, 2);
     assert!(failed.starts_with("<failed"), "{failed}");
     let bind = "urn:ietf:params:xml:ns:xmpp-bind";
-    romeo.raw.say(format!("<iq type='set' id='b'><bind xmlns='{bind}'/></iq>").as_bytes());
-    romeo.raw.hear("</iq>");
-    romeo.raw.say(b"<presence/>");
-    let heard = romeo.raw.hear("word 3.");
-    assert_eq!(words(&heard), [2, 3]);
+    romeo.raw.send(format!("<iq type='set' id='b'><bind xmlns='{bind}'/></iq>").as_bytes());
+    romeo.raw.read_until("</iq>");
+    romeo.raw.send(b"<presence/>");
+    let received = romeo.raw.read_until("word 3.");
+    assert_eq!(message_numbers(&received), [2, 3]);
 }
 
 #[test]
 fn expired_session_loses_and_duplicates_nothing() {
     let nodes = start(1, "resume_time_max = \"1s\"");
-    let mut romeo = Person::online(&nodes, 0, "garden");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let mut juliet = juliet(&nodes, 0);
-    juliet.hear("from='romeo@localhost/garden'");
-    say(&mut juliet, "romeo@localhost", 1);
-    romeo.hear("word 1.");
+    juliet.read_until("from='romeo@localhost/garden'");
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    romeo.read_until("word 1.");
     romeo.raw = Raw::plain(&nodes.list[0]);
-    juliet.hear("type='unavailable'");
-    let failed = romeo.come_back(&nodes, 0);
+    juliet.read_until("type='unavailable'");
+    let failed = romeo.resume(&nodes, 0);
     assert!(failed.starts_with("<failed"), "{failed}");
-    let mut romeo = Person::online(&nodes, 0, "street");
-    if !romeo.heard.contains("word 1.") {
-        romeo.hear("word 1.");
+    let mut romeo = ResumableClient::online(&nodes, 0, "street");
+    if !romeo.received.contains("word 1.") {
+        romeo.read_until("word 1.");
     }
-    say(&mut juliet, "romeo@localhost", 2);
-    romeo.hear("word 2.");
-    assert_eq!(words(&romeo.heard), [1, 2]);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    romeo.read_until("word 2.");
+    assert_eq!(message_numbers(&romeo.received), [1, 2]);
 }
 
 /// The room's messages that the client has not acknowledged return to the room as errors. The other
@@ -130,159 +132,162 @@ fn expired_session_loses_and_duplicates_nothing() {
 fn expired_session_leaves_its_room_without_an_error() {
     const ROOM: &str = "hall@conference.localhost";
     let nodes = start(1, "resume_time_max = \"1s\"");
-    let mut romeo = Person::online(&nodes, 0, "garden");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let mut juliet = juliet(&nodes, 0);
     let enter = |nick: &str| {
         let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
         format!("<presence to='{ROOM}/{nick}'>{x}</presence>")
     };
-    juliet.say(enter("Juliet").as_bytes());
-    juliet.hear("<subject");
-    // others can enter when the new room has its settings
+    juliet.send(enter("Juliet").as_bytes());
+    juliet.read_until("<subject");
+    // others can enter once the new room is configured
     let form = "<x xmlns='jabber:x:data' type='submit'/>";
     let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
-    juliet.say(format!("<iq type='set' id='open' to='{ROOM}'>{query}</iq>").as_bytes());
-    juliet.hear("id='open'");
-    romeo.raw.say(enter("Romeo").as_bytes());
-    romeo.hear("<subject");
+    juliet.send(format!("<iq type='set' id='open' to='{ROOM}'>{query}</iq>").as_bytes());
+    juliet.read_until("id='open'");
+    romeo.raw.send(enter("Romeo").as_bytes());
+    romeo.read_until("<subject");
     let body = "<body>word 1.</body>";
-    juliet.say(format!("<message to='{ROOM}' type='groupchat'>{body}</message>").as_bytes());
-    romeo.hear("word 1.");
+    juliet.send(format!("<message to='{ROOM}' type='groupchat'>{body}</message>").as_bytes());
+    romeo.read_until("word 1.");
     romeo.raw = Raw::plain(&nodes.list[0]);
     let left = format!("from='{ROOM}/Romeo' to='juliet@localhost/balcony' type='unavailable'");
-    let heard = juliet.hear(&left);
-    let (_, rest) = heard.split_once(&left).expect("the stream is open");
-    let presence = juliet.hear_on(rest.to_owned(), "</presence>");
+    let received = juliet.read_until(&left);
+    let (_, rest) = received.split_once(&left).expect("the stream is open");
+    let presence = juliet.read_more_until(rest.to_owned(), "</presence>");
     assert!(!presence.contains("code='333'"), "{presence}");
 }
 
 #[test]
 fn both_devices_receive_all_messages_when_one_resumes() {
     let nodes = start(1, "");
-    let mut phone = Person::online(&nodes, 0, "phone");
-    let mut desk = Person::online(&nodes, 0, "desk");
-    phone.hear("from='romeo@localhost/desk'");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    let mut desk = ResumableClient::online(&nodes, 0, "desk");
+    phone.read_until("from='romeo@localhost/desk'");
     let mut juliet = juliet(&nodes, 0);
     phone.raw = Raw::plain(&nodes.list[0]);
-    wait_for("the operator sees that it is away", || {
+    wait_for("the session is listed as away", || {
         nodes.list[0].jabiru(&["sessions"], "").contains("away")
     });
     for number in 1..=3 {
-        say(&mut juliet, "romeo@localhost", number);
+        send_numbered(&mut juliet, "romeo@localhost", number);
     }
-    desk.hear("word 3.");
-    let resumed = phone.come_back(&nodes, 0);
+    desk.read_until("word 3.");
+    let resumed = phone.resume(&nodes, 0);
     assert!(resumed.starts_with("<resumed"), "{resumed}");
-    phone.hear("word 3.");
-    assert_eq!((words(&desk.heard), words(&phone.heard)), (vec![1, 2, 3], vec![1, 2, 3]));
+    phone.read_until("word 3.");
+    assert_eq!(
+        (message_numbers(&desk.received), message_numbers(&phone.received)),
+        (vec![1, 2, 3], vec![1, 2, 3])
+    );
 }
 
 #[test]
 fn only_the_owner_resumes_a_connected_session() {
     let nodes = start(2, "");
-    let mut romeo = Person::online(&nodes, 0, "garden");
-    let mut thief = Raw::direct(&nodes.list[1]);
-    thief.authenticate("juliet", "jul13t");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    let mut other_user = Raw::direct(&nodes.list[1]);
+    other_user.authenticate("juliet", "jul13t");
     let resume = format!("<resume xmlns='{SM}' h='0' previd='{}'/>", romeo.id);
-    thief.say(resume.as_bytes());
-    assert!(thief.hear("</failed>").contains("<item-not-found"));
+    other_user.send(resume.as_bytes());
+    assert!(other_user.read_until("</failed>").contains("<item-not-found"));
     let id = romeo.id.clone();
     let mut old = std::mem::replace(&mut romeo.raw, Raw::plain(&nodes.list[0]));
     romeo.id = id;
-    let resumed = romeo.come_back(&nodes, 1);
+    let resumed = romeo.resume(&nodes, 1);
     assert!(resumed.starts_with("<resumed"), "{resumed}");
-    assert!(old.rest().contains("<conflict"), "it hears why");
+    assert!(old.read_until_closed().contains("<conflict"), "the old stream is closed");
 }
 
 /// A phone does not resume its session in time. The account's other client gets the messages that
 /// the phone has missed, each once.
-fn missed_by_a_phone(has_copies: bool) -> String {
+fn received_after_phone_expires(has_carbons: bool) -> String {
     let nodes = start(1, "resume_time_max = \"2s\"");
-    let mut phone = Person::online(&nodes, 0, "phone");
-    let mut desk = Person::online(&nodes, 0, "desk");
-    if has_copies {
-        desk.raw.say(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
-        desk.hear("id='c'");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    let mut desk = ResumableClient::online(&nodes, 0, "desk");
+    if has_carbons {
+        desk.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+        desk.read_until("id='c'");
     }
     let mut juliet = juliet(&nodes, 0);
-    juliet.hear("from='romeo@localhost/phone'");
-    phone.hear("from='juliet@localhost/balcony'");
+    juliet.read_until("from='romeo@localhost/phone'");
+    phone.read_until("from='juliet@localhost/balcony'");
     phone.acknowledge();
     phone.raw = Raw::plain(&nodes.list[0]);
-    say(&mut juliet, "romeo@localhost/phone", 1);
-    juliet.hear("type='unavailable'");
-    say(&mut juliet, "romeo@localhost", 2);
-    desk.hear("word 2.");
-    assert_eq!(words(&desk.heard), [1, 2], "{}", desk.heard);
-    desk.heard
+    send_numbered(&mut juliet, "romeo@localhost/phone", 1);
+    juliet.read_until("type='unavailable'");
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    desk.read_until("word 2.");
+    assert_eq!(message_numbers(&desk.received), [1, 2], "{}", desk.received);
+    desk.received
 }
 
 #[test]
 fn messages_of_an_expired_session_go_to_another_device() {
-    assert!(missed_by_a_phone(false).contains("<delay"));
+    assert!(received_after_phone_expires(false).contains("<delay"));
 }
 
 #[test]
 fn messages_of_an_expired_session_are_not_repeated_after_carbons() {
-    assert!(!missed_by_a_phone(true).contains("<delay"));
+    assert!(!received_after_phone_expires(true).contains("<delay"));
 }
 
 #[test]
 fn invalid_requests_are_refused() {
     let nodes = start(1, "");
-    let mut romeo = Person::online(&nodes, 0, "garden");
-    romeo.raw.say(format!("<enable xmlns='{SM}'/>").as_bytes());
-    let end = romeo.raw.rest();
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    romeo.raw.send(format!("<enable xmlns='{SM}'/>").as_bytes());
+    let end = romeo.raw.read_until_closed();
     assert!(end.contains("<unexpected-request") && end.contains("<policy-violation"), "{end}");
-    let mut romeo = Person::online(&nodes, 0, "orchard");
-    romeo.raw.say(format!("<r xmlns='{SM}'/>").as_bytes());
-    assert_eq!(attribute(&romeo.raw.hear("/>"), " h"), "1");
-    romeo.raw.say(format!("<a xmlns='{SM}' h='1000'/>").as_bytes());
-    let end = romeo.raw.rest();
+    let mut romeo = ResumableClient::online(&nodes, 0, "orchard");
+    romeo.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    assert_eq!(attribute(&romeo.raw.read_until("/>"), " h"), "1");
+    romeo.raw.send(format!("<a xmlns='{SM}' h='1000'/>").as_bytes());
+    let end = romeo.raw.read_until_closed();
     assert!(end.contains("<undefined-condition"), "{end}");
     assert!(end.contains(&format!("<handled-count-too-high xmlns='{SM}' h='1000' send-")), "{end}");
     let mut early = Raw::direct(&nodes.list[0]);
     early.authenticate("romeo", "r0m30");
-    early.say(format!("<enable xmlns='{SM}'/>").as_bytes());
-    assert!(early.hear("</failed>").contains("<unexpected-request"));
+    early.send(format!("<enable xmlns='{SM}'/>").as_bytes());
+    assert!(early.read_until("</failed>").contains("<unexpected-request"));
 }
 
 /// Waits until the server has acknowledged `h` stanzas.
-fn answer(raw: &mut Raw, h: usize) {
-    raw.say(format!("<r xmlns='{SM}'/>").as_bytes());
-    let heard = raw.hear(&format!("h='{h}'"));
-    assert!(heard.contains(&format!("h='{h}'")), "the stream has ended: {heard}");
+fn wait_for_ack(raw: &mut Raw, h: usize) {
+    raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    let received = raw.read_until(&format!("h='{h}'"));
+    assert!(received.contains(&format!("h='{h}'")), "the stream has ended: {received}");
 }
 
 /// A message that was acknowledged to its sender survives the node of sender and recipient.
-fn is_taken_when_safe(at: [usize; 2]) {
-    // his connection is not believed to be lost
+fn check_acknowledged_message_survives(at: [usize; 2]) {
+    // the server must not time out romeo's connection
     let mut nodes = start(3, "acknowledgement_timeout = \"5m\"");
-    let mut romeo = Person::online(&nodes, at[0], "garden");
+    let mut romeo = ResumableClient::online(&nodes, at[0], "garden");
     let mut juliet = Raw::direct(&nodes.list[at[1]]);
     juliet.bind("juliet", "jul13t", "balcony");
-    juliet.say(format!("<enable xmlns='{SM}'/>").as_bytes());
-    juliet.hear("/>");
-    say(&mut juliet, "romeo@localhost", 1);
-    romeo.hear("word 1.");
+    juliet.send(format!("<enable xmlns='{SM}'/>").as_bytes());
+    juliet.read_until("/>");
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    romeo.read_until("word 1.");
     romeo.acknowledge();
-    answer(&mut juliet, 1);
+    wait_for_ack(&mut juliet, 1);
     // romeo stops answering: his connection stays open, and he does not acknowledge the message
-    say(&mut juliet, "romeo@localhost", 2);
-    answer(&mut juliet, 2);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    wait_for_ack(&mut juliet, 2);
     nodes.list[at[0]].kill();
     let mut romeo = Raw::direct(&nodes.list[2]);
     romeo.bind("romeo", "r0m30", "street");
-    romeo.say(b"<presence/>");
-    assert_eq!(words(&romeo.hear("word 2.")), [2]);
+    romeo.send(b"<presence/>");
+    assert_eq!(message_numbers(&romeo.read_until("word 2.")), [2]);
 }
 
 #[test]
 fn acknowledged_message_survives_the_node_of_both_clients() {
-    is_taken_when_safe([0, 0]);
+    check_acknowledged_message_survives([0, 0]);
 }
 
 #[test]
 fn acknowledged_message_survives_the_node_of_its_recipient() {
-    is_taken_when_safe([0, 1]);
+    check_acknowledged_message_survives([0, 1]);
 }

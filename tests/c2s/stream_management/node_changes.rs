@@ -1,5 +1,5 @@
-//! A client changes its node quickly, like a phone between two networks. `tests/cluster/faults` has the
-//! same test with slow links between the nodes.
+//! A client changes its node quickly, like a phone between two networks. `tests/cluster/faults` has
+//! the same test with slow links between the nodes.
 
 use super::start;
 use crate::support::resumption::check_quick_moves;

@@ -12,10 +12,9 @@ use rxml::{Event, Options, Parse, Parser, WithOptions};
 pub const HEADER: &str = "<stream:stream xmlns='jabber:client' \
     xmlns:stream='http://etherx.jabber.org/streams' to='example.org' version='1.0'>";
 
-/// A complete first-level element, with what both parsers return of it. Attributes are sorted by
-/// name.
+/// The parts of a first-level element that both parsers report. Attributes are sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct ParsedElement {
     pub ns: String,
     pub name: String,
     pub attributes: Vec<(String, String)>,
@@ -23,10 +22,10 @@ pub struct Seen {
 
 /// The elements that our framer accepts, and the error that ended the stream. `cuts`: where the
 /// input is divided into chunks.
-pub fn ours(bytes: &[u8], cuts: &[usize]) -> (Vec<Seen>, Option<XmlError>) {
+pub fn parse_with_framer(bytes: &[u8], cuts: &[usize]) -> (Vec<ParsedElement>, Option<XmlError>) {
     let mut framer = Framer::new(Limits::client());
     let mut buffer = BytesMut::new();
-    let mut seen = Vec::new();
+    let mut elements = Vec::new();
     let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut % (bytes.len() + 1)).collect();
     cuts.extend([0, bytes.len()]);
     cuts.sort_unstable();
@@ -36,7 +35,7 @@ pub fn ours(bytes: &[u8], cuts: &[usize]) -> (Vec<Seen>, Option<XmlError>) {
             match framer.next(&mut buffer) {
                 Ok(None) => break,
                 Ok(Some(Frame::Open(_))) => {}
-                Ok(Some(Frame::Close)) => return (seen, None),
+                Ok(Some(Frame::Close)) => return (elements, None),
                 Ok(Some(Frame::Element(raw))) => {
                     // only names without a prefix can be compared, because rxml has resolved the
                     // others
@@ -45,56 +44,57 @@ pub fn ours(bytes: &[u8], cuts: &[usize]) -> (Vec<Seen>, Option<XmlError>) {
                         .filter(|(name, _)| !name.contains(':') && *name != "xmlns");
                     let names: Vec<String> = plain.map(|(name, _)| name.to_owned()).collect();
                     let value = |name: String| {
-                        let value = raw.attribute(&name).expect("it was listed").into_owned();
+                        let value =
+                            raw.attribute(&name).expect("the attribute exists").into_owned();
                         (name, value)
                     };
                     let mut attributes: Vec<_> = names.into_iter().map(value).collect();
                     attributes.sort();
                     let ns = raw.ns("jabber:client").into_owned();
-                    seen.push(Seen { ns, name: raw.name().to_owned(), attributes });
+                    elements.push(ParsedElement { ns, name: raw.name().to_owned(), attributes });
                 }
-                Err(error) => return (seen, Some(error)),
+                Err(error) => return (elements, Some(error)),
             }
         }
     }
-    (seen, None)
+    (elements, None)
 }
 
 /// The elements that rxml accepts.
-pub fn theirs(bytes: &[u8]) -> Vec<Seen> {
+pub fn parse_with_rxml(bytes: &[u8]) -> Vec<ParsedElement> {
     let options = Options { max_token_length: 1 << 20, ..Options::default() };
     let mut parser = Parser::with_options(options);
     let mut rest = bytes;
-    let mut seen = Vec::new();
-    let mut open = 0;
-    let mut first = None;
+    let mut elements = Vec::new();
+    let mut depth = 0;
+    let mut current = None;
     while let Ok(Some(event)) = parser.parse(&mut rest, false) {
         match event {
             Event::StartElement(_, (ns, name), attributes) => {
-                open += 1;
-                if open == 2 {
+                depth += 1;
+                if depth == 2 {
                     let plain = attributes.iter().filter(|((ns, _), _)| ns.as_str().is_empty());
                     let plain = plain.map(|((_, name), value)| (name.to_string(), value.clone()));
                     let mut attributes: Vec<_> = plain.collect();
                     attributes.sort();
                     let (ns, name) = (ns.as_str().to_owned(), name.to_string());
-                    first = Some(Seen { ns, name, attributes });
+                    current = Some(ParsedElement { ns, name, attributes });
                 }
             }
             Event::EndElement(_) => {
-                open -= 1;
-                if open == 1 {
-                    seen.extend(first.take());
+                depth -= 1;
+                if depth == 1 {
+                    elements.extend(current.take());
                 }
             }
             _ => {}
         }
     }
-    seen
+    elements
 }
 
 /// Whether our framer may refuse what rxml accepts: because of a limit, or because XMPP forbids it.
-fn may_stop(error: XmlError) -> bool {
+fn may_refuse(error: XmlError) -> bool {
     match error {
         XmlError::TextBetweenStanzas
         | XmlError::TooLarge
@@ -119,12 +119,12 @@ pub fn compare(bytes: &[u8], cuts: &[usize]) {
         // attribute, which is a space there (XML 1.0 §2.11 and §3.3.3)
         return;
     }
-    let (ours, error) = ours(bytes, cuts);
-    let theirs = theirs(bytes);
+    let (ours, error) = parse_with_framer(bytes, cuts);
+    let theirs = parse_with_rxml(bytes);
     let common = ours.len().min(theirs.len());
     let text = String::from_utf8_lossy(bytes);
-    assert_eq!(ours[..common], theirs[..common], "read differently: {text}");
-    assert!(ours.len() <= theirs.len(), "passed, but rxml refuses: {:?} of {text}", ours.last());
-    let held_back = ours.len() < theirs.len() && !error.is_some_and(may_stop);
-    assert!(!held_back, "{error:?}, but rxml reads {:?} of {text}", theirs.last());
+    assert_eq!(ours[..common], theirs[..common], "parsed differently: {text}");
+    assert!(ours.len() <= theirs.len(), "accepted, but rxml refuses: {:?} of {text}", ours.last());
+    let is_wrongly_refused = ours.len() < theirs.len() && !error.is_some_and(may_refuse);
+    assert!(!is_wrongly_refused, "{error:?}, but rxml reads {:?} of {text}", theirs.last());
 }

@@ -11,29 +11,29 @@ const HEADER: &str = "<stream:stream xmlns='jabber:client' \
     xmlns:stream='http://etherx.jabber.org/streams' to='example.org' version='1.0'>";
 
 /// What the framer returns for these chunks, as text.
-fn say(pieces: &[&[u8]], limits: Limits) -> Vec<String> {
+fn parse(pieces: &[&[u8]], limits: Limits) -> Vec<String> {
     let mut framer = Framer::new(limits);
     let mut buffer = BytesMut::new();
-    let mut said = Vec::new();
+    let mut frames = Vec::new();
     for piece in pieces {
         buffer.extend_from_slice(piece);
         loop {
             match framer.next(&mut buffer) {
                 Ok(None) => break,
-                Ok(Some(Frame::Open(header))) => said.push(format!("open {header:?}")),
-                Ok(Some(Frame::Close)) => said.push("close".into()),
+                Ok(Some(Frame::Open(header))) => frames.push(format!("open {header:?}")),
+                Ok(Some(Frame::Close)) => frames.push("close".into()),
                 Ok(Some(Frame::Element(raw))) => {
                     let text = String::from_utf8_lossy(&raw.bytes).into_owned();
-                    said.push(format!("{text} {:?}", raw.head));
+                    frames.push(format!("{text} {:?}", raw.head));
                 }
                 Err(error) => {
-                    said.push(format!("{error:?}"));
-                    return said;
+                    frames.push(format!("{error:?}"));
+                    return frames;
                 }
             }
         }
     }
-    said
+    frames
 }
 
 /// The error that the framer returns for these bytes.
@@ -58,41 +58,43 @@ fn error_at_start(bytes: &[u8]) -> Option<XmlError> {
 }
 
 #[track_caller]
-fn refused(stanza: impl AsRef<[u8]>, error: XmlError) {
+fn assert_refused(stanza: impl AsRef<[u8]>, error: XmlError) {
     let stanza = stanza.as_ref();
-    let shown: String = String::from_utf8_lossy(stanza).chars().take(99).collect();
-    assert_eq!(error_in_stream(stanza), Some(error), "{shown}");
+    let input: String = String::from_utf8_lossy(stanza).chars().take(99).collect();
+    assert_eq!(error_in_stream(stanza), Some(error), "{input}");
 }
 
 #[track_caller]
-fn passes(stanza: &str) {
+fn assert_accepted(stanza: &str) {
     assert_eq!(error_in_stream(stanza.as_bytes()), None, "{stanza}");
-    let said = say(&[HEADER.as_bytes(), stanza.as_bytes()], Limits::client());
-    assert_eq!(said.len(), 2, "{stanza} is one stanza: {said:?}");
+    let frames = parse(&[HEADER.as_bytes(), stanza.as_bytes()], Limits::client());
+    assert_eq!(frames.len(), 2, "{stanza} is one stanza: {frames:?}");
 }
 
 #[test]
 fn ordinary_stanzas_pass() {
-    passes("<message/>");
-    passes("<message to='a@b'><body>hi</body></message>");
-    passes("<message to=\"a@b\"\n\t><body\n>hi</body ></message >");
-    passes("<message><body>&lt;&gt;&amp;&quot;&apos;&#x41;&#65;&#x1F600;</body></message>");
-    passes("<message><body>é漢\u{1F600}\u{FEFF}</body></message>");
-    passes("<message><body>]] > ] ]] ></body></message>");
-    passes("<message xmlns:x='u' x:a='1' a='2'><x:b/></message>");
-    passes("<message><x xmlns='u'><y xmlns=''/></x></message>");
-    passes("<message xml:lang='en'/>");
-    passes("<é:ü xmlns:é='u'/>");
-    passes("<message a='&#10;&#9;&quot;&apos;&lt;'/>");
-    passes("<message><body><![CDATA[<not> & ]] markup]]></body></message>");
-    passes("<stream:error/>");
+    assert_accepted("<message/>");
+    assert_accepted("<message to='a@b'><body>hi</body></message>");
+    assert_accepted("<message to=\"a@b\"\n\t><body\n>hi</body ></message >");
+    assert_accepted(
+        "<message><body>&lt;&gt;&amp;&quot;&apos;&#x41;&#65;&#x1F600;</body></message>",
+    );
+    assert_accepted("<message><body>é漢\u{1F600}\u{FEFF}</body></message>");
+    assert_accepted("<message><body>]] > ] ]] ></body></message>");
+    assert_accepted("<message xmlns:x='u' x:a='1' a='2'><x:b/></message>");
+    assert_accepted("<message><x xmlns='u'><y xmlns=''/></x></message>");
+    assert_accepted("<message xml:lang='en'/>");
+    assert_accepted("<é:ü xmlns:é='u'/>");
+    assert_accepted("<message a='&#10;&#9;&quot;&apos;&lt;'/>");
+    assert_accepted("<message><body><![CDATA[<not> & ]] markup]]></body></message>");
+    assert_accepted("<stream:error/>");
 }
 
 /// Some clients declare in the stream header the prefixes that they use in stanzas.
 #[test]
 fn stanza_inherits_namespaces_of_the_header() {
     let header = HEADER.replace(" to=", " xmlns:d='u:d' xmlns:e=\"u:'e\" xmlns:f='u:f' to=");
-    let passed = |stanza: &str| {
+    let framed = |stanza: &str| {
         let mut framer = Framer::new(Limits::client());
         let mut buffer = BytesMut::from(format!("{header}{stanza}").as_bytes());
         framer.next(&mut buffer).expect("a header");
@@ -102,16 +104,16 @@ fn stanza_inherits_namespaces_of_the_header() {
         }
     };
     let all = "xmlns:d='u:d' xmlns:e=\"u:'e\" xmlns:f='u:f'";
-    assert_eq!(passed("<iq><d:x/></iq>"), format!("<iq {all}><d:x/></iq>"));
-    assert_eq!(passed("<iq a='1' e:b='2'/>"), format!("<iq {all} a='1' e:b='2'/>"));
+    assert_eq!(framed("<iq><d:x/></iq>"), format!("<iq {all}><d:x/></iq>"));
+    assert_eq!(framed("<iq a='1' e:b='2'/>"), format!("<iq {all} a='1' e:b='2'/>"));
     assert_eq!(
-        passed("<iq xmlns:d='own'><d:x/><e:x/></iq>"),
+        framed("<iq xmlns:d='own'><d:x/><e:x/></iq>"),
         "<iq xmlns:e=\"u:'e\" xmlns:f='u:f' xmlns:d='own'><d:x/><e:x/></iq>"
     );
-    assert_eq!(passed("<iq><x/></iq>"), "<iq><x/></iq>", "nothing is missing");
-    assert_eq!(passed("<iq><g:x/></iq>"), "Err(NotWellFormed)", "nobody declares it");
+    assert_eq!(framed("<iq><x/></iq>"), "<iq><x/></iq>", "no declaration is needed");
+    assert_eq!(framed("<iq><g:x/></iq>"), "Err(NotWellFormed)", "undeclared prefix");
     assert_eq!(
-        passed("<iq><stream:x/></iq>"),
+        framed("<iq><stream:x/></iq>"),
         format!("<iq xmlns:stream='http://etherx.jabber.org/streams' {all}><stream:x/></iq>")
     );
 }
@@ -135,54 +137,54 @@ fn whitespace_between_streams_is_ignored() {
 #[test]
 fn forbidden_and_malformed_xml_is_refused() {
     use XmlError::{NotWellFormed, Restricted, TextBetweenStanzas};
-    refused("<message><body></message>", NotWellFormed);
-    refused("<message><body>&foo;</body></message>", Restricted);
-    refused("<message>\u{1}</message>", NotWellFormed);
-    refused("<1a/>", NotWellFormed);
-    refused("<message a='<'/>", NotWellFormed);
-    refused("<message>]]></message>", NotWellFormed);
-    refused("<x:message/>", NotWellFormed);
-    refused("<message><!-- hi --></message>", Restricted);
-    refused("<message><?php ?></message>", Restricted);
-    refused("<!DOCTYPE x>", Restricted);
-    refused("<message a='1' a='2'/>", NotWellFormed);
-    refused("<message xmlns:a='u' xmlns:b='u' a:k='1' b:k='2'/>", NotWellFormed);
-    refused("<message a=1/>", NotWellFormed);
-    refused("<message a='1'b='2'/>", NotWellFormed);
-    refused("<message a/>", NotWellFormed);
-    refused("<message>&#0;</message>", NotWellFormed);
-    refused("<message>&#x1E;</message>", NotWellFormed);
-    refused("<message>& </message>", NotWellFormed);
-    refused(b"<message>\xED\xA0\x80</message>", NotWellFormed);
-    refused(b"<message>\xEF\xBF\xBF</message>", NotWellFormed);
-    refused(b"<body>\xE2\x82</body>", NotWellFormed);
-    refused("<a:b:c xmlns:a='u'/>", NotWellFormed);
-    refused("<message xmlns:a=''/>", NotWellFormed);
+    assert_refused("<message><body></message>", NotWellFormed);
+    assert_refused("<message><body>&foo;</body></message>", Restricted);
+    assert_refused("<message>\u{1}</message>", NotWellFormed);
+    assert_refused("<1a/>", NotWellFormed);
+    assert_refused("<message a='<'/>", NotWellFormed);
+    assert_refused("<message>]]></message>", NotWellFormed);
+    assert_refused("<x:message/>", NotWellFormed);
+    assert_refused("<message><!-- hi --></message>", Restricted);
+    assert_refused("<message><?php ?></message>", Restricted);
+    assert_refused("<!DOCTYPE x>", Restricted);
+    assert_refused("<message a='1' a='2'/>", NotWellFormed);
+    assert_refused("<message xmlns:a='u' xmlns:b='u' a:k='1' b:k='2'/>", NotWellFormed);
+    assert_refused("<message a=1/>", NotWellFormed);
+    assert_refused("<message a='1'b='2'/>", NotWellFormed);
+    assert_refused("<message a/>", NotWellFormed);
+    assert_refused("<message>&#0;</message>", NotWellFormed);
+    assert_refused("<message>&#x1E;</message>", NotWellFormed);
+    assert_refused("<message>& </message>", NotWellFormed);
+    assert_refused(b"<message>\xED\xA0\x80</message>", NotWellFormed);
+    assert_refused(b"<message>\xEF\xBF\xBF</message>", NotWellFormed);
+    assert_refused(b"<body>\xE2\x82</body>", NotWellFormed);
+    assert_refused("<a:b:c xmlns:a='u'/>", NotWellFormed);
+    assert_refused("<message xmlns:a=''/>", NotWellFormed);
     // further malformed UTF-8
-    refused(b"<message>\xF5\x80\x80\x80</message>", NotWellFormed);
-    refused(b"<message>\xC0\xAF</message>", NotWellFormed);
-    refused(b"<message a='\xFF'/>", NotWellFormed);
-    refused(b"<mess\xFFage/>", NotWellFormed);
-    refused("<message xmlns:xml='evil'/>", NotWellFormed);
-    refused("<message xmlns:xmlns='x'/>", NotWellFormed);
-    refused("<message xmlns='http://www.w3.org/2000/xmlns/'/>", NotWellFormed);
-    refused("<message></Message>", NotWellFormed);
-    refused("</message>", NotWellFormed);
-    refused("<!-- between -->", Restricted);
-    refused("<?xml version='1.0'?>", NotWellFormed);
-    refused("<message>&#xD800;</message>", NotWellFormed);
-    refused("<message>&#x110000;</message>", NotWellFormed);
-    refused("<message>&;</message>", NotWellFormed);
-    refused("<message>&#;</message>", NotWellFormed);
-    refused("<message>&toolongtobeareference;</message>", NotWellFormed);
-    refused("<message><![CDATA[\u{0}]]></message>", NotWellFormed);
-    refused("<![CDATA[x]]>", TextBetweenStanzas);
-    refused("hello", TextBetweenStanzas);
-    refused("\u{FEFF}<message/>", TextBetweenStanzas);
-    refused("<message / >", NotWellFormed);
-    refused("< message/>", NotWellFormed);
-    refused("<message a = '1' = '2'/>", NotWellFormed);
-    refused("<'/>'>", NotWellFormed);
+    assert_refused(b"<message>\xF5\x80\x80\x80</message>", NotWellFormed);
+    assert_refused(b"<message>\xC0\xAF</message>", NotWellFormed);
+    assert_refused(b"<message a='\xFF'/>", NotWellFormed);
+    assert_refused(b"<mess\xFFage/>", NotWellFormed);
+    assert_refused("<message xmlns:xml='evil'/>", NotWellFormed);
+    assert_refused("<message xmlns:xmlns='x'/>", NotWellFormed);
+    assert_refused("<message xmlns='http://www.w3.org/2000/xmlns/'/>", NotWellFormed);
+    assert_refused("<message></Message>", NotWellFormed);
+    assert_refused("</message>", NotWellFormed);
+    assert_refused("<!-- between -->", Restricted);
+    assert_refused("<?xml version='1.0'?>", NotWellFormed);
+    assert_refused("<message>&#xD800;</message>", NotWellFormed);
+    assert_refused("<message>&#x110000;</message>", NotWellFormed);
+    assert_refused("<message>&;</message>", NotWellFormed);
+    assert_refused("<message>&#;</message>", NotWellFormed);
+    assert_refused("<message>&toolongtobeareference;</message>", NotWellFormed);
+    assert_refused("<message><![CDATA[\u{0}]]></message>", NotWellFormed);
+    assert_refused("<![CDATA[x]]>", TextBetweenStanzas);
+    assert_refused("hello", TextBetweenStanzas);
+    assert_refused("\u{FEFF}<message/>", TextBetweenStanzas);
+    assert_refused("<message / >", NotWellFormed);
+    assert_refused("< message/>", NotWellFormed);
+    assert_refused("<message a = '1' = '2'/>", NotWellFormed);
+    assert_refused("<'/>'>", NotWellFormed);
 }
 
 #[test]
@@ -190,8 +192,8 @@ fn stream_starts_with_a_utf_8_header() {
     use XmlError::{NotWellFormed, Restricted, UnsupportedEncoding, UnsupportedVersion};
     #[track_caller]
     fn check(bytes: impl AsRef<[u8]>, error: Option<XmlError>) {
-        let shown = String::from_utf8_lossy(bytes.as_ref()).into_owned();
-        assert_eq!(error_at_start(bytes.as_ref()), error, "{shown}");
+        let input = String::from_utf8_lossy(bytes.as_ref()).into_owned();
+        assert_eq!(error_at_start(bytes.as_ref()), error, "{input}");
     }
     let with = |prolog: &str| format!("{prolog}{HEADER}");
     check(with(""), None);
@@ -219,34 +221,34 @@ fn sizes_are_limited() {
     use XmlError::{TooDeep, TooLarge, TooManyAttributes, TooManyElements, TooManyNamespaces};
     let limits = Limits::client();
     let depth = usize::from(limits.depth_max);
-    passes(&("<a>".repeat(depth) + &"</a>".repeat(depth)));
-    refused("<a>".repeat(depth + 1), TooDeep);
+    assert_accepted(&("<a>".repeat(depth) + &"</a>".repeat(depth)));
+    assert_refused("<a>".repeat(depth + 1), TooDeep);
     let many = |count: usize, each: fn(usize) -> String| -> String {
         format!("<a {}/>", (0..count).map(each).collect::<String>())
     };
-    passes(&many(64, |n| format!(" a{n}=''")));
-    refused(many(65, |n| format!(" a{n}=''")), TooManyAttributes);
-    passes(&many(16, |n| format!(" xmlns:a{n}='u'")));
-    refused(many(17, |n| format!(" xmlns:a{n}='u'")), TooManyNamespaces);
-    refused(format!("<a>{}</a>", "<b/>".repeat(8192)), TooManyElements);
+    assert_accepted(&many(64, |n| format!(" a{n}=''")));
+    assert_refused(many(65, |n| format!(" a{n}=''")), TooManyAttributes);
+    assert_accepted(&many(16, |n| format!(" xmlns:a{n}='u'")));
+    assert_refused(many(17, |n| format!(" xmlns:a{n}='u'")), TooManyNamespaces);
+    assert_refused(format!("<a>{}</a>", "<b/>".repeat(8192)), TooManyElements);
     let long = "x".repeat(limits.stanza_bytes_max);
-    refused(format!("<a>{long}</a>"), TooLarge);
-    refused(format!("<{long}"), TooLarge);
-    refused(format!("<a b='{long}"), TooLarge);
+    assert_refused(format!("<a>{long}</a>"), TooLarge);
+    assert_refused(format!("<{long}"), TooLarge);
+    assert_refused(format!("<a b='{long}"), TooLarge);
     let long = format!("<stream:stream a='{}", "x".repeat(16 * 1024));
     assert_eq!(error_at_start(long.as_bytes()), Some(TooLarge));
 }
 
 #[test]
 fn whitespace_between_stanzas_is_ignored() {
-    let said = say(&[HEADER.as_bytes(), b" \n\t", b" <a/> \n <b/> "], Limits::client());
-    assert_eq!(said.len(), 3, "{said:?}");
+    let frames = parse(&[HEADER.as_bytes(), b" \n\t", b" <a/> \n <b/> "], Limits::client());
+    assert_eq!(frames.len(), 3, "{frames:?}");
 }
 
 #[test]
 fn nothing_is_read_after_the_end() {
-    let said = say(&[HEADER.as_bytes(), b"</stream:stream><message/>"], Limits::client());
-    assert_eq!(said.last().map(String::as_str), Some("close"));
+    let frames = parse(&[HEADER.as_bytes(), b"</stream:stream><message/>"], Limits::client());
+    assert_eq!(frames.last().map(String::as_str), Some("close"));
 }
 
 #[test]
@@ -316,20 +318,20 @@ proptest! {
         bytes in stream(),
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..8),
     ) {
-        let whole = say(&[&bytes], Limits::client());
+        let whole = parse(&[&bytes], Limits::client());
         let single: Vec<&[u8]> = bytes.chunks(1).collect();
-        assert_eq!(say(&single, Limits::client()), whole);
-        let mut places: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len())).collect();
-        places.extend([0, bytes.len()]);
-        places.sort_unstable();
-        let pieces: Vec<&[u8]> = places.windows(2).map(|ends| &bytes[ends[0]..ends[1]]).collect();
-        assert_eq!(say(&pieces, Limits::client()), whole);
+        assert_eq!(parse(&single, Limits::client()), whole);
+        let mut offsets: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len())).collect();
+        offsets.extend([0, bytes.len()]);
+        offsets.sort_unstable();
+        let pieces: Vec<&[u8]> = offsets.windows(2).map(|ends| &bytes[ends[0]..ends[1]]).collect();
+        assert_eq!(parse(&pieces, Limits::client()), whole);
     }
 
     #[test]
     fn random_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
         let whole = [HEADER.as_bytes(), &bytes].concat();
-        let _ = say(&[&whole], Limits::client());
-        let _ = say(&[&bytes], Limits::client());
+        let _ = parse(&[&whole], Limits::client());
+        let _ = parse(&[&bytes], Limits::client());
     }
 }

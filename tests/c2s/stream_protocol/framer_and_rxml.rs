@@ -1,5 +1,5 @@
-//! Compares the framer with rxml, a parser of another project, on random input. `fuzz/` does the
-//! same without an end.
+//! Compares the framer with rxml, a parser of another project, on random input. A fuzz target runs
+//! the same comparison.
 
 use proptest::prelude::{Strategy, any, prop, proptest};
 
@@ -78,10 +78,10 @@ fn stream() -> impl Strategy<Value = Vec<u8>> {
     let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3);
     (pieces, changes).prop_map(|(pieces, changes)| {
         let mut bytes = [HEADER, &pieces.concat()].concat().into_bytes();
-        for (place, byte) in changes {
-            let place = place.index(bytes.len() + 8).min(bytes.len() - 1);
-            if place >= HEADER.len() {
-                bytes[place] = byte;
+        for (offset, byte) in changes {
+            let offset = offset.index(bytes.len() + 8).min(bytes.len() - 1);
+            if offset >= HEADER.len() {
+                bytes[offset] = byte;
             }
         }
         bytes

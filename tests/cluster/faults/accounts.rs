@@ -1,12 +1,12 @@
 //! The same account is changed on both sides of a network split.
 
 use super::net::TestNetwork;
-use super::scenario::{operate, seen};
+use super::scenario::{run_admin_command, serving_node_count};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 /// Two nodes that cannot reach each other, with accounts that both have.
-struct Apart {
+struct PartitionedNodes {
     nodes: Nodes,
     network: TestNetwork,
 }
@@ -15,82 +15,85 @@ fn jid(user: &str) -> String {
     format!("{user}@{DOMAIN}")
 }
 
-impl Apart {
-    fn begin(users: &[&str]) -> Apart {
+impl PartitionedNodes {
+    fn begin(users: &[&str]) -> PartitionedNodes {
         let network = TestNetwork::build(2);
-        let mut nodes = Nodes::prepare_at(network.places(), "");
+        let mut nodes = Nodes::prepare_at(network.placements(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
-        nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
         nodes.wait_until_all_agree();
         users.iter().for_each(|user| nodes.account(user, "first"));
         network.cut(0, 1);
         network.cut(1, 0);
-        wait_for("each is alone", || nodes.list.iter().all(|node| seen(node) == Some(1)));
-        Apart { nodes, network }
+        wait_for("each node is alone", || {
+            nodes.list.iter().all(|node| serving_node_count(node) == Some(1))
+        });
+        PartitionedNodes { nodes, network }
     }
 
-    fn operate(&self, at: usize, words: &[&str], input: &str) -> String {
-        operate(&self.nodes.list[at], words, input)
+    fn run_admin_command(&self, at: usize, args: &[&str], input: &str) -> String {
+        run_admin_command(&self.nodes.list[at], args, input)
     }
 
     fn heal(&self) {
-        self.network.mend(0);
-        self.network.mend(1);
+        self.network.heal(0);
+        self.network.heal(1);
         self.nodes.wait_until_all_agree();
     }
 
     /// Checks whether both nodes accept this password.
     #[track_caller]
-    fn check(&self, user: &str, password: &str, is_taken: bool) {
+    fn check_login(&self, user: &str, password: &str, is_accepted: bool) {
         for node in &self.nodes.list {
-            let admitted = Raw::direct(node).is_admitted(user, password);
-            assert_eq!(admitted, is_taken, "{user} with {password:?} at {}", node.name);
+            let admitted = Raw::direct(node).can_log_in(user, password);
+            assert_eq!(admitted, is_accepted, "{user} with {password:?} at {}", node.name);
         }
     }
 }
 
 /// A stolen password is changed on one side, and the account is banned on the other.
 pub fn password_and_ban() {
-    let apart = Apart::begin(&["romeo", "juliet"]);
-    apart.operate(0, &["user", "password", &jid("romeo")], "second");
-    apart.operate(1, &["ban", &jid("romeo")], "");
+    let cluster = PartitionedNodes::begin(&["romeo", "juliet"]);
+    cluster.run_admin_command(0, &["user", "password", &jid("romeo")], "second");
+    cluster.run_admin_command(1, &["ban", &jid("romeo")], "");
     // the same in the opposite order
-    apart.operate(1, &["ban", &jid("juliet")], "");
-    apart.operate(0, &["user", "password", &jid("juliet")], "second");
-    apart.heal();
+    cluster.run_admin_command(1, &["ban", &jid("juliet")], "");
+    cluster.run_admin_command(0, &["user", "password", &jid("juliet")], "second");
+    cluster.heal();
     for user in ["romeo", "juliet"] {
-        apart.check(user, "first", false);
-        apart.check(user, "second", false);
-        apart.operate(0, &["unban", &jid(user)], "");
-        apart.check(user, "first", false);
-        apart.check(user, "second", true);
+        cluster.check_login(user, "first", false);
+        cluster.check_login(user, "second", false);
+        cluster.run_admin_command(0, &["unban", &jid(user)], "");
+        cluster.check_login(user, "first", false);
+        cluster.check_login(user, "second", true);
     }
 }
 
 /// On one side the account is removed and created again for another person. On the other side its
 /// former owner goes on using it.
-pub fn removed_and_made_anew() {
-    let apart = Apart::begin(&["romeo", "juliet", "tybalt"]);
+pub fn removed_and_created_again() {
+    let cluster = PartitionedNodes::begin(&["romeo", "juliet", "tybalt"]);
     let (romeo, juliet) = (jid("romeo"), jid("juliet"));
-    apart.operate(0, &["user", "remove", &romeo], "");
-    apart.operate(0, &["user", "add", &romeo], "of somebody else");
-    apart.operate(0, &["roster", &romeo, "add", &jid("tybalt"), "--name", "new"], "");
-    apart.operate(1, &["user", "password", &romeo], "second");
-    apart.operate(1, &["roster", &romeo, "add", &juliet], "");
-    apart.operate(1, &["roster", &romeo, "add", &jid("tybalt"), "--name", "old"], "");
-    let mut juliet = Raw::direct(&apart.nodes.list[1]);
+    cluster.run_admin_command(0, &["user", "remove", &romeo], "");
+    cluster.run_admin_command(0, &["user", "add", &romeo], "of somebody else");
+    cluster.run_admin_command(0, &["roster", &romeo, "add", &jid("tybalt"), "--name", "new"], "");
+    cluster.run_admin_command(1, &["user", "password", &romeo], "second");
+    cluster.run_admin_command(1, &["roster", &romeo, "add", &juliet], "");
+    cluster.run_admin_command(1, &["roster", &romeo, "add", &jid("tybalt"), "--name", "old"], "");
+    let mut juliet = Raw::direct(&cluster.nodes.list[1]);
     juliet.bind("juliet", "first", "home");
-    juliet
-        .say(format!("<message to='{romeo}' type='chat'><body>secret</body></message>").as_bytes());
-    let waiting = |at| apart.operate(at, &["offline", &romeo, "list"], "");
-    wait_for("the message is stored", || waiting(1).contains("juliet"));
-    apart.heal();
-    apart.check("romeo", "of somebody else", true);
-    apart.check("romeo", "second", false);
+    juliet.send(
+        format!("<message to='{romeo}' type='chat'><body>secret</body></message>").as_bytes(),
+    );
+    let offline_messages = |at| cluster.run_admin_command(at, &["offline", &romeo, "list"], "");
+    wait_for("the message is stored", || offline_messages(1).contains("juliet"));
+    cluster.heal();
+    cluster.check_login("romeo", "of somebody else", true);
+    cluster.check_login("romeo", "second", false);
     for at in [0, 1] {
-        let roster = apart.operate(at, &["roster", &romeo, "list"], "");
+        let roster = cluster.run_admin_command(at, &["roster", &romeo, "list"], "");
         assert!(!roster.contains("juliet"), "n{at}: {roster}");
         assert!(roster.contains("new") && !roster.contains("old"), "n{at}: {roster}");
-        assert!(!waiting(at).contains("juliet"), "n{at}: {}", waiting(at));
+        assert!(!offline_messages(at).contains("juliet"), "n{at}: {}", offline_messages(at));
     }
 }

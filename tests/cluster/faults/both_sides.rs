@@ -6,65 +6,67 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::scenario::{Scenario, operate};
+use super::scenario::{Scenario, run_admin_command};
 use crate::support::wire::{Wire, trust};
-use crate::support::{DOMAIN, SOON};
+use crate::support::{DOMAIN, STEP_TIME_MAX};
 
 /// An account that no other client uses.
-pub const TWIN: &str = "twin";
+pub const SPARE_USER: &str = "twin";
 
 /// Two sessions with the same full JID, on two sides of a split.
-pub struct Twins([Wire; 2]);
+pub struct DuplicateSessions([Wire; 2]);
 
-impl Twins {
+impl DuplicateSessions {
     /// Logs in at both nodes.
-    pub async fn log_in(scenario: &Scenario, nodes: [usize; 2]) -> Twins {
+    pub async fn log_in(scenario: &Scenario, nodes: [usize; 2]) -> DuplicateSessions {
         let trust = trust();
         let mut wires = Vec::new();
         for at in nodes {
             let node = &scenario.nodes.list[at];
-            let address = SocketAddr::new(node.place.host, node.ports.direct);
-            let mut wire = Wire::open(&trust, address, TWIN, "x").await.expect("a login");
-            wire.say("<presence/>").await.expect("it listens");
+            let address = SocketAddr::new(node.placement.host, node.ports.direct);
+            let mut wire = Wire::open(&trust, address, SPARE_USER, "x").await.expect("a login");
+            wire.send("<presence/>").await.expect("an open connection");
             wires.push(wire);
         }
-        let second = wires.pop().expect("two");
-        Twins([wires.pop().expect("two"), second])
+        let second = wires.pop().expect("two sessions");
+        DuplicateSessions([wires.pop().expect("two sessions"), second])
     }
 
     /// Waits until one session has ended with `conflict`, and all nodes see only the other.
-    pub async fn one_stays(self, scenario: &mut Scenario) {
-        let address = format!("{TWIN}@{DOMAIN}/x");
+    pub async fn wait_for_conflict(self, scenario: &mut Scenario) {
+        let address = format!("{SPARE_USER}@{DOMAIN}/x");
         scenario
-            .wait("all nodes see one twin", |scenario| {
+            .wait("all nodes see one of the two sessions", |scenario| {
                 let count = |node: &crate::support::Node| {
                     node.sessions().iter().filter(|jid| **jid == address).count()
                 };
-                scenario.is_whole() && scenario.nodes.list.iter().all(|node| count(node) == 1)
+                scenario.is_fully_connected()
+                    && scenario.nodes.list.iter().all(|node| count(node) == 1)
             })
             .await;
-        let mut told = 0;
+        let mut conflicts = 0;
         for mut wire in self.0 {
-            wire.say("<iq type='get' id='end'><ping xmlns='urn:xmpp:ping'/></iq>")
+            wire.send("<iq type='get' id='end'><ping xmlns='urn:xmpp:ping'/></iq>")
                 .await
                 .unwrap_or_default();
-            let last = timeout(SOON, last(&mut wire)).await.expect("a word in time");
-            match last.as_str() {
+            let outcome =
+                timeout(STEP_TIME_MAX, read_outcome(&mut wire)).await.expect("a response in time");
+            match outcome.as_str() {
                 "end" => {}
-                error if error.contains("<conflict") => told += 1,
-                other => panic!("a twin heard {other:?}"),
+                error if error.contains("<conflict") => conflicts += 1,
+                other => panic!("a session received {other:?}"),
             }
             // the server removes the session only when the stream has ended
-            wire.say("</stream:stream>").await.unwrap_or_default();
+            wire.send("</stream:stream>").await.unwrap_or_default();
             let closed = async { while let Ok(Some(_)) = wire.next().await {} };
-            timeout(Duration::from_secs(5), closed).await.expect("it closes");
+            timeout(Duration::from_secs(5), closed).await.expect("the stream closes");
         }
-        assert_eq!(told, 1, "one twin is told that it lost");
+        assert_eq!(conflicts, 1, "exactly one session ends with a conflict");
     }
 }
 
 /// The answer to the last request, or the reason why there is none.
-async fn last(wire: &mut Wire) -> String {
+async fn read_outcome(wire: &mut Wire) -> String {
     loop {
         match wire.next().await {
             Ok(Some(element)) if element.contains("id='end'") => return "end".into(),
@@ -76,20 +78,20 @@ async fn last(wire: &mut Wire) -> String {
     }
 }
 
-/// Adds a contact to the roster of the account `TWIN`, at one node.
-pub fn befriend(scenario: &Scenario, at: usize, contact: &str) {
-    let (account, contact) = (format!("{TWIN}@{DOMAIN}"), format!("{contact}@{DOMAIN}"));
-    operate(&scenario.nodes.list[at], &["roster", &account, "add", &contact], "");
+/// Adds a contact to the roster of the account `SPARE_USER`, at one node.
+pub fn add_contact(scenario: &Scenario, at: usize, contact: &str) {
+    let (account, contact) = (format!("{SPARE_USER}@{DOMAIN}"), format!("{contact}@{DOMAIN}"));
+    run_admin_command(&scenario.nodes.list[at], &["roster", &account, "add", &contact], "");
 }
 
 /// Waits until this roster has all these contacts on all nodes.
-pub async fn all_know(scenario: &mut Scenario, contacts: &[&str]) {
-    let account = format!("{TWIN}@{DOMAIN}");
+pub async fn wait_for_contacts(scenario: &mut Scenario, contacts: &[&str]) {
+    let account = format!("{SPARE_USER}@{DOMAIN}");
     scenario
         .wait("all nodes have the same roster", |scenario| {
             scenario.nodes.list.iter().all(|node| {
-                let said = operate(node, &["roster", &account, "list"], "");
-                contacts.iter().all(|contact| said.contains(&format!("{contact}@{DOMAIN}")))
+                let roster = run_admin_command(node, &["roster", &account, "list"], "");
+                contacts.iter().all(|contact| roster.contains(&format!("{contact}@{DOMAIN}")))
             })
         })
         .await;

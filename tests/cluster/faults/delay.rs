@@ -22,9 +22,9 @@ const QUEUE: u16 = 7;
 const WAITING_MAX: u32 = 65_536;
 
 /// Interval at which packets are released.
-const PAUSE: Duration = Duration::from_millis(1);
+const RELEASE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Delays packets between nodes until it is dropped.
+/// Delays packets between nodes until [`Delay::end`].
 pub struct Delay {
     is_over: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -36,12 +36,12 @@ impl Delay {
         let is_over = Arc::<AtomicBool>::default();
         let mut threads = Vec::new();
         for to in 0..count {
-            let (space, is_over) = (network.space(to), Arc::clone(&is_over));
+            let (namespace, is_over) = (network.namespace(to), Arc::clone(&is_over));
             let (ready_sender, ready) = std::sync::mpsc::channel();
             threads.push(thread::spawn(move || {
-                let queue = open(&space);
-                ready_sender.send(()).expect("somebody waits");
-                pass(queue, delay, jitter, &is_over);
+                let queue = open(&namespace);
+                ready_sender.send(()).expect("a waiting receiver");
+                delay_packets(queue, delay, jitter, &is_over);
             }));
             ready.recv().expect("a queue in the namespace");
             for from in (0..count).filter(|from| *from != to) {
@@ -61,17 +61,18 @@ impl Delay {
 }
 
 /// Opens the queue in a network namespace. Only a thread inside the namespace can do that.
-fn open(space: &str) -> Queue {
-    let file = File::open(format!("/run/netns/{space}")).expect("a namespace");
-    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).expect("we are root");
+fn open(namespace: &str) -> Queue {
+    let file = File::open(format!("/run/netns/{namespace}")).expect("a namespace");
+    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
+        .expect("root privileges");
     let mut queue = Queue::open().expect("the kernel has NFQUEUE");
-    queue.bind(QUEUE).expect("nobody else has it");
+    queue.bind(QUEUE).expect("an unused queue number");
     queue.set_queue_max_len(QUEUE, WAITING_MAX).expect("a length");
     queue.set_nonblocking(true);
     queue
 }
 
-fn pass(mut queue: Queue, delay: Duration, jitter: Duration, is_over: &AtomicBool) {
+fn delay_packets(mut queue: Queue, delay: Duration, jitter: Duration, is_over: &AtomicBool) {
     let mut due: BinaryHeap<Reverse<(Instant, u64)>> = BinaryHeap::new();
     let mut waiting: std::collections::HashMap<u64, Message> = std::collections::HashMap::new();
     let mut number = 0;
@@ -82,20 +83,20 @@ fn pass(mut queue: Queue, delay: Duration, jitter: Duration, is_over: &AtomicBoo
             due.push(Reverse((at, number)));
             waiting.insert(number, message);
         }
-        let ends = is_over.load(Ordering::Relaxed);
+        let should_stop = is_over.load(Ordering::Relaxed);
         while let Some(Reverse((at, number))) = due.peek().copied() {
-            if !ends && at > Instant::now() {
+            if !should_stop && at > Instant::now() {
                 break;
             }
             due.pop();
             if let Some(mut message) = waiting.remove(&number) {
                 message.set_verdict(Verdict::Accept);
-                queue.verdict(message).expect("the kernel takes it back");
+                queue.verdict(message).expect("the kernel accepts the verdict");
             }
         }
-        if ends {
+        if should_stop {
             return;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(RELEASE_INTERVAL);
     }
 }

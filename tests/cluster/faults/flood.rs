@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::both_sides::TWIN;
+use super::both_sides::SPARE_USER;
 use super::invariants::quantile;
 use super::scenario::Scenario;
 use crate::support::wire::{Wire, trust};
 use crate::support::{DOMAIN, wait_for};
 
 /// Maximum time until the last message has arrived.
-const LAST_TIME_MAX: Duration = Duration::from_secs(60);
+const LAST_ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A running flood from one session to another.
 pub struct Flood {
@@ -26,7 +26,7 @@ pub struct Flood {
 }
 
 /// The result of a flood.
-pub struct Flooded {
+pub struct FloodResult {
     /// Number of messages; all of them have arrived.
     pub count: u32,
     /// Time from the first message to the arrival of the last.
@@ -40,24 +40,24 @@ impl Flood {
     pub async fn begin(scenario: &Scenario, from: usize, to: usize) -> Flood {
         let log_in = async |at: usize, resource: &str| {
             let node = &scenario.nodes.list[at];
-            let address = SocketAddr::new(node.place.host, node.ports.direct);
-            Wire::open(&trust(), address, TWIN, resource).await.expect("a login")
+            let address = SocketAddr::new(node.placement.host, node.ports.direct);
+            Wire::open(&trust(), address, SPARE_USER, resource).await.expect("a login")
         };
         let (mut writer, mut reader) = (log_in(from, "writer").await, log_in(to, "reader").await);
-        let address = format!("{TWIN}@{DOMAIN}/reader");
+        let address = format!("{SPARE_USER}@{DOMAIN}/reader");
         wait_for("the writer's node knows the reader", || {
             scenario.nodes.list[from].sessions().contains(&address)
         });
         let is_over = Arc::new(AtomicBool::new(false));
-        let (ends, begin) = (Arc::clone(&is_over), Instant::now());
+        let (should_stop, begin) = (Arc::clone(&is_over), Instant::now());
         let writer = tokio::spawn(async move {
-            let filling = "x".repeat(500);
+            let padding = "x".repeat(500);
             for number in 0.. {
-                let is_last = ends.load(Ordering::Relaxed);
-                let said = begin.elapsed().as_micros();
-                let body = format!("<body>{number} {said} {is_last} {filling}</body>");
+                let is_last = should_stop.load(Ordering::Relaxed);
+                let sent_micros = begin.elapsed().as_micros();
+                let body = format!("<body>{number} {sent_micros} {is_last} {padding}</body>");
                 let message = format!("<message to='{address}'>{body}</message>");
-                writer.say(&message).await.expect("the writer keeps its stream");
+                writer.send(&message).await.expect("the writer keeps its stream");
                 if is_last {
                     break;
                 }
@@ -65,16 +65,17 @@ impl Flood {
             writer
         });
         let reader = tokio::spawn(async move {
-            let mut took = Vec::new();
+            let mut latencies = Vec::new();
             loop {
-                let element = reader.next().await.expect("a stream").expect("it goes on");
+                let element = reader.next().await.expect("a stream").expect("an element");
                 let body = element.split_once("<body>").map(|(_, body)| body.split(' '));
-                let mut words = body.unwrap_or_else(|| panic!("no message: {element}"));
-                assert_eq!(words.next(), Some(&*took.len().to_string()), "the next number");
-                let said = words.next().and_then(|micros| micros.parse().ok()).expect("a time");
-                took.push(begin.elapsed().saturating_sub(Duration::from_micros(said)));
-                if words.next() == Some("true") {
-                    return (reader, took);
+                let mut fields = body.unwrap_or_else(|| panic!("no message: {element}"));
+                assert_eq!(fields.next(), Some(&*latencies.len().to_string()), "the next number");
+                let sent_micros =
+                    fields.next().and_then(|micros| micros.parse().ok()).expect("a time");
+                latencies.push(begin.elapsed().saturating_sub(Duration::from_micros(sent_micros)));
+                if fields.next() == Some("true") {
+                    return (reader, latencies);
                 }
             }
         });
@@ -82,20 +83,20 @@ impl Flood {
     }
 
     /// Ends the flood, and checks that all messages have arrived in order.
-    pub async fn end(self) -> Flooded {
+    pub async fn end(self) -> FloodResult {
         self.is_over.store(true, Ordering::Relaxed);
         let ended = async { (self.writer.await, self.reader.await) };
-        let (writer, reader) = timeout(LAST_TIME_MAX, ended).await.expect("an end in time");
+        let (writer, reader) = timeout(LAST_ARRIVAL_TIME_MAX, ended).await.expect("an end in time");
         let time = self.begin.elapsed();
-        let (writer, (reader, mut took)) =
-            (writer.expect("all is said"), reader.expect("and heard"));
+        let (writer, (reader, mut latencies)) =
+            (writer.expect("the writer succeeds"), reader.expect("the reader succeeds"));
         for mut wire in [writer, reader] {
             // the server removes the session only when the stream has ended
-            wire.say("</stream:stream>").await.expect("it listens");
+            wire.send("</stream:stream>").await.expect("an open connection");
             while let Ok(Some(_)) = wire.next().await {}
         }
-        took.sort_unstable();
-        let count = u32::try_from(took.len()).expect("not so many");
-        Flooded { count, time, median: quantile(&took, 500) }
+        latencies.sort_unstable();
+        let count = u32::try_from(latencies.len()).expect("the count fits");
+        FloodResult { count, time, median: quantile(&latencies, 500) }
     }
 }

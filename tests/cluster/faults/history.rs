@@ -33,7 +33,7 @@ pub enum End {
     /// The client has closed it.
     Closed,
     /// The server has closed it with this stream error.
-    Told(String),
+    StreamError(String),
     /// The connection was lost.
     Broken,
 }
@@ -51,17 +51,17 @@ pub struct Sent {
 
 /// A message that a client has received.
 #[derive(Clone, Copy, Debug)]
-pub struct Heard {
+pub struct Received {
     pub id: MessageId,
     pub session: SessionId,
-    /// Whether it says that it was stored (XEP-0203).
+    /// Whether it is marked as stored (XEP-0203).
     pub was_stored: bool,
     pub at: Time,
 }
 
 /// A presence change of a contact. Each contact has only one resource.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen {
+pub struct PresenceChange {
     pub session: SessionId,
     pub contact: usize,
     pub is_available: bool,
@@ -73,10 +73,10 @@ pub struct Seen {
 pub struct History {
     pub sessions: Vec<Session>,
     pub sent: Vec<Sent>,
-    pub heard: Vec<Heard>,
+    pub received: Vec<Received>,
     pub bounced: Vec<(MessageId, Time)>,
-    pub seen: Vec<Seen>,
-    places: HashMap<MessageId, usize>,
+    pub presence_changes: Vec<PresenceChange>,
+    sent_indexes: HashMap<MessageId, usize>,
 }
 
 impl fmt::Display for MessageId {
@@ -102,16 +102,16 @@ impl History {
         self.sessions[session].ended.get_or_insert((at, end));
     }
 
-    pub fn say(&mut self, id: MessageId, to: usize, at: Time) {
-        self.places.insert(id, self.sent.len());
+    pub fn record_sent(&mut self, id: MessageId, to: usize, at: Time) {
+        self.sent_indexes.insert(id, self.sent.len());
         self.sent.push(Sent { id, to, at, acknowledged: None });
     }
 
     /// Records that the server has processed all messages of a session below this number.
     pub fn acknowledge(&mut self, session: SessionId, below: u32, at: Time) {
         for number in (0..below).rev() {
-            let Some(place) = self.places.get(&MessageId { session, number }) else { return };
-            let acknowledged = &mut self.sent[*place].acknowledged;
+            let Some(index) = self.sent_indexes.get(&MessageId { session, number }) else { return };
+            let acknowledged = &mut self.sent[*index].acknowledged;
             if acknowledged.is_some() {
                 return;
             }
@@ -121,7 +121,7 @@ impl History {
 
     /// The message with this id.
     pub fn message(&self, id: MessageId) -> Option<&Sent> {
-        self.places.get(&id).map(|place| &self.sent[*place])
+        self.sent_indexes.get(&id).map(|index| &self.sent[*index])
     }
 
     /// The sessions of a user, ordered by time.

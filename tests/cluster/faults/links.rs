@@ -12,13 +12,13 @@ fn blocked_deliveries_are_reported() {
         let mut scenario = Scenario::begin(2).await;
         scenario.may_lose([0], 1);
         scenario.may_lose([1], 0);
-        // both nodes hear by gossip that the other is alive, but there is no third node to use
+        // both nodes learn by gossip that the other is alive, but there is no third node to use
         // instead
         scenario.network.cut_links(0, 1);
         scenario.network.cut_links(1, 0);
-        let words = "deliveries from n0 to n1 have not moved for";
-        scenario.wait(words, |scenario| reports_problem(scenario, 0, words)).await;
-        let status = scenario.nodes.list[0].status().expect("it answers");
+        let problem = "deliveries from n0 to n1 have not moved for";
+        scenario.wait(problem, |scenario| reports_problem(scenario, 0, problem)).await;
+        let status = scenario.nodes.list[0].status().expect("a status");
         assert_eq!(status["is_well"], false);
         assert!(status["nodes"][1]["deliveries_blocked"].as_u64() >= Some(5), "{status}");
         assert!(
@@ -35,7 +35,7 @@ fn nodes_without_a_link_use_a_third() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.cut_pair(0, 2);
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         // the status of any node shows it
         for (from, to) in [("n0", "n2"), ("n2", "n0")] {
             let note = format!("{from} cannot reach {to} itself: it goes through n1");
@@ -43,7 +43,7 @@ fn nodes_without_a_link_use_a_third() {
         }
         scenario.heal();
         scenario
-            .wait("all is direct again", |scenario| {
+            .wait("all links are direct again", |scenario| {
                 notes(scenario, 1).iter().all(|note| !note.contains("it goes through"))
             })
             .await;
@@ -56,7 +56,7 @@ fn one_way_link_uses_a_third_node() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.network.cut(0, 2);
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         scenario.heal();
         scenario.end().await;
     });
@@ -72,7 +72,7 @@ fn node_receives_nothing() {
             scenario.may_lose([other], 1);
             scenario.may_lose([1], other);
         }
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         scenario.heal();
         scenario.end().await;
     });
@@ -83,9 +83,9 @@ fn one_third_of_packets_is_lost() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
-            scenario.network.lose(from, to, 0.3);
+            scenario.network.drop_share(from, to, 0.3);
         }
-        scenario.talk(seconds(8)).await;
+        scenario.chat_for(seconds(8)).await;
         scenario.heal();
         scenario.end().await;
     });
@@ -97,9 +97,9 @@ fn link_fails_repeatedly() {
         let mut scenario = Scenario::begin(3).await;
         for _ in 0..4 {
             scenario.cut_pair(0, 1);
-            scenario.talk(Duration::from_millis(700)).await;
+            scenario.chat_for(Duration::from_millis(700)).await;
             scenario.heal();
-            scenario.talk(Duration::from_millis(700)).await;
+            scenario.chat_for(Duration::from_millis(700)).await;
         }
         scenario.end().await;
     });
@@ -109,13 +109,13 @@ fn link_fails_repeatedly() {
 fn all_links_fail_for_a_moment() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
-        for span in [6, 50, 250] {
+        for millis in [6, 50, 250] {
             for pair in [(0, 1), (0, 2), (1, 2)] {
                 scenario.cut_pair(pair.0, pair.1);
             }
-            scenario.talk(Duration::from_millis(span)).await;
+            scenario.chat_for(Duration::from_millis(millis)).await;
             scenario.heal();
-            scenario.talk(seconds(1)).await;
+            scenario.chat_for(seconds(1)).await;
         }
         scenario.end().await;
     });
@@ -133,13 +133,13 @@ fn slow_network() {
         .await;
         let (delay, jitter) = (Duration::from_millis(300), Duration::from_millis(60));
         let delay = Delay::begin(&scenario.network, 3, delay, jitter);
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         let begin = scenario.load.now();
-        scenario.talk(seconds(7)).await;
+        scenario.chat_for(seconds(7)).await;
         let end = scenario.load.now();
         // the delay of one transfer, and of two more for packets that count as lost because later
         // ones have overtaken them
-        scenario.must_be_fast(&[0, 1, 2], (begin, end), None, Duration::from_millis(1_200));
+        scenario.check_latency(&[0, 1, 2], (begin, end), None, Duration::from_millis(1_200));
         scenario.heal();
         delay.end();
         scenario.end().await;

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_rustls::TlsConnector;
 
-use super::history::{End, Heard, History, MessageId, Seen, SessionId, Time};
+use super::history::{End, History, MessageId, PresenceChange, Received, SessionId, Time};
 use crate::support::DOMAIN;
 use crate::support::wire::{self, Wire, attribute, trust};
 
@@ -18,18 +18,18 @@ use crate::support::wire::{self, Wire, attribute, trust};
 pub const RESOURCE: &str = "r";
 
 /// Interval at which each client sends a message.
-const PACE: Duration = Duration::from_millis(100);
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a client waits before it connects again.
-const RETURN_PAUSE: Duration = Duration::from_millis(150);
+const RECONNECT_DELAY: Duration = Duration::from_millis(150);
 
 /// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    Talking,
+    Sending,
     /// They only receive, and connect again if their stream ends.
-    Listening,
-    Over,
+    Receiving,
+    Finished,
 }
 
 /// The address at which clients reach a node, and whether they may use it.
@@ -59,26 +59,26 @@ struct Client {
     endpoints: watch::Receiver<Vec<Endpoint>>,
     phase: watch::Receiver<Phase>,
     trust: TlsConnector,
-    /// Number of messages that it has sent, in all its sessions.
-    said: usize,
+    /// Counts the messages of all its sessions, starting at `user`. Selects the next recipient.
+    sent_count: usize,
 }
 
 impl Load {
-    /// Creates a load for so many users, without connecting them.
+    /// Creates a load for this number of users, without connecting them.
     pub fn new(users: usize, endpoints: Vec<Endpoint>) -> Load {
         Load {
             history: Arc::default(),
             begin: Instant::now(),
             users,
             endpoints: watch::Sender::new(endpoints),
-            phase: watch::Sender::new(Phase::Listening),
+            phase: watch::Sender::new(Phase::Receiving),
             trust: trust(),
             clients: JoinSet::new(),
         }
     }
 
     /// Connects a user, who then stays connected.
-    pub fn enter(&mut self, user: usize) {
+    pub fn connect(&mut self, user: usize) {
         let client = Client {
             user,
             users: self.users,
@@ -87,9 +87,9 @@ impl Load {
             endpoints: self.endpoints.subscribe(),
             phase: self.phase.subscribe(),
             trust: self.trust.clone(),
-            said: user,
+            sent_count: user,
         };
-        self.clients.spawn(client.live());
+        self.clients.spawn(client.run());
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {
@@ -109,15 +109,15 @@ impl Load {
     }
 
     /// Number of users who have a session.
-    pub fn present(&self) -> usize {
+    pub fn online_count(&self) -> usize {
         let history = self.history();
-        let there = |user: &usize| history.sessions_of(*user).any(|one| one.ended.is_none());
-        (0..self.users).filter(there).count()
+        let is_online = |user: &usize| history.sessions_of(*user).any(|one| one.ended.is_none());
+        (0..self.users).filter(is_online).count()
     }
 
     /// Closes the streams of all clients. Panics if one of them has panicked.
     pub async fn end(&mut self) {
-        self.set_phase(Phase::Over);
+        self.set_phase(Phase::Finished);
         while let Some(ended) = self.clients.join_next().await {
             ended.expect("a client does not panic");
         }
@@ -129,12 +129,12 @@ fn lock(history: &Mutex<History>) -> MutexGuard<'_, History> {
 }
 
 impl Client {
-    async fn live(mut self) {
+    async fn run(mut self) {
         let name = format!("u{}", self.user);
         // some clients connect to another node at once, some wait for their own
-        let waits = self.user % 4 == 3;
-        while *self.phase.borrow() != Phase::Over {
-            let endpoint = self.endpoint(waits);
+        let waits_for_own_node = self.user % 4 == 3;
+        while *self.phase.borrow() != Phase::Finished {
+            let endpoint = self.endpoint(waits_for_own_node);
             let Some((node, endpoint)) = endpoint else {
                 let changed = async {
                     tokio::select! {
@@ -149,100 +149,101 @@ impl Client {
             };
             match Wire::open(&self.trust, endpoint.address, &name, RESOURCE).await {
                 Ok(wire) => self.session(wire, node).await,
-                Err(_) => tokio::time::sleep(RETURN_PAUSE).await,
+                Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
             }
         }
     }
 
     /// The client's own node, or the next one that accepts clients.
-    fn endpoint(&mut self, waits: bool) -> Option<(usize, Endpoint)> {
+    fn endpoint(&mut self, waits_for_own_node: bool) -> Option<(usize, Endpoint)> {
         let phase = *self.phase.borrow_and_update();
         let endpoints = self.endpoints.borrow_and_update();
         let own = self.user % endpoints.len();
-        let others = if waits && phase == Phase::Talking { 1 } else { endpoints.len() };
-        let mut places = (own..own + others).map(|at| at % endpoints.len());
-        places.find(|at| endpoints[*at].is_open).map(|at| (at, endpoints[at]))
+        let candidate_count =
+            if waits_for_own_node && phase == Phase::Sending { 1 } else { endpoints.len() };
+        let mut candidates = (own..own + candidate_count).map(|at| at % endpoints.len());
+        candidates.find(|at| endpoints[*at].is_open).map(|at| (at, endpoints[at]))
     }
 
     async fn session(&mut self, mut wire: Wire, node: usize) {
         let session = lock(&self.history).begin(self.user, node, self.begin.elapsed());
-        let end = match self.talk(&mut wire, session).await {
+        let end = match self.chat(&mut wire, session).await {
             Ok(end) => end,
             Err(_) => End::Broken,
         };
         lock(&self.history).end(session, self.begin.elapsed(), end.clone());
         // a client with the same address has replaced this one, which does not come back
-        if matches!(&end, End::Told(why) if why.contains("conflict")) {
-            let over = self.phase.wait_for(|phase| *phase == Phase::Over).await;
+        if matches!(&end, End::StreamError(error) if error.contains("conflict")) {
+            let over = self.phase.wait_for(|phase| *phase == Phase::Finished).await;
             let _ = over.map(|phase| *phase);
         } else if end != End::Closed {
-            tokio::time::sleep(RETURN_PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    async fn talk(&mut self, wire: &mut Wire, session: SessionId) -> std::io::Result<End> {
-        wire.say("<presence/>").await?;
-        let mut pace = interval(PACE);
-        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn chat(&mut self, wire: &mut Wire, session: SessionId) -> std::io::Result<End> {
+        wire.send("<presence/>").await?;
+        let mut ticker = interval(SEND_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut number = 0;
         loop {
             tokio::select! {
                 element = wire.next() => {
                     let Some(element) = element? else { return Ok(End::Broken) };
-                    if let Some(end) = self.hear(session, &element) {
+                    if let Some(end) = self.record_element(session, &element) {
                         return Ok(end);
                     }
                 }
-                _ = pace.tick() => {
+                _ = ticker.tick() => {
                     let phase = *self.phase.borrow();
                     match phase {
-                        Phase::Talking => {
-                            self.say(wire, session, number).await?;
+                        Phase::Sending => {
+                            self.send_message(wire, session, number).await?;
                             number += 1;
                         }
-                        Phase::Listening => {}
-                        Phase::Over => {
-                            wire.say("</stream:stream>").await?;
+                        Phase::Receiving => {}
+                        Phase::Finished => {
+                            wire.send("</stream:stream>").await?;
                             return Ok(End::Closed);
                         }
                     }
-                    wire.say(&ping(number)).await?;
+                    wire.send(&ping(number)).await?;
                 }
             }
         }
     }
 
-    async fn say(
+    async fn send_message(
         &mut self,
         wire: &mut Wire,
         session: SessionId,
         number: u32,
     ) -> std::io::Result<()> {
         let id = MessageId { session, number };
-        let to = self.said % self.users;
-        self.said += 1;
+        let to = self.sent_count % self.users;
+        self.sent_count += 1;
         // every fourth message goes to the account, the others to its resource
         let resource =
-            if self.said.is_multiple_of(4) { String::new() } else { format!("/{RESOURCE}") };
-        lock(&self.history).say(id, to, self.begin.elapsed());
+            if self.sent_count.is_multiple_of(4) { String::new() } else { format!("/{RESOURCE}") };
+        lock(&self.history).record_sent(id, to, self.begin.elapsed());
         let to = format!("u{to}@{DOMAIN}{resource}");
-        wire.say(&format!("<message type='chat' to='{to}' id='{id}'><body>{id}</body></message>"))
+        wire.send(&format!("<message type='chat' to='{to}' id='{id}'><body>{id}</body></message>"))
             .await
     }
 
     /// Records an element. Returns how the stream ends if the server closes it.
-    fn hear(&self, session: SessionId, element: &str) -> Option<End> {
+    fn record_element(&self, session: SessionId, element: &str) -> Option<End> {
         let at = self.begin.elapsed();
         let mut history = lock(&self.history);
         let id = attribute(element, "id");
         let kind = attribute(element, "type");
         if element.starts_with("<message") {
-            let id = id.and_then(MessageId::parse).expect("a message of ours");
+            let id = id.and_then(MessageId::parse).expect("an id of this test");
             match kind {
                 Some("error") => history.bounced.push((id, at)),
                 _ => {
                     let was_stored = element.contains("urn:xmpp:delay");
-                    history.heard.push(Heard { id, session, was_stored, at });
+                    history.received.push(Received { id, session, was_stored, at });
                 }
             }
         } else if element.starts_with("<presence") {
@@ -257,7 +258,12 @@ impl Client {
             if let (Some(contact), Some(is_available)) = (contact, is_available)
                 && contact != self.user
             {
-                history.seen.push(Seen { session, contact, is_available, at });
+                history.presence_changes.push(PresenceChange {
+                    session,
+                    contact,
+                    is_available,
+                    at,
+                });
             }
         } else if element.starts_with("<iq") {
             let below = id.and_then(|id| id.strip_prefix('p')?.parse().ok());
@@ -265,7 +271,7 @@ impl Client {
                 history.acknowledge(session, below, at);
             }
         } else if element.starts_with("<stream:error") {
-            return Some(End::Told(element.to_owned()));
+            return Some(End::StreamError(element.to_owned()));
         } else if element.starts_with("</stream") {
             return Some(End::Broken);
         }
@@ -281,7 +287,7 @@ fn ping(number: u32) -> String {
 #[test]
 fn elements_are_cut_where_they_end() {
     let check = |text: &str, first: Option<&str>| {
-        assert_eq!(wire::whole(text.as_bytes()).map(|end| &text[..end]), first, "{text}");
+        assert_eq!(wire::element_end(text.as_bytes()).map(|end| &text[..end]), first, "{text}");
     };
     check("<a/><b/>", Some("<a/>"));
     check("<a><b/>x</a><c>", Some("<a><b/>x</a>"));

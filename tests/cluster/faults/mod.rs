@@ -32,15 +32,15 @@ use std::time::Duration;
 
 use self::scenario::Scenario;
 
-/// One test at a time: each judges times, and `cargo test` runs those of a program in parallel.
-static ALONE: Mutex<()> = Mutex::new(());
+/// One test at a time: each checks timings, and `cargo test` runs those of a program in parallel.
+static TEST_LOCK: Mutex<()> = Mutex::new(());
 
-fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_tests() -> MutexGuard<'static, ()> {
+    TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn run_alone(scenario: impl Future<Output = ()>) {
-    let _alone = alone();
+    let _guard = lock_tests();
     if !net::is_allowed() {
         return;
     }
@@ -52,12 +52,12 @@ const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// Maximum time of messages between healthy nodes while another node is frozen.
-const FAST: Duration = Duration::from_millis(50);
+/// Maximum latency of messages between healthy nodes while another node is frozen.
+const LATENCY_MAX: Duration = Duration::from_millis(50);
 
 /// Whether the status of a node reports this problem.
-fn reports_problem(scenario: &Scenario, at: usize, words: &str) -> bool {
-    scenario.nodes.list[at].verdict().is_some_and(|verdict| verdict.contains(words))
+fn reports_problem(scenario: &Scenario, at: usize, problem: &str) -> bool {
+    scenario.nodes.list[at].verdict().is_some_and(|verdict| verdict.contains(problem))
 }
 
 /// The notes in the status of a node.

@@ -15,15 +15,15 @@ const DELAY: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(4
 fn client_changes_nodes_quickly_while_links_are_slow() {
     run_alone(async {
         let network = TestNetwork::build(3);
-        let mut nodes = Nodes::prepare_at(network.places(), "");
+        let mut nodes = Nodes::prepare_at(network.placements(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
-        nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
         nodes.wait_until_all_agree();
         nodes.account("romeo", "r0m30");
         nodes.account("juliet", "jul13t");
         let delay = Delay::begin(&network, 3, DELAY[0], DELAY[1] - DELAY[0]);
         check_quick_moves(&nodes, 3);
-        (0..3).for_each(|at| network.mend(at));
+        (0..3).for_each(|at| network.heal(at));
         delay.end();
     });
 }

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::support::Place;
-use crate::support::deadline::{ended, output, succeed};
+use crate::support::Placement;
+use crate::support::deadline::{output, succeed, wait_for_exit};
 
 /// The names of all namespaces and bridges begin with this and the process id, so that later runs
 /// can remove what a killed run has left.
@@ -31,17 +31,17 @@ pub struct TestNetwork {
 #[track_caller]
 pub fn is_allowed() -> bool {
     let probe = format!("{PREFIX}{}-probe", std::process::id());
-    let made = try_run("ip", &["netns", "add", &probe]);
-    if made {
+    let is_created = try_run("ip", &["netns", "add", &probe]);
+    if is_created {
         run("ip", &["netns", "del", &probe]);
         return true;
     }
-    crate::support::skip("this machine lets us make no network namespaces");
+    crate::support::skip("this machine does not allow network namespaces");
     false
 }
 
 impl TestNetwork {
-    /// Creates a namespace for each of so many nodes.
+    /// Creates a namespace for each of `count` nodes.
     pub fn build(count: usize) -> TestNetwork {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         remove_leftovers();
@@ -55,31 +55,31 @@ impl TestNetwork {
         run("ip", &["addr", "add", &format!("{}/24", network.address(254)), "dev", bridge]);
         run("ip", &["link", "set", bridge, "up"]);
         for at in 0..count {
-            let space = network.space(at);
-            let cable = format!("{bridge}.{at}");
-            run("ip", &["netns", "add", &space]);
-            let peer = ["peer", "name", "eth0", "netns", &space];
-            run("ip", &[&["link", "add", &cable, "type", "veth"], &peer[..]].concat());
-            run("ip", &["link", "set", &cable, "master", bridge, "up"]);
+            let namespace = network.namespace(at);
+            let veth = format!("{bridge}.{at}");
+            run("ip", &["netns", "add", &namespace]);
+            let peer = ["peer", "name", "eth0", "netns", &namespace];
+            run("ip", &[&["link", "add", &veth, "type", "veth"], &peer[..]].concat());
+            run("ip", &["link", "set", &veth, "master", bridge, "up"]);
             let address = format!("{}/24", network.host(at));
-            run("ip", &["-n", &space, "addr", "add", &address, "dev", "eth0"]);
-            run("ip", &["-n", &space, "link", "set", "lo", "up"]);
-            run("ip", &["-n", &space, "link", "set", "eth0", "up"]);
+            run("ip", &["-n", &namespace, "addr", "add", &address, "dev", "eth0"]);
+            run("ip", &["-n", &namespace, "link", "set", "lo", "up"]);
+            run("ip", &["-n", &namespace, "link", "set", "eth0", "up"]);
         }
         network
     }
 
     /// The environments in which the nodes run.
-    pub fn places(&self) -> Vec<Place> {
-        let place = |at| {
-            let wrap = ["ip", "netns", "exec", &self.space(at)].map(str::to_owned).to_vec();
-            Place { host: self.host(at).into(), wrap, ..Place::default() }
+    pub fn placements(&self) -> Vec<Placement> {
+        let placement = |at| {
+            let wrapper = ["ip", "netns", "exec", &self.namespace(at)].map(str::to_owned).to_vec();
+            Placement { host: self.host(at).into(), wrapper, ..Placement::default() }
         };
-        (0..self.count).map(place).collect()
+        (0..self.count).map(placement).collect()
     }
 
     /// The namespace of a node.
-    pub fn space(&self, at: usize) -> String {
+    pub fn namespace(&self, at: usize) -> String {
         format!("{}-{at}", self.name)
     }
 
@@ -96,17 +96,18 @@ impl TestNetwork {
     /// A second address of a node, which stays when the first one changes.
     pub fn side_address(&self, at: usize) -> Ipv4Addr {
         let address = self.address(u8::try_from(at + 151).expect("few nodes"));
-        let words = ["addr", "add", &format!("{address}/32"), "dev", "lo"];
-        run("ip", &[&["-n", &self.space(at)], &words[..]].concat());
+        let args = ["addr", "add", &format!("{address}/32"), "dev", "lo"];
+        run("ip", &[&["-n", &self.namespace(at)], &args[..]].concat());
         address
     }
 
     /// Replaces the address of a node by another one, and returns that.
     pub fn move_host(&self, at: usize) -> Ipv4Addr {
-        let (before, now) = (self.host(at), self.address(u8::try_from(at + 101).expect("few")));
-        let space = self.space(at);
-        let change = |word, address: Ipv4Addr| {
-            run("ip", &["-n", &space, "addr", word, &format!("{address}/24"), "dev", "eth0"]);
+        let (before, now) =
+            (self.host(at), self.address(u8::try_from(at + 101).expect("few nodes")));
+        let namespace = self.namespace(at);
+        let change = |action, address: Ipv4Addr| {
+            run("ip", &["-n", &namespace, "addr", action, &format!("{address}/24"), "dev", "eth0"]);
         };
         change("del", before);
         change("add", now);
@@ -115,40 +116,40 @@ impl TestNetwork {
 
     /// Drops all packets from `from` to `to`.
     pub fn cut(&self, from: usize, to: usize) {
-        self.rule(to, &["-s", &self.host(from).to_string(), "-j", "DROP"]);
+        self.add_rule(to, &["-s", &self.host(from).to_string(), "-j", "DROP"]);
     }
 
     /// Drops the packets of TCP connections from `from` to `to`. Gossip passes.
     pub fn cut_links(&self, from: usize, to: usize) {
-        self.rule(to, &["-p", "tcp", "-s", &self.host(from).to_string(), "-j", "DROP"]);
+        self.add_rule(to, &["-p", "tcp", "-s", &self.host(from).to_string(), "-j", "DROP"]);
     }
 
     /// Drops a random share of the packets from `from` to `to`.
-    pub fn lose(&self, from: usize, to: usize, share: f32) {
+    pub fn drop_share(&self, from: usize, to: usize, share: f32) {
         let share = share.to_string();
-        let by_chance = ["-m", "statistic", "--mode", "random", "--probability", &share];
+        let random_match = ["-m", "statistic", "--mode", "random", "--probability", &share];
         let from = self.host(from).to_string();
-        self.rule(to, &[&["-s", &from], &by_chance[..], &["-j", "DROP"]].concat());
+        self.add_rule(to, &[&["-s", &from], &random_match[..], &["-j", "DROP"]].concat());
     }
 
     /// Passes the packets from `from` to `to` through this netfilter queue.
     pub fn queue(&self, from: usize, to: usize, queue: u16) {
         let from = self.host(from).to_string();
-        self.rule(to, &["-s", &from, "-j", "NFQUEUE", "--queue-num", &queue.to_string()]);
+        self.add_rule(to, &["-s", &from, "-j", "NFQUEUE", "--queue-num", &queue.to_string()]);
     }
 
     /// Ends all faults for packets that arrive at `to`.
-    pub fn mend(&self, to: usize) {
-        self.in_space(to, &["-F", CHAIN]);
+    pub fn heal(&self, to: usize) {
+        self.iptables(to, &["-F", CHAIN]);
     }
 
-    fn rule(&self, to: usize, words: &[&str]) {
-        self.in_space(to, &[&["-A", CHAIN], words].concat());
+    fn add_rule(&self, to: usize, args: &[&str]) {
+        self.iptables(to, &[&["-A", CHAIN], args].concat());
     }
 
-    fn in_space(&self, at: usize, words: &[&str]) {
-        let space = self.space(at);
-        run("ip", &[&["netns", "exec", &space, "iptables", "-w"], words].concat());
+    fn iptables(&self, at: usize, args: &[&str]) {
+        let namespace = self.namespace(at);
+        run("ip", &[&["netns", "exec", &namespace, "iptables", "-w"], args].concat());
     }
 }
 
@@ -156,7 +157,7 @@ impl Drop for TestNetwork {
     fn drop(&mut self) {
         for at in 0..self.count {
             // this also removes its network interfaces
-            try_run("ip", &["netns", "del", &self.space(at)]);
+            try_run("ip", &["netns", "del", &self.namespace(at)]);
         }
         try_run("ip", &["link", "del", &self.name]);
     }
@@ -171,18 +172,18 @@ fn pid_namespace() -> String {
 
 /// Removes what killed runs have left.
 fn remove_leftovers() {
-    let words = |command: &[&str], mark: &str| {
-        let said = output(Command::new("ip").args(command), "");
-        let said = String::from_utf8_lossy(&said.stdout).into_owned();
-        let marked = said.lines().filter(|line| line.contains(mark));
+    let leftovers = |command: &[&str], filter: &str| {
+        let listing = output(Command::new("ip").args(command), "");
+        let listing = String::from_utf8_lossy(&listing.stdout).into_owned();
+        let matching = listing.lines().filter(|line| line.contains(filter));
         let ours =
-            marked.flat_map(|line| line.split([' ', ':', '@'])).filter(|word| is_leftover(word));
+            matching.flat_map(|line| line.split([' ', ':', '@'])).filter(|word| is_leftover(word));
         ours.map(str::to_owned).collect::<Vec<String>>()
     };
-    for space in words(&["netns", "list"], "") {
-        try_run("ip", &["netns", "del", &space]);
+    for namespace in leftovers(&["netns", "list"], "") {
+        try_run("ip", &["netns", "del", &namespace]);
     }
-    for bridge in words(&["-o", "link", "show", "type", "bridge"], &pid_namespace()) {
+    for bridge in leftovers(&["-o", "link", "show", "type", "bridge"], &pid_namespace()) {
         try_run("ip", &["link", "del", &bridge]);
     }
 }
@@ -194,15 +195,15 @@ fn is_leftover(name: &str) -> bool {
     process.is_some_and(|number| !Path::new(&format!("/proc/{number}")).exists())
 }
 
-fn try_run(command: &str, words: &[&str]) -> bool {
+fn try_run(command: &str, args: &[&str]) -> bool {
     let mut command = Command::new(command);
-    let child = command.args(words).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    child.is_ok_and(|mut child| ended(&mut child).success())
+    let child = command.args(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    child.is_ok_and(|mut child| wait_for_exit(&mut child).success())
 }
 
 #[track_caller]
-pub fn run(command: &str, words: &[&str]) {
-    succeed(Command::new(command).args(words), "");
+pub fn run(command: &str, args: &[&str]) {
+    succeed(Command::new(command).args(args), "");
 }
 
 #[test]

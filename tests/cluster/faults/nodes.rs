@@ -1,8 +1,8 @@
 //! Nodes that are killed or frozen, or run on machines with faults.
 
-use super::flood::{Flood, Flooded};
+use super::flood::{Flood, FloodResult};
 use super::scenario::Scenario;
-use super::{FAST, reports_problem, run_alone, seconds};
+use super::{LATENCY_MAX, reports_problem, run_alone, seconds};
 use crate::support::disk::SmallDisk;
 use crate::support::{DOMAIN, Nodes};
 
@@ -11,7 +11,7 @@ fn killed_node_returns() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.kill(1);
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         scenario.restart(1);
         scenario.end().await;
     });
@@ -35,9 +35,9 @@ fn archives_are_whole_after_a_node_was_frozen() {
         scenario.all_may_lose(1);
         for time in [5, 1] {
             scenario.signal(1, "-STOP");
-            scenario.talk(seconds(time)).await;
+            scenario.chat_for(seconds(time)).await;
             scenario.signal(1, "-CONT");
-            scenario.talk(seconds(1)).await;
+            scenario.chat_for(seconds(1)).await;
         }
         scenario.end().await;
     });
@@ -53,13 +53,13 @@ async fn freeze(time: u64) {
     };
     let mut scenario = Scenario::begin_with(3, without_archives).await;
     scenario.all_may_lose(1);
-    let usual = scenario.usual().await;
+    let baseline = scenario.record_baseline().await;
     let begin = scenario.load.now();
     scenario.signal(1, "-STOP");
-    scenario.talk(seconds(time)).await;
+    scenario.chat_for(seconds(time)).await;
     let end = scenario.load.now();
     scenario.signal(1, "-CONT");
-    scenario.must_be_fast(&[0, 2], (begin, end), Some(usual), FAST);
+    scenario.check_latency(&[0, 2], (begin, end), Some(baseline), LATENCY_MAX);
     scenario.end().await;
 }
 
@@ -69,7 +69,7 @@ fn all_nodes_are_killed_at_once() {
         let mut scenario = Scenario::begin(3).await;
         (0..3).for_each(|at| scenario.kill(at));
         (0..3).for_each(|at| scenario.spawn(at));
-        scenario.talk(seconds(3)).await;
+        scenario.chat_for(seconds(3)).await;
         scenario.end().await;
     });
 }
@@ -78,12 +78,12 @@ fn all_nodes_are_killed_at_once() {
 fn clocks_are_ten_minutes_off() {
     run_alone(async {
         let mut scenario = Scenario::begin_with(3, |nodes| {
-            nodes.list[0].place.shift_clock("+10m");
-            nodes.list[2].place.shift_clock("-10m");
+            nodes.list[0].placement.shift_clock("+10m");
+            nodes.list[2].placement.shift_clock("-10m");
         })
         .await;
         scenario.kill(0);
-        scenario.talk(seconds(3)).await;
+        scenario.chat_for(seconds(3)).await;
         scenario.restart(0);
         scenario.end().await;
     });
@@ -93,13 +93,13 @@ fn clocks_are_ten_minutes_off() {
 fn node_has_no_file_descriptors_left() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
-        let before = scenario.files(1);
+        let before = scenario.open_file_count(1);
         scenario.limit_files(1, before);
-        // the node loses its links as well, and cannot open new ones while it is frozen
+        // the node loses its links as well, and cannot open new ones while the limit holds
         scenario.cut_pair(0, 1);
-        scenario.talk(seconds(2)).await;
+        scenario.chat_for(seconds(2)).await;
         scenario.heal();
-        scenario.talk(seconds(2)).await;
+        scenario.chat_for(seconds(2)).await;
         scenario.limit_files(1, 20_000);
         scenario.end().await;
     });
@@ -111,15 +111,15 @@ fn one_client_floods_another() {
         let mut scenario = Scenario::begin(3).await;
         let begin = scenario.load.now();
         let flood = Flood::begin(&scenario, 0, 1).await;
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         let others = scenario.quantile(&[0, 1, 2], (begin, scenario.load.now()), 500);
-        let Flooded { count, time, median } = flood.end().await;
+        let FloodResult { count, time, median } = flood.end().await;
         // [c2s.per_account] lets 2,000 pass at once and then 1,000 a second. A second's worth may
         // have been read before the server pauses
         let allowed = 3_000.0 + 1_000.0 * time.as_secs_f64();
         assert!(f64::from(count) <= allowed, "{count} messages in {time:?}");
-        assert!(count > 100, "{count} messages are no flood");
-        assert!(others < median, "others wait for {others:?}, and the flood for {median:?}");
+        assert!(count > 100, "{count} messages are too few for a flood");
+        assert!(others < median, "median latency: others {others:?}, flood {median:?}");
         scenario.end().await;
     });
 }
@@ -129,16 +129,16 @@ fn slow_disk() {
     run_alone(async {
         let mut slow = None;
         let prepare = |nodes: &mut Nodes| {
-            slow = Some(nodes.list[1].place.slow_disk(nodes.folder.path()));
+            slow = Some(nodes.list[1].placement.slow_disk(nodes.folder.path()));
         };
         let mut scenario = Scenario::begin_with(3, prepare).await;
-        let usual = scenario.usual().await;
+        let baseline = scenario.record_baseline().await;
         slow.expect("prepared").begin();
         let begin = scenario.load.now();
-        scenario.talk(seconds(4)).await;
+        scenario.chat_for(seconds(4)).await;
         let end = scenario.load.now();
         // operations without disk access do not wait for the slow disk
-        scenario.must_be_fast(&[0, 2], (begin, end), Some(usual), FAST);
+        scenario.check_latency(&[0, 2], (begin, end), Some(baseline), LATENCY_MAX);
         scenario.end().await;
     });
 }
@@ -148,14 +148,14 @@ fn full_disk() {
     run_alone(async {
         let folder = tempfile::tempdir().expect("a folder");
         let Some(disk) = SmallDisk::mount(folder.path(), "8m") else { return };
-        let place = format!("[server]\ndata_dir = {:?}", folder.path());
-        let prepare = |nodes: &mut Nodes| nodes.list[1].configure("[server]", &place);
+        let config = format!("[server]\ndata_dir = {:?}", folder.path());
+        let prepare = |nodes: &mut Nodes| nodes.list[1].configure("[server]", &config);
         let mut scenario = Scenario::begin_with(3, prepare).await;
-        let usual = scenario.usual().await;
+        let baseline = scenario.record_baseline().await;
         disk.fill();
         let begin = scenario.load.now();
         scenario
-            .wait("its store fails", |scenario| {
+            .wait("the store of n1 fails", |scenario| {
                 reports_problem(scenario, 2, "n1 cannot keep changes")
             })
             .await;
@@ -166,11 +166,11 @@ fn full_disk() {
             at(0).jabiru(&["user", "add", &jid], "first");
             at(1).jabiru(&["user", "password", &jid], "second");
         }
-        scenario.talk(seconds(4)).await;
+        scenario.chat_for(seconds(4)).await;
         let end = scenario.load.now();
         // operations without disk access are as fast as before
-        scenario.must_be_fast(&[0, 2], (begin, end), Some(usual), FAST);
-        disk.relieve();
+        scenario.check_latency(&[0, 2], (begin, end), Some(baseline), LATENCY_MAX);
+        disk.free_space();
         scenario.end().await;
     });
 }

@@ -1,6 +1,6 @@
 //! Nodes are separated, go on working, and meet again, also at other addresses.
 
-use super::both_sides::{Twins, all_know, befriend};
+use super::both_sides::{DuplicateSessions, add_contact, wait_for_contacts};
 use super::scenario::Scenario;
 use super::{accounts, address_changes, long_partition, rooms, run_alone, seconds};
 
@@ -9,7 +9,7 @@ fn isolated_node_returns() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.split(&[0, 2], &[1]);
-        scenario.talk(seconds(5)).await;
+        scenario.chat_for(seconds(5)).await;
         scenario.heal();
         scenario.end().await;
     });
@@ -21,14 +21,14 @@ fn both_sides_of_a_partition_merge() {
         let mut scenario = Scenario::begin(3).await;
         scenario.split(&[0], &[1, 2]);
         scenario.wait("both sides know it", Scenario::is_split).await;
-        let twins = Twins::log_in(&scenario, [0, 2]).await;
-        befriend(&scenario, 0, "u24");
-        befriend(&scenario, 1, "u25");
-        befriend(&scenario, 2, "u26");
-        scenario.talk(seconds(2)).await;
+        let duplicates = DuplicateSessions::log_in(&scenario, [0, 2]).await;
+        add_contact(&scenario, 0, "u24");
+        add_contact(&scenario, 1, "u25");
+        add_contact(&scenario, 2, "u26");
+        scenario.chat_for(seconds(2)).await;
         scenario.heal();
-        twins.one_stays(&mut scenario).await;
-        all_know(&mut scenario, &["u24", "u25", "u26"]).await;
+        duplicates.wait_for_conflict(&mut scenario).await;
+        wait_for_contacts(&mut scenario, &["u24", "u25", "u26"]).await;
         scenario.end().await;
     });
 }
@@ -45,7 +45,7 @@ fn room_bans_and_settings_of_both_sides_hold() {
 
 #[test]
 fn account_created_again_on_one_side_starts_empty() {
-    run_alone(async { accounts::removed_and_made_anew() });
+    run_alone(async { accounts::removed_and_created_again() });
 }
 
 #[test]
@@ -54,13 +54,13 @@ fn two_halves_of_four_nodes_merge() {
         let mut scenario = Scenario::begin(4).await;
         scenario.split(&[0, 1], &[2, 3]);
         scenario.wait("both sides know it", Scenario::is_split).await;
-        let twins = Twins::log_in(&scenario, [3, 1]).await;
-        befriend(&scenario, 0, "u24");
-        befriend(&scenario, 3, "u26");
-        scenario.talk(seconds(2)).await;
+        let duplicates = DuplicateSessions::log_in(&scenario, [3, 1]).await;
+        add_contact(&scenario, 0, "u24");
+        add_contact(&scenario, 3, "u26");
+        scenario.chat_for(seconds(2)).await;
         scenario.heal();
-        twins.one_stays(&mut scenario).await;
-        all_know(&mut scenario, &["u24", "u26"]).await;
+        duplicates.wait_for_conflict(&mut scenario).await;
+        wait_for_contacts(&mut scenario, &["u24", "u26"]).await;
         scenario.end().await;
     });
 }
@@ -86,9 +86,9 @@ fn node_is_isolated_repeatedly() {
         let mut scenario = Scenario::begin(3).await;
         for _ in 0..4 {
             scenario.split(&[0, 2], &[1]);
-            scenario.talk(seconds(1)).await;
+            scenario.chat_for(seconds(1)).await;
             scenario.heal();
-            scenario.talk(seconds(1)).await;
+            scenario.chat_for(seconds(1)).await;
         }
         scenario.end().await;
     });

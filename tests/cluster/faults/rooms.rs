@@ -5,45 +5,45 @@ use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 
 use super::net::TestNetwork;
-use super::scenario::seen;
+use super::scenario::serving_node_count;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 /// The owner of all rooms, connected to one node.
 struct Owner {
     raw: Raw,
-    asked: usize,
+    request_count: usize,
 }
 
 impl Owner {
-    fn at(node: &Node, resource: &str) -> Owner {
+    fn connect(node: &Node, resource: &str) -> Owner {
         let mut raw = Raw::direct(node);
         raw.bind("ann", "secret", resource);
-        Owner { raw, asked: 0 }
+        Owner { raw, request_count: 0 }
     }
 
     fn enter(&mut self, room: &str, nick: &str) {
         let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
-        self.raw.say(format!("<presence to='{room}/{nick}'>{x}</presence>").as_bytes());
-        self.raw.hear("<subject");
+        self.raw.send(format!("<presence to='{room}/{nick}'>{x}</presence>").as_bytes());
+        self.raw.read_until("<subject");
     }
 
     /// Sends a request, and returns the whole answer.
-    fn ask(&mut self, kind: &str, room: &str, ns: &str, content: &str) -> String {
-        self.asked += 1;
-        let id = format!("request{}", self.asked);
+    fn request(&mut self, kind: &str, room: &str, ns: &str, content: &str) -> String {
+        self.request_count += 1;
+        let id = format!("request{}", self.request_count);
         let query = format!("<query xmlns='http://jabber.org/protocol/muc#{ns}'>{content}</query>");
-        self.raw.say(format!("<iq type='{kind}' id='{id}' to='{room}'>{query}</iq>").as_bytes());
+        self.raw.send(format!("<iq type='{kind}' id='{id}' to='{room}'>{query}</iq>").as_bytes());
         // the answer to the ping comes after all earlier ones
         let ping = "<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>";
-        let heard = self.raw.hear(&format!("id='{id}'"));
-        self.raw.say(ping.as_bytes());
-        heard + &self.raw.hear("id='last'")
+        let received = self.raw.read_until(&format!("id='{id}'"));
+        self.raw.send(ping.as_bytes());
+        received + &self.raw.read_until("id='last'")
     }
 
     fn configure(&mut self, room: &str, field: &str, value: &str) {
         let field = format!("<field var='muc#roomconfig_{field}'><value>{value}</value></field>");
-        self.ask(
+        self.request(
             "set",
             room,
             "owner",
@@ -53,12 +53,12 @@ impl Owner {
 
     fn ban(&mut self, room: &str, user: &str) {
         let item = format!("<item jid='{user}@{DOMAIN}' affiliation='outcast'/>");
-        self.ask("set", room, "admin", &item);
+        self.request("set", room, "admin", &item);
     }
 
-    fn has_all(&mut self, room: &str) -> bool {
-        let banned = self.ask("get", room, "admin", "<item affiliation='outcast'/>");
-        let form = self.ask("get", room, "owner", "");
+    fn has_all_changes(&mut self, room: &str) -> bool {
+        let banned = self.request("get", room, "admin", "<item affiliation='outcast'/>");
+        let form = self.request("get", room, "owner", "");
         ["zed", "eve", "bob"].iter().all(|user| banned.contains(&format!("{user}@{DOMAIN}")))
             && form.contains("<value>Hall</value>")
             && form.contains("<value>tea</value>")
@@ -67,32 +67,32 @@ impl Owner {
 
 /// The name of a room whose home node is the first of these nodes, or the second when the first is
 /// lost.
-fn room_through(order: [usize; 2], nodes: &Nodes, kind: &str) -> String {
+fn room_with_home_nodes(order: [usize; 2], nodes: &Nodes, kind: &str) -> String {
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
-    let is_there = |room: &String| {
+    let has_order = |room: &String| {
         let first = home_node(room.as_bytes(), &names);
         let next = home_node(room.as_bytes(), names.iter().filter(|name| Some(*name) != first));
         [first, next] == order.map(|at| names.get(at))
     };
     let mut rooms = (0..).map(|number| format!("{kind}{number}@conference.{DOMAIN}"));
-    rooms.find(is_there).expect("one of them is there")
+    rooms.find(has_order).expect("a room with these home nodes")
 }
 
 /// One of three nodes is cut off. It was the home node of a room, its backup node, or neither.
 pub fn bans_and_settings() {
     let network = TestNetwork::build(3);
-    let mut nodes = Nodes::prepare_at(network.places(), "");
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
     nodes.list.iter_mut().for_each(Node::spawn);
-    nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
+    nodes.list.iter_mut().for_each(Node::wait_until_serving);
     nodes.wait_until_all_agree();
     nodes.account("ann", "secret");
-    let mut here = Owner::at(&nodes.list[0], "here");
-    let mut there = Owner::at(&nodes.list[2], "there");
+    let mut here = Owner::connect(&nodes.list[0], "here");
+    let mut there = Owner::connect(&nodes.list[2], "there");
     let mut rooms: Vec<String> =
-        [[0, 1], [0, 2], [2, 0]].map(|order| room_through(order, &nodes, "kept")).into();
+        [[0, 1], [0, 2], [2, 0]].map(|order| room_with_home_nodes(order, &nodes, "kept")).into();
     // a room that is not persistent is unknown on the other side, which creates another one
-    rooms.push(room_through([0, 2], &nodes, "passing"));
+    rooms.push(room_with_home_nodes([0, 2], &nodes, "passing"));
     for room in &rooms {
         here.enter(room, "here");
         here.configure(room, "persistentroom", if room.starts_with("kept") { "1" } else { "0" });
@@ -104,19 +104,21 @@ pub fn bans_and_settings() {
     }
     // no node has noticed the split yet
     rooms.iter().for_each(|room| here.ban(room, "zed"));
-    let views = |nodes: &Nodes| [0, 1, 2].map(|at| seen(&nodes.list[at]));
-    wait_for("one is alone", || views(&nodes) == [Some(2), Some(2), Some(1)]);
+    let views = |nodes: &Nodes| [0, 1, 2].map(|at| serving_node_count(&nodes.list[at]));
+    wait_for("n2 is isolated", || views(&nodes) == [Some(2), Some(2), Some(1)]);
     for room in &rooms {
         here.ban(room, "eve");
         there.configure(room, "roomdesc", "tea");
         here.configure(room, "roomname", "Hall");
         there.ban(room, "bob");
     }
-    (0..3).for_each(|at| network.mend(at));
+    (0..3).for_each(|at| network.heal(at));
     nodes.wait_until_all_agree();
     for room in &rooms {
         for owner in [&mut here, &mut there] {
-            wait_for(&format!("{room} has what both sides have changed"), || owner.has_all(room));
+            wait_for(&format!("{room} has what both sides have changed"), || {
+                owner.has_all_changes(room)
+            });
         }
     }
 }

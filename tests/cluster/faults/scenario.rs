@@ -5,23 +5,23 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::archives;
-use super::both_sides::TWIN;
+use super::both_sides::SPARE_USER;
 use super::history::Time;
 use super::invariants;
 use super::load::{Endpoint, Load, Phase};
 use super::net::{TestNetwork, run};
-use crate::support::{DOMAIN, Nodes, SOON, succeed, wait_for};
+use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX, succeed, wait_for};
 
 /// Number of users that are connected from the beginning. Each is a contact of one other.
 const USERS: usize = 24;
 
 /// Number of users that connect only at the end, to fetch their stored messages.
-const SLEEPERS: usize = 3;
+const OFFLINE_USERS: usize = 3;
 
 /// Maximum time after the last fault until the tables of all nodes are equal. On a busy machine, it
-/// is at least the time in which all nodes could be asked for their tables [`ASKED_MAX`] times.
-const CALM_MAX: Duration = Duration::from_secs(3);
-const ASKED_MAX: u32 = 15;
+/// is at least the time that [`POLLS_MAX`] polls of all nodes take.
+const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(3);
+const POLLS_MAX: u32 = 15;
 
 /// A period: its beginning and its end.
 pub type Span = (Time, Time);
@@ -32,16 +32,16 @@ pub struct Scenario {
     pub nodes: Nodes,
     pub network: TestNetwork,
     pub load: Load,
-    /// Nodes whose client streams a fault has broken.
-    struck: Vec<bool>,
+    /// For each node, whether it was killed, which breaks the streams of its clients.
+    was_killed: Vec<bool>,
     /// Nodes that may lose another one from their view: pairs of the observer and the lost node.
     may_lose: Vec<(usize, usize)>,
-    /// The errors that were found so far.
-    pub wrong: Vec<String>,
+    /// The violations that were found so far.
+    pub violations: Vec<String>,
 }
 
 impl Scenario {
-    /// Starts so many nodes with clients that chat.
+    /// Starts `count` nodes with clients that chat.
     pub async fn begin(count: usize) -> Scenario {
         Scenario::begin_with(count, |_| {}).await
     }
@@ -50,52 +50,60 @@ impl Scenario {
     pub async fn begin_with(count: usize, prepare: impl FnOnce(&mut Nodes)) -> Scenario {
         let network = TestNetwork::build(count);
         // archives are on, as by default
-        let mut nodes = Nodes::prepare_at(network.places(), "[archive]");
+        let mut nodes = Nodes::prepare_at(network.placements(), "[archive]");
         prepare(&mut nodes);
         nodes.list.iter_mut().for_each(crate::support::Node::spawn);
-        nodes.list.iter_mut().for_each(crate::support::Node::wait_until_it_serves);
+        nodes.list.iter_mut().for_each(crate::support::Node::wait_until_serving);
         for node in &nodes.list {
             let begin = Instant::now();
-            while !(is_healthy(node, count) && seen(node) == Some(count)) {
-                assert!(begin.elapsed() < SOON, "no agreement: {:?}", node.verdict());
+            while !(is_healthy(node, count) && serving_node_count(node) == Some(count)) {
+                assert!(begin.elapsed() < STEP_TIME_MAX, "no agreement: {:?}", node.verdict());
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        for user in 0..USERS + SLEEPERS {
+        for user in 0..USERS + OFFLINE_USERS {
             let name = format!("u{user}");
-            make(&nodes, &name);
+            create_account(&nodes, &name);
         }
-        make(&nodes, TWIN);
+        create_account(&nodes, SPARE_USER);
         for pair in (0..USERS).step_by(2) {
             let [one, other] = [pair, pair + 1].map(|user| format!("u{user}@{DOMAIN}"));
             nodes.list[0].jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
         }
         let endpoint = |node: &crate::support::Node| {
-            let address = SocketAddr::new(node.place.host, node.ports.direct);
+            let address = SocketAddr::new(node.placement.host, node.ports.direct);
             Endpoint { address, is_open: true }
         };
         let endpoints = nodes.list.iter().map(endpoint).collect();
-        let mut load = Load::new(USERS + SLEEPERS, endpoints);
-        (0..USERS).for_each(|user| load.enter(user));
-        let struck = vec![false; count];
-        let mut scenario =
-            Scenario { nodes, network, load, struck, may_lose: Vec::new(), wrong: Vec::new() };
-        scenario.wait("all users are there", |scenario| scenario.load.present() == USERS).await;
-        scenario.load.set_phase(Phase::Talking);
-        scenario.talk(Duration::from_secs(1)).await;
+        let mut load = Load::new(USERS + OFFLINE_USERS, endpoints);
+        (0..USERS).for_each(|user| load.connect(user));
+        let was_killed = vec![false; count];
+        let mut scenario = Scenario {
+            nodes,
+            network,
+            load,
+            was_killed,
+            may_lose: Vec::new(),
+            violations: Vec::new(),
+        };
+        scenario
+            .wait("all users are online", |scenario| scenario.load.online_count() == USERS)
+            .await;
+        scenario.load.set_phase(Phase::Sending);
+        scenario.chat_for(Duration::from_secs(1)).await;
         scenario
     }
 
     /// Lets the clients chat for some time.
-    pub async fn talk(&mut self, time: Duration) {
+    pub async fn chat_for(&mut self, time: Duration) {
         tokio::time::sleep(time).await;
     }
 
-    /// Waits for a state, for [`SOON`] at most.
-    pub async fn wait(&mut self, what: &str, is_so: impl Fn(&Scenario) -> bool) {
+    /// Waits for a state, for [`STEP_TIME_MAX`] at most.
+    pub async fn wait(&mut self, what: &str, condition: impl Fn(&Scenario) -> bool) {
         let begin = Instant::now();
-        while !is_so(self) {
-            assert!(begin.elapsed() < SOON, "waited in vain: {what}");
+        while !condition(self) {
+            assert!(begin.elapsed() < STEP_TIME_MAX, "timed out waiting for: {what}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -113,7 +121,7 @@ impl Scenario {
     /// Kills a node. Its clients connect to other nodes.
     pub fn kill(&mut self, at: usize) {
         self.load.set_endpoint(at, false);
-        self.struck[at] = true;
+        self.was_killed[at] = true;
         self.all_may_lose(at);
         self.nodes.list[at].kill();
     }
@@ -127,18 +135,18 @@ impl Scenario {
     /// As [`Scenario::spawn`], and waits until the node answers.
     pub fn restart(&mut self, at: usize) {
         self.spawn(at);
-        self.nodes.list[at].wait_until_it_serves();
+        self.nodes.list[at].wait_until_serving();
     }
 
-    /// Sends a signal to a node, to freeze it or to let it go on.
+    /// Sends a signal to a node, to freeze it or to resume it.
     pub fn signal(&self, at: usize, signal: &str) {
         self.nodes.list[at].signal(signal);
     }
 
     /// Number of files that the process of a node has open.
-    pub fn files(&self, at: usize) -> usize {
+    pub fn open_file_count(&self, at: usize) -> usize {
         let folder = format!("/proc/{}/fd", self.nodes.list[at].id());
-        std::fs::read_dir(folder).expect("it runs").count()
+        std::fs::read_dir(folder).expect("a running node").count()
     }
 
     /// Limits the number of files that the process of a node may open.
@@ -165,42 +173,45 @@ impl Scenario {
 
     /// Ends all faults of the network.
     pub fn heal(&self) {
-        (0..self.nodes.list.len()).for_each(|at| self.network.mend(at));
+        (0..self.nodes.list.len()).for_each(|at| self.network.heal(at));
     }
 
     /// Waits until the tables of all nodes are equal. The clients stop writing, because tables that
     /// change are never equal.
-    pub async fn calm(&mut self) {
-        self.load.set_phase(Phase::Listening);
+    pub async fn wait_for_convergence(&mut self) {
+        self.load.set_phase(Phase::Receiving);
         let begin = Instant::now();
         let count = self.nodes.list.len();
-        let mut asked = begin;
-        while !self.is_agreed() {
-            let patience = begin.elapsed() < SOON;
-            assert!(patience, "{count} nodes do not agree: {:#?}", self.views());
+        let mut last_poll = begin;
+        while !self.has_converged() {
+            let is_in_time = begin.elapsed() < STEP_TIME_MAX;
+            assert!(is_in_time, "{count} nodes do not agree: {:#?}", self.views());
             tokio::time::sleep(Duration::from_millis(10)).await;
-            asked = Instant::now();
+            last_poll = Instant::now();
         }
-        let took = asked - begin;
+        let took = last_poll - begin;
         eprintln!("    tables equal after {took:?}");
-        if took > CALM_MAX.max(ASKED_MAX * asked.elapsed()) {
-            self.wrong.push(format!("tables were equal only after {took:?}"));
+        if took > CONVERGENCE_TIME_MAX.max(POLLS_MAX * last_poll.elapsed()) {
+            self.violations.push(format!("tables were equal only after {took:?}"));
         }
     }
 
     /// Whether no node sees all others.
     pub fn is_split(&self) -> bool {
         let count = self.nodes.list.len();
-        self.nodes.list.iter().all(|node| seen(node).is_some_and(|seen| seen < count))
+        self.nodes
+            .list
+            .iter()
+            .all(|node| serving_node_count(node).is_some_and(|serving| serving < count))
     }
 
     /// Whether all nodes see all others.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_fully_connected(&self) -> bool {
         let count = self.nodes.list.len();
-        self.nodes.list.iter().all(|node| seen(node) == Some(count))
+        self.nodes.list.iter().all(|node| serving_node_count(node) == Some(count))
     }
 
-    fn is_agreed(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let count = self.nodes.list.len();
         let mut tables = Vec::new();
         for node in &self.nodes.list {
@@ -215,7 +226,7 @@ impl Scenario {
         all.dedup();
         tables.windows(2).all(|pair| pair[0] == pair[1])
             && all.len() == tables[0].len()
-            && all.len() == self.load.present()
+            && all.len() == self.load.online_count()
     }
 
     /// What each node reports about the cluster: its verdict, and the number of sessions.
@@ -227,95 +238,103 @@ impl Scenario {
     /// Ends the test: waits until the tables are equal and stored messages are fetched, and checks
     /// the history.
     pub async fn end(mut self) {
-        self.calm().await;
-        self.wait("all users are there again", |scenario| scenario.load.present() == USERS).await;
-        (USERS..USERS + SLEEPERS).for_each(|user| self.load.enter(user));
-        self.wait("all users are there", |scenario| scenario.load.present() == USERS + SLEEPERS)
+        self.wait_for_convergence().await;
+        self.wait("all users have reconnected", |scenario| scenario.load.online_count() == USERS)
             .await;
-        self.listen().await;
+        (USERS..USERS + OFFLINE_USERS).for_each(|user| self.load.connect(user));
+        self.wait("all users are online", |scenario| {
+            scenario.load.online_count() == USERS + OFFLINE_USERS
+        })
+        .await;
+        self.wait_for_deliveries().await;
         let history = self.load.history().clone();
-        self.wrong.extend(archives::wrong_archives(&history, &self.nodes).await);
+        self.violations.extend(archives::archive_violations(&history, &self.nodes).await);
         let end = self.load.now();
-        self.judge(end);
+        self.check_invariants(end);
         self.load.end().await;
-        assert!(self.wrong.is_empty(), "{} wrongs:\n{}", self.wrong.len(), some(&self.wrong));
+        assert!(
+            self.violations.is_empty(),
+            "{} violations:\n{}",
+            self.violations.len(),
+            format_violations(&self.violations)
+        );
     }
 
     /// Waits until nothing is missing in the history, for a limited time.
-    async fn listen(&mut self) {
+    async fn wait_for_deliveries(&mut self) {
         let begin = Instant::now();
-        let is_whole = |scenario: &Scenario| {
+        let is_complete = |scenario: &Scenario| {
             let history = scenario.load.history();
             let contacts = contacts();
-            invariants::vanished(&history).is_empty()
-                && invariants::wrongly_seen(&history, &contacts).is_empty()
+            invariants::lost_messages(&history).is_empty()
+                && invariants::stale_presences(&history, &contacts).is_empty()
         };
-        while !is_whole(self) && begin.elapsed() < SOON {
+        while !is_complete(self) && begin.elapsed() < STEP_TIME_MAX {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         // duplicates would arrive later than the originals
-        self.talk(Duration::from_millis(500)).await;
+        self.chat_for(Duration::from_millis(500)).await;
     }
 
-    fn judge(&mut self, end: Time) {
+    fn check_invariants(&mut self, end: Time) {
         let contacts = contacts();
-        let wrong = {
+        let violations = {
             let history = self.load.history();
             let broken = history.sessions.iter().filter(|one| one.ended.is_some()).count();
             eprintln!(
-                "    {} messages, {} heard, {} bounced, {} sessions, {broken} of them lost",
+                "    {} messages, {} received, {} bounced, {} sessions, {broken} of them lost",
                 history.sent.len(),
-                history.heard.len(),
+                history.received.len(),
                 history.bounced.len(),
                 history.sessions.len(),
             );
-            let struck = &self.struck;
+            let was_killed = &self.was_killed;
             [
-                invariants::vanished(&history),
-                invariants::repeated(&history),
-                invariants::disordered(&history),
-                invariants::gone_twice(&history),
-                invariants::unseen_losses(&history, &contacts, end),
-                invariants::wrongly_seen(&history, &contacts),
-                invariants::disturbed(&history, |node| !struck[node]),
+                invariants::lost_messages(&history),
+                invariants::duplicate_messages(&history),
+                invariants::reordered_messages(&history),
+                invariants::duplicate_unavailable_presences(&history),
+                invariants::unreported_absences(&history, &contacts, end),
+                invariants::stale_presences(&history, &contacts),
+                invariants::broken_streams(&history, |node| !was_killed[node]),
             ]
             .concat()
         };
-        self.wrong.extend(wrong);
+        self.violations.extend(violations);
         let evictions = self.evictions();
-        self.wrong.extend(evictions);
+        self.violations.extend(evictions);
     }
 
     /// Nodes that have lost an unaffected node from their view.
     fn evictions(&self) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut violations = Vec::new();
         for (observer, node) in self.nodes.list.iter().enumerate() {
-            for lost in gone(&node.log()) {
+            for lost in lost_nodes(&node.log()) {
                 let lost = self.nodes.list.iter().position(|node| node.name == lost);
-                let lost = lost.expect("a node of ours");
+                let lost = lost.expect("a node of this test");
                 if !self.may_lose.contains(&(observer, lost)) {
-                    wrong.push(format!("n{observer} evicted n{lost}, which was healthy"));
+                    violations.push(format!("n{observer} evicted n{lost}, which was healthy"));
                 }
             }
         }
-        wrong
+        violations
     }
 
     /// Lets some time pass without a fault, for comparison: on a busy machine, messages are slow
     /// anyway.
-    pub async fn usual(&mut self) -> Span {
+    pub async fn record_baseline(&mut self) -> Span {
         let begin = self.load.now();
-        self.talk(Duration::from_secs(4)).await;
+        self.chat_for(Duration::from_secs(4)).await;
         (begin, self.load.now())
     }
 
     /// Checks that 99 % of the messages between clients of these nodes took no longer than `limit`.
     /// If they take about as long without a fault, they may take twice that.
-    pub fn must_be_fast(
+    pub fn check_latency(
         &mut self,
         among: &[usize],
         span: Span,
-        usual: Option<Span>,
+        baseline: Option<Span>,
         limit: Duration,
     ) {
         // the last messages may not have arrived yet
@@ -323,11 +342,12 @@ impl Scenario {
             let to = to.min(scenario.load.now().saturating_sub(limit));
             scenario.quantile(among, (from, to), 990)
         };
-        let usual = usual.map_or(Duration::ZERO, |usual| p99(self, usual));
+        let baseline = baseline.map_or(Duration::ZERO, |baseline| p99(self, baseline));
         let p99 = p99(self, span);
-        if p99 > limit.max(2 * usual) {
-            let words = format!("messages among {among:?} took {p99:?}, before {usual:?} (p99)");
-            self.wrong.push(words);
+        if p99 > limit.max(2 * baseline) {
+            let violation =
+                format!("messages among {among:?} took {p99:?}, baseline {baseline:?} (p99)");
+            self.violations.push(violation);
         }
     }
 
@@ -337,13 +357,13 @@ impl Scenario {
         let time = invariants::quantile(&took, thousandths);
         eprintln!("    {} messages among {among:?}, {thousandths} ‰ within {time:?}", took.len());
         if took.len() < 50 {
-            self.wrong.push(format!("too few messages to judge by: {}", took.len()));
+            self.violations.push(format!("too few messages for a quantile: {}", took.len()));
         }
         time
     }
 }
 
-/// Whether a node sees so many nodes, and reports no problem except wrong clocks, which some tests
+/// Whether a node sees `count` nodes, and reports no problem except wrong clocks, which some tests
 /// cause.
 fn is_healthy(node: &crate::support::Node, count: usize) -> bool {
     let Some(verdict) = node.verdict() else { return false };
@@ -354,7 +374,7 @@ fn is_healthy(node: &crate::support::Node, count: usize) -> bool {
 }
 
 /// Number of nodes that answer this one, including itself.
-pub fn seen(node: &crate::support::Node) -> Option<usize> {
+pub fn serving_node_count(node: &crate::support::Node) -> Option<usize> {
     let status = node.status()?;
     let nodes = status["nodes"].as_array()?;
     Some(nodes.iter().filter(|node| node["state"] == "serving").count())
@@ -362,12 +382,12 @@ pub fn seen(node: &crate::support::Node) -> Option<usize> {
 
 /// Creates an account whose password is its name. If the machine is busy, the answer may come too
 /// late, so that the account exists already at the next attempt.
-fn make(nodes: &Nodes, user: &str) {
+fn create_account(nodes: &Nodes, user: &str) {
     let socket = format!("--socket={}", nodes.list[0].socket());
     let jid = format!("{user}@{DOMAIN}");
-    wait_for("an account is made", || {
-        let made = crate::support::run(&["user", &socket, "add", &jid], user);
-        made.status.success() || nodes.list[0].accounts().contains(&jid)
+    wait_for("the account is created", || {
+        let output = crate::support::run(&["user", &socket, "add", &jid], user);
+        output.status.success() || nodes.list[0].accounts().contains(&jid)
     });
 }
 
@@ -377,25 +397,25 @@ fn contacts() -> Vec<(usize, usize)> {
 }
 
 /// The nodes that a log reports as lost, one entry for each time.
-fn gone(log: &str) -> Vec<String> {
+fn lost_nodes(log: &str) -> Vec<String> {
     let lines = log.lines().filter(|line| line.contains("node gone"));
     let name = |line: &str| Some(line.split("node=").nth(1)?.split(' ').next()?.to_owned());
     lines.filter_map(name).collect()
 }
 
-fn some(wrong: &[String]) -> String {
-    wrong.iter().take(30).map(|line| format!("  {line}\n")).collect()
+fn format_violations(violations: &[String]) -> String {
+    violations.iter().take(30).map(|line| format!("  {line}\n")).collect()
 }
 
 /// Runs an operator's command, which the node may refuse.
-pub fn operate(node: &crate::support::Node, words: &[&str], input: &str) -> String {
+pub fn run_admin_command(node: &crate::support::Node, args: &[&str], input: &str) -> String {
     let socket = format!("--socket={}", node.socket());
-    let (command, rest) = words.split_first().expect("a command");
+    let (command, rest) = args.split_first().expect("a command");
     succeed(&[&[*command, &socket], rest].concat(), input)
 }
 
 #[test]
 fn log_names_the_lost_node() {
     let log = "2026 INFO jabiru::cluster::handle: node gone node=n1 id=x nodes=2\nother\n";
-    assert_eq!(gone(log), ["n1"]);
+    assert_eq!(lost_nodes(log), ["n1"]);
 }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::Place;
+use crate::support::Placement;
 use crate::support::deadline::succeed;
 
 /// Additional time of each sync, in microseconds.
-const SLOW: &str = "150000";
+const SYNC_DELAY_MICROS: &str = "150000";
 
 /// The source of the library.
 const SHIM: &str = "#define _GNU_SOURCE\n\
@@ -23,31 +23,31 @@ const SHIM: &str = "#define _GNU_SOURCE\n\
 
 /// A disk that can be made slow.
 pub struct SlowDisk {
-    begun: PathBuf,
+    marker_file: PathBuf,
 }
 
 impl SlowDisk {
     /// Makes the disk slow.
     pub fn begin(&self) {
-        std::fs::write(&self.begun, "").expect("writable");
+        std::fs::write(&self.marker_file, "").expect("writable");
     }
 }
 
-impl Place {
+impl Placement {
     /// Prepares a slow disk for a node. It is slow only after [`SlowDisk::begin`].
     pub fn slow_disk(&mut self, folder: &Path) -> SlowDisk {
-        let begun = folder.join("slow.begun");
+        let marker_file = folder.join("slow.begun");
         let (source, library) = (folder.join("slow.c"), folder.join("slow.so"));
         std::fs::write(&source, SHIM).expect("writable");
         let mut compiler = Command::new("cc");
         let compiler = compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source);
         compiler
-            .arg(format!("-DSLOW={SLOW}"))
-            .arg(format!("-DBEGUN=\"{}\"", begun.display()))
+            .arg(format!("-DSLOW={SYNC_DELAY_MICROS}"))
+            .arg(format!("-DBEGUN=\"{}\"", marker_file.display()))
             .arg("-ldl");
         succeed(compiler, "");
         let library = library.display().to_string();
         self.set("LD_PRELOAD", &library);
-        SlowDisk { begun }
+        SlowDisk { marker_file }
     }
 }

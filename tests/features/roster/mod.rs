@@ -18,137 +18,139 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 use self::model::{Pair, RosterChange};
-use self::person::{Broken, Person};
-use crate::support::{Node, Nodes, SOON, wait_for};
+use self::person::{Disconnected, RosterClient};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for};
 
-const PEOPLE: usize = 6;
+const ACCOUNTS: usize = 6;
 
 /// Number of changes that one pair makes in one round.
 const PER_ROUND: usize = 20;
 
-fn number(name: &str, or: usize) -> usize {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(or)
+fn number_from_env(name: &str, default: usize) -> usize {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 /// Two accounts, and their expected state.
 struct Scenario<'a> {
     nodes: &'a [Node],
-    dead: &'a AtomicUsize,
+    killed_node: &'a AtomicUsize,
     /// Number of changes in this round.
-    asked: &'a AtomicUsize,
-    people: [Person; 2],
+    change_count: &'a AtomicUsize,
+    clients: [RosterClient; 2],
     pair: Pair,
     random: StdRng,
-    /// Whether a node was killed during a request of one of them.
-    is_in_doubt: bool,
+    /// Whether a node was killed during a request of either client.
+    is_outcome_unknown: bool,
 }
 
 impl Scenario<'_> {
-    /// Connects one of them to a running node.
-    fn come_again(&mut self, at: usize) {
-        let dead = self.dead.load(Ordering::SeqCst);
+    /// Connects one of the clients to a running node.
+    fn reconnect(&mut self, at: usize) {
+        let killed_node = self.killed_node.load(Ordering::SeqCst);
         let alive: Vec<&Node> = self
             .nodes
             .iter()
             .enumerate()
-            .filter(|(n, _)| *n != dead)
+            .filter(|(n, _)| *n != killed_node)
             .map(|(_, node)| node)
             .collect();
         let node = alive[self.random.random_range(0..alive.len())];
-        self.people[at].come_again(node);
+        self.clients[at].reconnect(node);
     }
 
-    /// What the server has about one of them and the other: the subscription, and pending requests.
+    /// The subscription and the pending requests that the server has for one of the accounts.
     fn state(&self, at: usize) -> (String, String) {
-        let (account, contact) = (&self.people[at].jid, &self.people[1 - at].jid);
-        let standing = |node: &Node| node.standing(account, contact);
-        self.nodes.iter().find_map(standing).expect("two nodes live")
+        let (account, contact) = (&self.clients[at].jid, &self.clients[1 - at].jid);
+        let state_at = |node: &Node| node.subscription_state(account, contact);
+        self.nodes.iter().find_map(state_at).expect("two nodes are running")
     }
 
     /// Waits until each change has had its effect on the other account. Both home nodes answer a
     /// request after all earlier jobs, and then once more for what these have caused.
     fn settle(&mut self) {
-        let nobody = "<query xmlns='jabber:iq:roster'>\
+        let barrier = "<query xmlns='jabber:iq:roster'>\
                       <item jid='nobody@localhost' subscription='remove'/></query>";
         for at in [0, 1, 0, 1] {
-            if self.people[at].ask("set", nobody).is_err() {
-                self.come_again(at);
+            if self.clients[at].request("set", barrier).is_err() {
+                self.reconnect(at);
             }
         }
     }
 
     fn change(&mut self) {
         let actor = self.random.random_range(0..2);
-        let deed = RosterChange::any(&mut self.random);
-        let after = self.pair.after(actor, &deed);
-        let (kind, words) = deed.words(&self.people[1 - actor].jid);
-        let said = match kind {
+        let change = RosterChange::any(&mut self.random);
+        let after = self.pair.after(actor, &change);
+        let (kind, xml) = change.to_xml(&self.clients[1 - actor].jid);
+        let result = match kind {
             "presence" => {
-                self.people[actor].say(&words);
+                self.clients[actor].send(&xml);
                 Ok(())
             }
-            kind => self.people[actor].ask(kind, &words).map(drop),
+            kind => self.clients[actor].request(kind, &xml).map(drop),
         };
-        self.asked.fetch_add(1, Ordering::SeqCst);
+        self.change_count.fetch_add(1, Ordering::SeqCst);
         let mut candidates = vec![after];
-        if said.is_err() {
+        if result.is_err() {
             // it is unknown whether the node has made the change
             candidates.push(self.pair.clone());
-            self.is_in_doubt = true;
-            self.come_again(actor);
+            self.is_outcome_unknown = true;
+            self.reconnect(actor);
         }
         let begin = Instant::now();
         loop {
             let mut rosters = [BTreeMap::new(), BTreeMap::new()];
-            for (at, shown) in rosters.iter_mut().enumerate() {
-                *shown = match self.people[at].roster() {
+            for (at, fetched) in rosters.iter_mut().enumerate() {
+                *fetched = match self.clients[at].roster() {
                     Ok(roster) => roster,
-                    Err(Broken) => {
+                    Err(Disconnected) => {
                         if at == actor && candidates.len() == 1 {
                             candidates.push(self.pair.clone());
-                            self.is_in_doubt = true;
+                            self.is_outcome_unknown = true;
                         }
-                        self.come_again(at);
-                        self.people[at].roster().expect("its new node lives")
+                        self.reconnect(at);
+                        self.clients[at].roster().expect("the new node is running")
                     }
                 };
             }
-            let jids = [&*self.people[0].jid, &*self.people[1].jid];
+            let jids = [&*self.clients[0].jid, &*self.clients[1].jid];
             let states = [self.state(0), self.state(1)];
             let found = candidates.iter().find(|pair| {
-                pair.is_shown(jids, &rosters) && pair.is_there([&states[0], &states[1]])
+                pair.matches_rosters(jids, &rosters)
+                    && pair.matches_states([&states[0], &states[1]])
             });
             if let Some(now) = found {
                 self.pair = now.clone();
                 return self.settle();
             }
-            if self.is_in_doubt {
+            if self.is_outcome_unknown {
                 // only a part of the change was made
                 return;
             }
             assert!(
-                begin.elapsed() < SOON,
-                "{} did {deed:?}; expected one of {candidates:#?}\nfound {rosters:#?}",
-                self.people[actor].jid
+                begin.elapsed() < STEP_TIME_MAX,
+                "{} did {change:?}; expected one of {candidates:#?}\nfound {rosters:#?}",
+                self.clients[actor].jid
             );
         }
     }
 }
 
 /// Two accounts remove each other from their rosters, whatever their state is.
-fn part(two: &mut [Person; 2]) {
-    let jids = [two[0].jid.clone(), two[1].jid.clone()];
+fn remove_each_other(clients: &mut [RosterClient; 2]) {
+    let jids = [clients[0].jid.clone(), clients[1].jid.clone()];
     // a stanza of the first may arrive after the second has removed it, so both do it twice
     for _ in 0..2 {
         for at in 0..2 {
-            for deed in [RosterChange::Set(String::new(), BTreeSet::new()), RosterChange::Remove] {
-                let (kind, words) = deed.words(&jids[1 - at]);
-                two[at].ask(kind, &words).expect("its node lives");
+            for change in [RosterChange::Set(String::new(), BTreeSet::new()), RosterChange::Remove]
+            {
+                let (kind, xml) = change.to_xml(&jids[1 - at]);
+                clients[at].request(kind, &xml).expect("the node is running");
             }
         }
-        wait_for("they have forgotten each other", || {
+        wait_for("both roster items are removed", || {
             (0..2).all(|at| {
-                let roster = two[at].roster().expect("its node lives");
+                let roster = clients[at].roster().expect("the node is running");
                 !roster.contains_key(&jids[1 - at])
             })
         });
@@ -157,69 +159,72 @@ fn part(two: &mut [Person; 2]) {
 
 #[test]
 fn random_subscription_changes_follow_rfc_6121() {
-    let changes = number("JABIRU_CHANGES", 1_000);
-    let kills = number("JABIRU_KILLS", 0).min(10) as f64 / 10.0;
-    let seed = number("JABIRU_SEED", rand::random::<u32>() as usize);
+    let changes = number_from_env("JABIRU_CHANGES", 1_000);
+    let kills = number_from_env("JABIRU_KILLS", 0).min(10) as f64 / 10.0;
+    let seed = number_from_env("JABIRU_SEED", rand::random::<u32>() as usize);
     println!("JABIRU_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed as u64);
     let mut nodes = Nodes::start(3);
-    let users: Vec<String> = (0..PEOPLE).map(|at| format!("p{at}")).collect();
+    let users: Vec<String> = (0..ACCOUNTS).map(|at| format!("p{at}")).collect();
     users.iter().for_each(|user| nodes.account(user, "secret"));
-    let mut people: Vec<Option<Person>> = users
+    let mut clients: Vec<Option<RosterClient>> = users
         .iter()
         .enumerate()
-        .map(|(at, user)| Some(Person::come(&nodes.list[at % 3], user)))
+        .map(|(at, user)| Some(RosterClient::log_in(&nodes.list[at % 3], user)))
         .collect();
     let mut pairs = BTreeMap::<[usize; 2], Pair>::new();
-    let rounds = changes.div_ceil(PER_ROUND * PEOPLE / 2);
+    let rounds = changes.div_ceil(PER_ROUND * ACCOUNTS / 2);
     for round in 0..rounds {
         // in some rounds, a node is killed in the middle
         let victim = random.random_bool(kills).then(|| random.random_range(0..3));
-        let later = random.random_range(0..PER_ROUND * PEOPLE / 2);
-        let mut order: Vec<usize> = (0..PEOPLE).collect();
+        let kill_after = random.random_range(0..PER_ROUND * ACCOUNTS / 2);
+        let mut order: Vec<usize> = (0..ACCOUNTS).collect();
         order.shuffle(&mut random);
-        let dead = AtomicUsize::new(usize::MAX);
-        let asked = AtomicUsize::new(0);
-        let (mut doomed, list) = match victim {
-            Some(at) => (Some(nodes.list[at].doom()), &nodes.list),
+        let killed_node = AtomicUsize::new(usize::MAX);
+        let change_count = AtomicUsize::new(0);
+        let (mut victim_process, list) = match victim {
+            Some(at) => (Some(nodes.list[at].take_process()), &nodes.list),
             None => (None, &nodes.list),
         };
-        let mut in_doubt = Vec::new();
+        let mut unknown_pairs = Vec::new();
         std::thread::scope(|scope| {
-            let plays: Vec<_> = order
+            let workers: Vec<_> = order
                 .chunks(2)
-                .map(|two| {
-                    let at = [two[0].min(two[1]), two[0].max(two[1])];
+                .map(|chunk| {
+                    let at = [chunk[0].min(chunk[1]), chunk[0].max(chunk[1])];
                     let mut scenario = Scenario {
                         nodes: list,
-                        dead: &dead,
-                        asked: &asked,
-                        people: model::two(&mut people, at),
+                        killed_node: &killed_node,
+                        change_count: &change_count,
+                        clients: model::take_pair(&mut clients, at),
                         pair: pairs.remove(&at).unwrap_or_default(),
                         random: StdRng::seed_from_u64(random.random()),
-                        is_in_doubt: false,
+                        is_outcome_unknown: false,
                     };
-                    let playing = scope.spawn(move || {
+                    let worker = scope.spawn(move || {
                         for _ in 0..PER_ROUND {
-                            if !scenario.is_in_doubt {
+                            if !scenario.is_outcome_unknown {
                                 scenario.change();
                             }
                         }
-                        (scenario.people, scenario.pair, scenario.is_in_doubt)
+                        (scenario.clients, scenario.pair, scenario.is_outcome_unknown)
                     });
-                    (at, playing)
+                    (at, worker)
                 })
                 .collect();
-            if let (Some(doomed), Some(victim)) = (&mut doomed, victim) {
-                wait_for("its moment has come", || asked.load(Ordering::SeqCst) >= later);
-                dead.store(victim, Ordering::SeqCst);
-                doomed.kill();
+            if let (Some(victim_process), Some(victim)) = (&mut victim_process, victim) {
+                wait_for("enough changes are made for the kill", || {
+                    change_count.load(Ordering::SeqCst) >= kill_after
+                });
+                killed_node.store(victim, Ordering::SeqCst);
+                victim_process.kill();
             }
-            for (at, playing) in plays {
-                let ([one, other], pair, is_in_doubt) = playing.join().expect("as the model says");
-                (people[at[0]], people[at[1]]) = (Some(one), Some(other));
-                if is_in_doubt {
-                    in_doubt.push(at);
+            for (at, worker) in workers {
+                let ([one, other], pair, is_outcome_unknown) =
+                    worker.join().expect("the server agrees with the model");
+                (clients[at[0]], clients[at[1]]) = (Some(one), Some(other));
+                if is_outcome_unknown {
+                    unknown_pairs.push(at);
                 } else {
                     pairs.insert(at, pair);
                 }
@@ -228,15 +233,15 @@ fn random_subscription_changes_follow_rfc_6121() {
         if let Some(victim) = victim {
             nodes.list[victim].start();
             nodes.wait_until_all_agree();
-            for at in in_doubt {
-                let mut two = model::two(&mut people, at);
-                for (person, node) in two.iter_mut().zip(&nodes.list) {
-                    person.come_again(node);
+            for at in unknown_pairs {
+                let mut pair_clients = model::take_pair(&mut clients, at);
+                for (client, node) in pair_clients.iter_mut().zip(&nodes.list) {
+                    client.reconnect(node);
                 }
-                part(&mut two);
-                [people[at[0]], people[at[1]]] = two.map(Some);
+                remove_each_other(&mut pair_clients);
+                [clients[at[0]], clients[at[1]]] = pair_clients.map(Some);
             }
-            println!("round {round}: n{victim} was killed after {later} changes");
+            println!("round {round}: n{victim} was killed after {kill_after} changes");
         }
     }
     nodes.wait_until_all_agree();

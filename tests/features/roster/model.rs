@@ -6,9 +6,9 @@ use jabiru::session_manager::subscription::{SubscriptionStanza, SubscriptionStat
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::person::{Person, Roster, Shown};
+use super::person::{Roster, RosterClient, RosterItem};
 
-/// What one account has about the other.
+/// One account's roster item and subscription state for the other.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Side {
     item: Option<(String, BTreeSet<String>)>,
@@ -16,7 +16,7 @@ pub struct Side {
     is_approved: bool,
 }
 
-/// Two accounts: what the first has about the second, and the second about the first.
+/// The state of two accounts towards each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pair {
     pub sides: [Side; 2],
@@ -27,7 +27,7 @@ pub struct Pair {
 pub enum RosterChange {
     Set(String, BTreeSet<String>),
     Remove,
-    Ask(SubscriptionStanza),
+    Subscription(SubscriptionStanza),
 }
 
 impl RosterChange {
@@ -41,15 +41,15 @@ impl RosterChange {
                 RosterChange::Set(name, groups)
             }
             3 => RosterChange::Remove,
-            4 | 5 => RosterChange::Ask(SubscriptionStanza::Subscribe),
-            6 | 7 => RosterChange::Ask(SubscriptionStanza::Subscribed),
-            8 => RosterChange::Ask(SubscriptionStanza::Unsubscribe),
-            _ => RosterChange::Ask(SubscriptionStanza::Unsubscribed),
+            4 | 5 => RosterChange::Subscription(SubscriptionStanza::Subscribe),
+            6 | 7 => RosterChange::Subscription(SubscriptionStanza::Subscribed),
+            8 => RosterChange::Subscription(SubscriptionStanza::Unsubscribe),
+            _ => RosterChange::Subscription(SubscriptionStanza::Unsubscribed),
         }
     }
 
     /// What a client sends for this change: the type of an IQ or `presence`, and the content.
-    pub fn words(&self, to: &str) -> (&'static str, String) {
+    pub fn to_xml(&self, to: &str) -> (&'static str, String) {
         let query = |item: String| format!("<query xmlns='jabber:iq:roster'>{item}</query>");
         match self {
             RosterChange::Set(name, groups) => {
@@ -60,14 +60,14 @@ impl RosterChange {
             RosterChange::Remove => {
                 ("set", query(format!("<item jid='{to}' subscription='remove'/>")))
             }
-            RosterChange::Ask(request) => {
-                let word = match request {
+            RosterChange::Subscription(request) => {
+                let kind = match request {
                     SubscriptionStanza::Subscribe => "subscribe",
                     SubscriptionStanza::Subscribed => "subscribed",
                     SubscriptionStanza::Unsubscribe => "unsubscribe",
                     SubscriptionStanza::Unsubscribed => "unsubscribed",
                 };
-                ("presence", format!("<presence to='{to}' type='{word}'/>"))
+                ("presence", format!("<presence to='{to}' type='{kind}'/>"))
             }
         }
     }
@@ -75,23 +75,23 @@ impl RosterChange {
 
 impl Pair {
     /// The pair after `actor` has made this change.
-    pub fn after(&self, actor: usize, deed: &RosterChange) -> Pair {
+    pub fn after(&self, actor: usize, change: &RosterChange) -> Pair {
         let mut pair = self.clone();
         let side = &mut pair.sides[actor];
-        match deed {
+        match change {
             RosterChange::Set(name, groups) => side.item = Some((name.clone(), groups.clone())),
             RosterChange::Remove if side.item.is_none() => {}
             RosterChange::Remove => {
                 let state = side.state;
                 *side = Side::default();
                 if state.has_to() || state.is_pending_out() {
-                    pair.arrive(1 - actor, SubscriptionStanza::Unsubscribe);
+                    pair.receive(1 - actor, SubscriptionStanza::Unsubscribe);
                 }
                 if state.has_from() || state.is_pending_in() {
-                    pair.arrive(1 - actor, SubscriptionStanza::Unsubscribed);
+                    pair.receive(1 - actor, SubscriptionStanza::Unsubscribed);
                 }
             }
-            RosterChange::Ask(request) => pair.send(actor, *request),
+            RosterChange::Subscription(request) => pair.send(actor, *request),
         }
         pair
     }
@@ -108,32 +108,32 @@ impl Pair {
             SubscriptionStanza::Unsubscribed => side.is_approved = false,
             _ => {}
         }
-        let is_wanted =
+        let may_add_item =
             matches!(request, SubscriptionStanza::Subscribe | SubscriptionStanza::Subscribed);
-        if is_wanted && (side.state, side.is_approved) != (before.state, before.is_approved) {
+        if may_add_item && (side.state, side.is_approved) != (before.state, before.is_approved) {
             side.item.get_or_insert_default();
         }
         if sent.is_routed {
-            self.arrive(1 - actor, request);
+            self.receive(1 - actor, request);
         }
     }
 
-    fn arrive(&mut self, at: usize, request: SubscriptionStanza) {
+    fn receive(&mut self, at: usize, request: SubscriptionStanza) {
         let side = &mut self.sides[at];
         let received = side.state.receive(request);
         let is_new = received.state.is_pending_in() && !side.state.is_pending_in();
         side.state = received.state;
         if is_new && side.is_approved {
             side.state = side.state.send(SubscriptionStanza::Subscribed).state;
-            return self.arrive(1 - at, SubscriptionStanza::Subscribed);
+            return self.receive(1 - at, SubscriptionStanza::Subscribed);
         }
         if let Some(reply) = received.reply {
-            self.arrive(1 - at, reply);
+            self.receive(1 - at, reply);
         }
     }
 
     /// Whether the server has these subscriptions and pending requests for both accounts.
-    pub fn is_there(&self, states: [&(String, String); 2]) -> bool {
+    pub fn matches_states(&self, states: [&(String, String); 2]) -> bool {
         self.sides.iter().zip(states).all(|(side, (subscription, pending))| {
             let expected = match (side.state.is_pending_out(), side.state.is_pending_in()) {
                 (false, false) => "",
@@ -146,13 +146,13 @@ impl Pair {
     }
 
     /// Whether the rosters of both accounts show this state.
-    pub fn is_shown(&self, jids: [&str; 2], rosters: &[Roster; 2]) -> bool {
+    pub fn matches_rosters(&self, jids: [&str; 2], rosters: &[Roster; 2]) -> bool {
         (0..2).all(|at| {
-            let expected = self.sides[at].item.as_ref().map(|(name, groups)| Shown {
+            let expected = self.sides[at].item.as_ref().map(|(name, groups)| RosterItem {
                 name: name.clone(),
                 groups: groups.clone(),
                 subscription: self.sides[at].state.word().into(),
-                is_asked: self.sides[at].state.is_pending_out(),
+                is_pending_out: self.sides[at].state.is_pending_out(),
                 is_approved: self.sides[at].is_approved,
             });
             rosters[at].get(jids[1 - at]) == expected.as_ref()
@@ -161,6 +161,6 @@ impl Pair {
 }
 
 /// Takes the two clients of a pair out of the list.
-pub fn two(people: &mut [Option<Person>], at: [usize; 2]) -> [Person; 2] {
-    at.map(|at| people[at].take().expect("nobody else plays it"))
+pub fn take_pair(clients: &mut [Option<RosterClient>], at: [usize; 2]) -> [RosterClient; 2] {
+    at.map(|at| clients[at].take().expect("each client is in one pair"))
 }

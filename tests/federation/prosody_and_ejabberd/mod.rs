@@ -17,18 +17,18 @@ use std::sync::{Mutex, PoisonError};
 use self::ours::{OURS, Ours};
 use self::peer::{Kind, Peer, Proof};
 use self::person::Person;
-use self::refused::{they_are_refused, we_are_refused};
-use self::together::{they_live_together, they_share_one_stream};
+use self::refused::{check_cluster_is_refused, check_peer_is_refused};
+use self::together::{check_common_features, check_shared_stream};
 use self::world::{CertificateFiles, World};
 use crate::net;
-use crate::servers::authority::Shown;
-use crate::support::wire::careless;
+use crate::servers::authority::CertificateKind;
+use crate::support::wire::trust_any;
 
-/// One test at a time, because each takes much of a small machine.
-static ALONE: Mutex<()> = Mutex::new(());
+/// One test at a time, because each needs much of the CPU and memory of a small machine.
+static SERIAL: Mutex<()> = Mutex::new(());
 
 fn run_scenario(scenario: impl Future<Output = ()>) {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     if !net::is_allowed() {
         return;
     }
@@ -38,176 +38,177 @@ fn run_scenario(scenario: impl Future<Output = ()>) {
 
 /// Starts Prosody and ejabberd in one network.
 fn peers(world: &World, proof: Proof) -> [Peer; 2] {
-    let vouch = |name| world.certificate_files(name, &Shown::Valid);
+    let certificate_for = |name| world.certificate_files(name, &CertificateKind::Valid);
     [
-        Peer::start(world, 0, Kind::Prosody, &vouch("prosody.test"), proof),
-        Peer::start(world, 1, Kind::Ejabberd, &vouch("ejabberd.test"), proof),
+        Peer::start(world, 0, Kind::Prosody, &certificate_for("prosody.test"), proof),
+        Peer::start(world, 1, Kind::Ejabberd, &certificate_for("ejabberd.test"), proof),
     ]
 }
 
 /// Checks the test network itself: the two other servers must be able to exchange messages.
-async fn they_understand_each_other(proof: Proof) {
+async fn check_peers_interoperate(proof: Proof) {
     let mut world = World::build(2);
-    world.name(&[("prosody.test", &[0]), ("ejabberd.test", &[1])]);
+    world.set_dns_records(&[("prosody.test", &[0]), ("ejabberd.test", &[1])]);
     let peers = peers(&world, proof);
-    let mut anna = Person::online(&careless(), peers[0].endpoint(), "anna", "prosody.test").await;
-    let mut ben = Person::online(&careless(), peers[1].endpoint(), "ben", "ejabberd.test").await;
-    anna.write(&ben.jid, "there").await;
-    ben.read("there").await;
-    ben.write(&anna.jid, "back").await;
-    anna.read("back").await;
+    let mut anna = Person::online(&trust_any(), peers[0].endpoint(), "anna", "prosody.test").await;
+    let mut ben = Person::online(&trust_any(), peers[1].endpoint(), "ben", "ejabberd.test").await;
+    anna.send_chat(&ben.jid, "there").await;
+    ben.read_message("there").await;
+    ben.send_chat(&anna.jid, "back").await;
+    anna.read_message("back").await;
 }
 
 #[test]
 fn prosody_and_ejabberd_by_certificates() {
-    run_scenario(they_understand_each_other(Proof::External));
+    run_scenario(check_peers_interoperate(Proof::External));
 }
 
 #[test]
 fn prosody_and_ejabberd_by_dialback() {
-    run_scenario(they_understand_each_other(Proof::Dialback));
+    run_scenario(check_peers_interoperate(Proof::Dialback));
 }
 
 /// A cluster of this build and one other server, which trust the same authority.
-struct Two {
+struct Fixture {
     ours: Ours,
     peer: Peer,
     world: World,
 }
 
-impl Two {
-    fn start(kind: Kind, proof: Proof, count: usize, more: &str) -> Two {
-        Two::with_papers(kind, proof, count, more, |world, name| match proof {
-            Proof::External | Proof::BothWays => None,
+impl Fixture {
+    fn start(kind: Kind, proof: Proof, count: usize, extra: &str) -> Fixture {
+        Fixture::with_certificates(kind, proof, count, extra, |world, name| match proof {
+            Proof::External | Proof::Bidirectional => None,
             // a certificate of an unknown authority, so that dialback is needed
             Proof::Dialback => Some(world.untrusted_certificate_files(name)),
         })
     }
 
-    /// As [`Two::start`]; `other` may return another certificate for a domain.
-    fn with_papers(
+    /// As [`Fixture::start`]; `custom` may return another certificate for a domain.
+    fn with_certificates(
         kind: Kind,
         proof: Proof,
         count: usize,
-        more: &str,
-        other: impl Fn(&World, &str) -> Option<CertificateFiles>,
-    ) -> Two {
+        extra: &str,
+        custom: impl Fn(&World, &str) -> Option<CertificateFiles>,
+    ) -> Fixture {
         let mut world = World::build(count + 1);
         let all: Vec<usize> = (0..count).collect();
         let domain = kind.domain();
-        world.name(&[(OURS, &all), (domain, &[count])]);
-        let vouch = |name: &str| {
-            other(&world, name).unwrap_or_else(|| world.certificate_files(name, &Shown::Valid))
+        world.set_dns_records(&[(OURS, &all), (domain, &[count])]);
+        let certificate_for = |name: &str| {
+            custom(&world, name)
+                .unwrap_or_else(|| world.certificate_files(name, &CertificateKind::Valid))
         };
-        let peer = Peer::start(&world, count, kind, &vouch(domain), proof);
-        let ours = Ours::start(&world, count, &vouch(OURS), proof, more);
-        Two { ours, peer, world }
+        let peer = Peer::start(&world, count, kind, &certificate_for(domain), proof);
+        let ours = Ours::start(&world, count, &certificate_for(OURS), proof, extra);
+        Fixture { ours, peer, world }
     }
 
     /// Connects a user of the cluster at a node. The client accepts any certificate.
-    async fn here(&self, user: &str, node: usize) -> Person {
-        Person::online(&careless(), self.ours.endpoint(node), user, OURS).await
+    async fn local_client(&self, user: &str, node: usize) -> Person {
+        Person::online(&trust_any(), self.ours.endpoint(node), user, OURS).await
     }
 
     /// Connects a user of the other server.
-    async fn there(&self, user: &str) -> Person {
-        Person::online(&careless(), self.peer.endpoint(), user, self.peer.domain).await
+    async fn remote_client(&self, user: &str) -> Person {
+        Person::online(&trust_any(), self.peer.endpoint(), user, self.peer.domain).await
     }
 }
 
 #[test]
 fn one_node_and_prosody_by_certificates() {
-    run_scenario(they_live_together(Kind::Prosody, Proof::External, 1));
+    run_scenario(check_common_features(Kind::Prosody, Proof::External, 1));
 }
 
 #[test]
 fn one_node_and_prosody_by_dialback() {
-    run_scenario(they_live_together(Kind::Prosody, Proof::Dialback, 1));
+    run_scenario(check_common_features(Kind::Prosody, Proof::Dialback, 1));
 }
 
 #[test]
 fn one_node_and_ejabberd_by_certificates() {
-    run_scenario(they_live_together(Kind::Ejabberd, Proof::External, 1));
+    run_scenario(check_common_features(Kind::Ejabberd, Proof::External, 1));
 }
 
 #[test]
 fn one_node_and_ejabberd_by_dialback() {
-    run_scenario(they_live_together(Kind::Ejabberd, Proof::Dialback, 1));
+    run_scenario(check_common_features(Kind::Ejabberd, Proof::Dialback, 1));
 }
 
 #[test]
 fn three_nodes_and_prosody_by_certificates() {
-    run_scenario(they_live_together(Kind::Prosody, Proof::External, 3));
+    run_scenario(check_common_features(Kind::Prosody, Proof::External, 3));
 }
 
 #[test]
 fn three_nodes_and_prosody_by_dialback() {
-    run_scenario(they_live_together(Kind::Prosody, Proof::Dialback, 3));
+    run_scenario(check_common_features(Kind::Prosody, Proof::Dialback, 3));
 }
 
 #[test]
 fn three_nodes_and_ejabberd_by_certificates() {
-    run_scenario(they_live_together(Kind::Ejabberd, Proof::External, 3));
+    run_scenario(check_common_features(Kind::Ejabberd, Proof::External, 3));
 }
 
 #[test]
 fn three_nodes_and_ejabberd_by_dialback() {
-    run_scenario(they_live_together(Kind::Ejabberd, Proof::Dialback, 3));
+    run_scenario(check_common_features(Kind::Ejabberd, Proof::Dialback, 3));
 }
 
 #[test]
 fn one_node_and_prosody_by_bidirectional_streams() {
-    run_scenario(they_live_together(Kind::Prosody, Proof::BothWays, 1));
-    run_scenario(they_share_one_stream(1));
+    run_scenario(check_common_features(Kind::Prosody, Proof::Bidirectional, 1));
+    run_scenario(check_shared_stream(1));
 }
 
 #[test]
 fn three_nodes_and_prosody_by_bidirectional_streams() {
-    run_scenario(they_live_together(Kind::Prosody, Proof::BothWays, 3));
-    run_scenario(they_share_one_stream(3));
+    run_scenario(check_common_features(Kind::Prosody, Proof::Bidirectional, 3));
+    run_scenario(check_shared_stream(3));
 }
 
 #[test]
 fn prosody_with_a_bad_certificate_is_refused() {
-    run_scenario(they_are_refused(Kind::Prosody));
+    run_scenario(check_peer_is_refused(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_with_a_bad_certificate_is_refused() {
-    run_scenario(they_are_refused(Kind::Ejabberd));
+    run_scenario(check_peer_is_refused(Kind::Ejabberd));
 }
 
 #[test]
 fn prosody_refuses_our_bad_certificate() {
-    run_scenario(we_are_refused(Kind::Prosody));
+    run_scenario(check_cluster_is_refused(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_refuses_our_bad_certificate() {
-    run_scenario(we_are_refused(Kind::Ejabberd));
+    run_scenario(check_cluster_is_refused(Kind::Ejabberd));
 }
 
 #[test]
 fn prosody_restarts() {
-    run_scenario(troubles::it_starts_again(Kind::Prosody));
+    run_scenario(troubles::check_peer_restart(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_restarts() {
-    run_scenario(troubles::it_starts_again(Kind::Ejabberd));
+    run_scenario(troubles::check_peer_restart(Kind::Ejabberd));
 }
 
 #[test]
 fn prosody_freezes() {
-    run_scenario(troubles::it_stands_still(Kind::Prosody));
+    run_scenario(troubles::check_peer_freeze(Kind::Prosody));
 }
 
 #[test]
 fn ejabberd_vanishes() {
-    run_scenario(troubles::it_vanishes(Kind::Ejabberd));
+    run_scenario(troubles::check_peer_unreachable(Kind::Ejabberd));
 }
 
 #[test]
 fn node_with_the_connection_is_killed() {
-    run_scenario(troubles::the_linked_node_is_killed(Kind::Prosody));
+    run_scenario(troubles::check_link_node_killed(Kind::Prosody));
 }

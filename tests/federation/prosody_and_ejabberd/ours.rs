@@ -10,7 +10,7 @@ use crate::support::{self, Nodes};
 pub const OURS: &str = "jabiru.test";
 
 /// Its users; the password of each is the user name.
-pub const PEOPLE: [&str; 2] = ["romeo", "juliet"];
+pub const USERS: [&str; 2] = ["romeo", "juliet"];
 
 /// The cluster.
 pub struct Ours {
@@ -24,15 +24,15 @@ impl Ours {
         count: usize,
         certificate_files: &CertificateFiles,
         proof: Proof,
-        more: &str,
+        extra: &str,
     ) -> Ours {
-        let places = (0..count).map(|at| world.place(at)).collect();
+        let placements = (0..count).map(|at| world.placement(at)).collect();
         let manager = format!(
-            "[s2s_manager]\nprivate_addresses = true\ndialback = {}\nroots = {:?}\n{more}\n",
+            "[s2s_manager]\nprivate_addresses = true\ndialback = {}\nroots = {:?}\n{extra}\n",
             proof == Proof::Dialback,
             world.root()
         );
-        let mut nodes = Nodes::prepare_at(places, "");
+        let mut nodes = Nodes::prepare_at(placements, "");
         let tls = support::tls();
         for node in &mut nodes.list {
             node.configure(
@@ -47,7 +47,7 @@ impl Ours {
             node.start();
         }
         nodes.wait_until_all_agree();
-        for name in PEOPLE {
+        for name in USERS {
             nodes.list[0].jabiru(&["user", "add", &format!("{name}@{OURS}")], name);
         }
         Ours { nodes }
@@ -56,6 +56,6 @@ impl Ours {
     /// The address at which clients reach a node by direct TLS.
     pub fn endpoint(&self, at: usize) -> SocketAddr {
         let node = &self.nodes.list[at];
-        (node.place.host, node.ports.direct).into()
+        (node.placement.host, node.ports.direct).into()
     }
 }

@@ -41,7 +41,7 @@ pub enum Proof {
     /// By dialback inside TLS.
     Dialback,
     /// By a certificate, and one stream carries the stanzas of both sides.
-    BothWays,
+    Bidirectional,
 }
 
 /// A running server.
@@ -55,7 +55,7 @@ pub struct Peer {
 }
 
 /// The users of each server; the password of each is the user name.
-pub const PEOPLE: [&str; 2] = ["anna", "ben"];
+pub const USERS: [&str; 2] = ["anna", "ben"];
 
 impl Peer {
     /// Starts a server on this host.
@@ -72,21 +72,21 @@ impl Peer {
         let address = world.address(host);
         let config = match kind {
             Kind::Prosody => {
-                prosody(&folder, domain, address, certificate_files, &world.root(), proof)
+                prosody_config(&folder, domain, address, certificate_files, &world.root(), proof)
             }
-            Kind::Ejabberd => ejabberd(domain, certificate_files, &world.root(), proof),
+            Kind::Ejabberd => ejabberd_config(domain, certificate_files, &world.root(), proof),
         };
         fs::write(folder.join(kind.config_name()), config).expect("writable");
         let mut peer = Peer { kind, domain, address, host, folder, child: None };
         if kind == Kind::Prosody {
-            peer.prosody_people(world);
+            peer.register_prosody_users(world);
         }
-        peer.start_again(world);
+        peer.launch(world);
         peer
     }
 
-    /// Starts the server again with the same data.
-    pub fn start_again(&mut self, world: &World) {
+    /// Starts the process, with the data of earlier runs, and waits until it serves.
+    pub fn launch(&mut self, world: &World) {
         let log = fs::File::options().create(true).append(true).open(self.folder.join("out"));
         let log = log.expect("writable");
         let mut command = match self.kind {
@@ -95,14 +95,14 @@ impl Peer {
                 command.arg("-F").arg("--config").arg(self.config());
                 command
             }
-            Kind::Ejabberd => self.erlang(world),
+            Kind::Ejabberd => self.ejabberd_command(world),
         };
         let child = command.stderr(log.try_clone().expect("a file")).stdout(log).spawn();
-        self.child = Some(child.expect("it starts"));
+        self.child = Some(child.expect("the server starts"));
         wait_for_port(&format!("{} serves clients", self.domain), self.address, 5223);
         wait_for_port(&format!("{} serves servers", self.domain), self.address, 5269);
         if self.kind == Kind::Ejabberd {
-            wait_for_port("its people are there", self.address, 5280);
+            wait_for_port("ejabberd has created its accounts", self.address, 5280);
         }
     }
 
@@ -116,7 +116,7 @@ impl Peer {
 
     /// Sends a signal to the process, to freeze it or to let it go on.
     pub fn signal(&self, signal: &str) {
-        let id = self.child.as_ref().expect("it runs").id().to_string();
+        let id = self.child.as_ref().expect("the server is running").id().to_string();
         succeed(Command::new("kill").args([signal, &id]), "");
     }
 
@@ -136,18 +136,18 @@ impl Peer {
         self.folder.join(self.kind.config_name())
     }
 
-    fn prosody_people(&self, world: &World) {
-        for name in PEOPLE {
+    fn register_prosody_users(&self, world: &World) {
+        for name in USERS {
             let mut command = world.command(self.host, "prosodyctl");
             command.args(["--root", "--config"]).arg(self.config());
             succeed(command.args(["register", name, self.domain, name]), "");
         }
     }
 
-    /// Starts ejabberd without Erlang's distribution, so it needs no port for that. It listens on
-    /// port 5280 when its accounts exist.
-    fn erlang(&self, world: &World) -> Command {
-        let people = PEOPLE.map(|name| {
+    /// The command that runs ejabberd without Erlang's distribution, which would need a port. It
+    /// listens on port 5280 when its accounts exist.
+    fn ejabberd_command(&self, world: &World) -> Command {
+        let registrations = USERS.map(|name| {
             format!(
                 "ejabberd_auth:try_register(<<\"{name}\">>,<<\"{}\">>,<<\"{name}\">>)",
                 self.domain
@@ -157,12 +157,12 @@ impl Peer {
         // the listening socket closes when the process that has opened it ends, so this process
         // stays
         let stay = "receive stop -> ok end";
-        let words = format!("spawn(fun()->{},{ready},{stay} end).", people.join(","));
+        let expression = format!("spawn(fun()->{},{ready},{stay} end).", registrations.join(","));
         let mut command = world.command(self.host, "erl");
         command
             .args(["-noinput", "+K", "true", "-mnesia", "dir"])
             .arg(format!("\"{}\"", self.folder.join("data").display()))
-            .args(["-s", "ejabberd", "-eval", &words])
+            .args(["-s", "ejabberd", "-eval", &expression])
             .env("EJABBERD_CONFIG_PATH", self.config())
             .env("EJABBERD_LOG_PATH", self.folder.join("log"))
             .env("ERL_CRASH_DUMP", self.folder.join("dump"))
@@ -181,12 +181,12 @@ impl Drop for Peer {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();
             let last = &lines[lines.len().saturating_sub(200)..];
-            eprintln!("--- last words of {}\n{}", self.domain, last.join("\n"));
+            eprintln!("--- end of the log of {}\n{}", self.domain, last.join("\n"));
         }
     }
 }
 
-fn prosody(
+fn prosody_config(
     folder: &Path,
     domain: &str,
     address: IpAddr,
@@ -195,10 +195,10 @@ fn prosody(
     proof: Proof,
 ) -> String {
     let folder = folder.display();
-    let (secure, more) = match proof {
+    let (secure, extra) = match proof {
         Proof::External => (true, ""),
         Proof::Dialback => (false, "\"dialback\";"),
-        Proof::BothWays => (true, "\"s2s_bidi\";"),
+        Proof::Bidirectional => (true, "\"s2s_bidi\";"),
     };
     format!(
         "run_as_root = true\nprosody_user = \"root\"\nprosody_group = \"root\"\n\
@@ -209,7 +209,7 @@ fn prosody(
          c2s_direct_tls_ports = {{ 5223 }}\n\
          s2s_secure_auth = {secure}\ns2s_require_encryption = true\n\
          modules_enabled = {{ \"disco\"; \"roster\"; \"saslauth\"; \"tls\"; \"private\"; \
-         \"vcard_legacy\"; \"pep\"; \"ping\"; \"smacks\"; {more} }}\n\
+         \"vcard_legacy\"; \"pep\"; \"ping\"; \"smacks\"; {extra} }}\n\
          {disabled}\
          authentication = \"internal_hashed\"\n\
          ssl = {{ certificate = {chain:?}; key = {key:?}; cafile = {root:?}; \
@@ -222,7 +222,7 @@ fn prosody(
     )
 }
 
-fn ejabberd(
+fn ejabberd_config(
     domain: &str,
     certificate_files: &CertificateFiles,
     root: &Path,
@@ -230,7 +230,7 @@ fn ejabberd(
 ) -> String {
     let dialback = match proof {
         // Debian's ejabberd does not support bidirectional streams
-        Proof::External | Proof::BothWays => "",
+        Proof::External | Proof::Bidirectional => "",
         Proof::Dialback => "  mod_s2s_dialback: {}\n",
     };
     format!(

@@ -1,101 +1,101 @@
 //! What users of two services do: they chat, send requests, become contacts, see each other's
 //! presence, and receive messages that were stored while they were away.
 
-use super::Two;
+use super::Fixture;
 use super::ours::OURS;
 use super::peer::{Kind, Proof};
 use super::person::Person;
 
-/// All of this, one after the other.
-pub async fn they_live_together(kind: Kind, proof: Proof, count: usize) {
-    let two = Two::start(kind, proof, count, "");
-    let mut romeo = two.here("romeo", 0).await;
-    let mut anna = two.there("anna").await;
+/// Checks chat, requests, subscriptions, presence and offline messages, in this order.
+pub async fn check_common_features(kind: Kind, proof: Proof, count: usize) {
+    let fixture = Fixture::start(kind, proof, count, "");
+    let mut romeo = fixture.local_client("romeo", 0).await;
+    let mut anna = fixture.remote_client("anna").await;
     // in both directions, and each side sends first once
-    romeo.write(&anna.jid.clone(), "first").await;
-    let first = anna.read("first").await;
+    romeo.send_chat(&anna.jid.clone(), "first").await;
+    let first = anna.read_message("first").await;
     assert!(first.contains("<body>first</body>"), "{first}");
-    anna.write(&romeo.jid.clone(), "second").await;
-    romeo.read("second").await;
+    anna.send_chat(&romeo.jid.clone(), "second").await;
+    romeo.read_message("second").await;
     for node in 0..count {
-        let mut juliet = two.here("juliet", node).await;
+        let mut juliet = fixture.local_client("juliet", node).await;
         let text = format!("by{node}");
-        juliet.write(&anna.jid.clone(), &text).await;
-        anna.read(&text).await;
-        anna.write(&juliet.jid.clone(), &format!("re{text}")).await;
-        juliet.read(&format!("re{text}")).await;
-        juliet.leave().await;
+        juliet.send_chat(&anna.jid.clone(), &text).await;
+        anna.read_message(&text).await;
+        anna.send_chat(&juliet.jid.clone(), &format!("re{text}")).await;
+        juliet.read_message(&format!("re{text}")).await;
+        juliet.log_out().await;
     }
     // requests to servers, accounts and clients are answered
     let disco = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
     let vcard = "<vCard xmlns='vcard-temp'/>";
-    let there = two.peer.domain;
-    let (annas, romeos) = (anna_of(there), format!("romeo@{OURS}"));
-    for (theirs, mine, payload, word) in
-        [(there, OURS, disco, "identity"), (&annas, &romeos, vcard, "<iq")]
+    let peer_domain = fixture.peer.domain;
+    let (anna_jid, romeo_jid) = (anna_of(peer_domain), format!("romeo@{OURS}"));
+    for (theirs, ours, payload, expected) in
+        [(peer_domain, OURS, disco, "identity"), (&anna_jid, &romeo_jid, vcard, "<iq")]
     {
         for answer in
-            [romeo.ask("get", theirs, payload).await, anna.ask("get", mine, payload).await]
+            [romeo.request("get", theirs, payload).await, anna.request("get", ours, payload).await]
         {
-            assert!(answer.contains(word), "{answer}");
+            assert!(answer.contains(expected), "{answer}");
         }
     }
     let name = "<vCard xmlns='vcard-temp'><FN>Romeo Montague</FN></vCard>";
-    romeo.ask("set", &format!("romeo@{OURS}"), name).await;
-    let seen = anna.ask("get", &format!("romeo@{OURS}"), vcard).await;
+    romeo.request("set", &format!("romeo@{OURS}"), name).await;
+    let seen = anna.request("get", &format!("romeo@{OURS}"), vcard).await;
     assert!(seen.contains("Romeo Montague"), "{seen}");
-    let nobody = anna.ask("get", &format!("nobody@{OURS}"), vcard).await;
-    assert!(nobody.contains("service-unavailable"), "{nobody}");
+    let unknown = anna.request("get", &format!("nobody@{OURS}"), vcard).await;
+    assert!(unknown.contains("service-unavailable"), "{unknown}");
     // they become contacts, and see each other's presence
     befriend(&mut romeo, &mut anna).await;
-    anna.leave().await;
-    romeo.see(&anna_of(there), "unavailable").await;
-    let mut anna = two.there("anna").await;
-    anna.see(&format!("romeo@{OURS}"), "").await;
-    romeo.see(&anna_of(there), "").await;
-    romeo.leave().await;
-    anna.see(&format!("romeo@{OURS}"), "unavailable").await;
+    anna.log_out().await;
+    romeo.read_presence(&anna_of(peer_domain), "unavailable").await;
+    let mut anna = fixture.remote_client("anna").await;
+    anna.read_presence(&format!("romeo@{OURS}"), "").await;
+    romeo.read_presence(&anna_of(peer_domain), "").await;
+    romeo.log_out().await;
+    anna.read_presence(&format!("romeo@{OURS}"), "unavailable").await;
     // messages are stored while they are away
-    anna.write(&format!("romeo@{OURS}"), "later").await;
+    anna.send_chat(&format!("romeo@{OURS}"), "later").await;
     // the message is stored when a later request is answered
-    anna.ask("get", OURS, disco).await;
-    let mut romeo = two.here("romeo", count - 1).await;
-    let later = romeo.read("later").await;
+    anna.request("get", OURS, disco).await;
+    let mut romeo = fixture.local_client("romeo", count - 1).await;
+    let later = romeo.read_message("later").await;
     assert!(later.contains("<delay"), "{later}");
-    anna.see(&format!("romeo@{OURS}"), "").await;
-    anna.leave().await;
-    romeo.see(&anna_of(there), "unavailable").await;
-    romeo.write(&anna_of(there), "soon").await;
-    romeo.ask("get", there, disco).await;
-    let mut anna = two.there("anna").await;
-    anna.read("soon").await;
+    anna.read_presence(&format!("romeo@{OURS}"), "").await;
+    anna.log_out().await;
+    romeo.read_presence(&anna_of(peer_domain), "unavailable").await;
+    romeo.send_chat(&anna_of(peer_domain), "soon").await;
+    romeo.request("get", peer_domain, disco).await;
+    let mut anna = fixture.remote_client("anna").await;
+    anna.read_message("soon").await;
 }
 
 /// The service that sends first opens the stream that both use.
-pub async fn they_share_one_stream(count: usize) {
-    for is_ours in [true, false] {
-        let two = Two::start(Kind::Prosody, Proof::BothWays, count, "");
-        let mut romeo = two.here("romeo", count - 1).await;
-        let mut anna = two.there("anna").await;
-        let (here, there) = (romeo.jid.clone(), anna.jid.clone());
-        let direction = match is_ours {
+pub async fn check_shared_stream(count: usize) {
+    for is_opened_locally in [true, false] {
+        let fixture = Fixture::start(Kind::Prosody, Proof::Bidirectional, count, "");
+        let mut romeo = fixture.local_client("romeo", count - 1).await;
+        let mut anna = fixture.remote_client("anna").await;
+        let (local_jid, remote_jid) = (romeo.jid.clone(), anna.jid.clone());
+        let direction = match is_opened_locally {
             true => "to+from",
             false => {
-                anna.write(&here, "zero").await;
-                romeo.read("zero").await;
+                anna.send_chat(&local_jid, "zero").await;
+                romeo.read_message("zero").await;
                 "from+to"
             }
         };
         for round in 0..3 {
-            romeo.write(&there, &format!("hi{round}")).await;
-            anna.read(&format!("hi{round}")).await;
-            anna.write(&here, &format!("ho{round}")).await;
-            romeo.read(&format!("ho{round}")).await;
+            romeo.send_chat(&remote_jid, &format!("hi{round}")).await;
+            anna.read_message(&format!("hi{round}")).await;
+            anna.send_chat(&local_jid, &format!("ho{round}")).await;
+            romeo.read_message(&format!("ho{round}")).await;
         }
-        let said = two.ours.nodes.list[0].jabiru(&["s2s", "--json"], "");
-        let lines: Vec<serde_json::Value> = serde_json::from_str(&said).expect("JSON");
+        let output = fixture.ours.nodes.list[0].jabiru(&["s2s", "--json"], "");
+        let lines: Vec<serde_json::Value> = serde_json::from_str(&output).expect("JSON");
         let seen: Vec<_> = lines.iter().map(|line| line["direction"].clone()).collect();
-        assert_eq!(seen, [direction], "{said}");
+        assert_eq!(seen, [direction], "{output}");
     }
 }
 
@@ -106,14 +106,14 @@ fn anna_of(domain: &str) -> String {
 /// Makes the two contacts of each other.
 async fn befriend(one: &mut Person, other: &mut Person) {
     let [first, second] = [one.bare().to_owned(), other.bare().to_owned()];
-    one.say(&format!("<presence type='subscribe' to='{second}'/>")).await;
-    other.see(&first, "subscribe").await;
-    other.say(&format!("<presence type='subscribed' to='{first}'/>")).await;
-    one.see(&second, "subscribed").await;
-    one.see(&second, "").await;
-    other.say(&format!("<presence type='subscribe' to='{first}'/>")).await;
-    one.see(&second, "subscribe").await;
-    one.say(&format!("<presence type='subscribed' to='{second}'/>")).await;
-    other.see(&first, "subscribed").await;
-    other.see(&first, "").await;
+    one.send(&format!("<presence type='subscribe' to='{second}'/>")).await;
+    other.read_presence(&first, "subscribe").await;
+    other.send(&format!("<presence type='subscribed' to='{first}'/>")).await;
+    one.read_presence(&second, "subscribed").await;
+    one.read_presence(&second, "").await;
+    other.send(&format!("<presence type='subscribe' to='{first}'/>")).await;
+    one.read_presence(&second, "subscribe").await;
+    one.send(&format!("<presence type='subscribed' to='{second}'/>")).await;
+    other.read_presence(&first, "subscribed").await;
+    other.read_presence(&first, "").await;
 }

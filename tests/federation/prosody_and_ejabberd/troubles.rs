@@ -3,127 +3,127 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::Two;
+use super::Fixture;
 use super::peer::{Kind, Proof};
 use super::person::Person;
-use crate::support::SOON;
+use crate::support::STEP_TIME_MAX;
 use crate::support::wire::attribute;
 
 /// Short timeouts, so that the tests take less time.
-const IMPATIENT: &str = "queue_time_max = \"4s\"\nconnect_timeout = \"3s\"";
+const SHORT_TIMEOUTS: &str = "queue_time_max = \"4s\"\nconnect_timeout = \"3s\"";
 
 /// Number of messages that are in transit when a node is killed.
-const MANY: usize = 1_000;
+const MESSAGE_COUNT: usize = 1_000;
 
 /// The other server is killed and started again. Then both can exchange messages again.
-pub async fn it_starts_again(kind: Kind) {
-    let mut two = Two::start(kind, Proof::External, 1, IMPATIENT);
-    let mut romeo = two.here("romeo", 0).await;
-    let mut anna = two.there("anna").await;
-    romeo.write(&anna.jid.clone(), "before").await;
-    anna.read("before").await;
-    anna.write(&romeo.jid.clone(), "before").await;
-    romeo.read("before").await;
-    two.peer.kill();
-    two.peer.start_again(&two.world);
-    let mut anna = two.there("anna").await;
-    until_it_arrives(&mut romeo, &mut anna).await;
-    until_it_arrives(&mut anna, &mut romeo).await;
+pub async fn check_peer_restart(kind: Kind) {
+    let mut fixture = Fixture::start(kind, Proof::External, 1, SHORT_TIMEOUTS);
+    let mut romeo = fixture.local_client("romeo", 0).await;
+    let mut anna = fixture.remote_client("anna").await;
+    romeo.send_chat(&anna.jid.clone(), "before").await;
+    anna.read_message("before").await;
+    anna.send_chat(&romeo.jid.clone(), "before").await;
+    romeo.read_message("before").await;
+    fixture.peer.kill();
+    fixture.peer.launch(&fixture.world);
+    let mut anna = fixture.remote_client("anna").await;
+    send_until_delivered(&mut romeo, &mut anna).await;
+    send_until_delivered(&mut anna, &mut romeo).await;
 }
 
-/// The other server is frozen until queued messages are returned, and then goes on.
-pub async fn it_stands_still(kind: Kind) {
-    let two = Two::start(kind, Proof::External, 1, IMPATIENT);
-    let mut romeo = two.here("romeo", 0).await;
-    let mut anna = two.there("anna").await;
-    let (here, there) = (romeo.jid.clone(), anna.jid.clone());
-    romeo.write(&there, "before").await;
-    anna.read("before").await;
-    two.peer.signal("-STOP");
+/// The other server is frozen for two seconds. Messages that are sent meanwhile arrive afterwards.
+pub async fn check_peer_freeze(kind: Kind) {
+    let fixture = Fixture::start(kind, Proof::External, 1, SHORT_TIMEOUTS);
+    let mut romeo = fixture.local_client("romeo", 0).await;
+    let mut anna = fixture.remote_client("anna").await;
+    let (local_jid, remote_jid) = (romeo.jid.clone(), anna.jid.clone());
+    romeo.send_chat(&remote_jid, "before").await;
+    anna.read_message("before").await;
+    fixture.peer.signal("-STOP");
     for number in 0..10 {
-        romeo.write(&there, &format!("still{number}")).await;
+        romeo.send_chat(&remote_jid, &format!("still{number}")).await;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    two.peer.signal("-CONT");
+    fixture.peer.signal("-CONT");
     for number in 0..10 {
-        anna.read(&format!("still{number}")).await;
+        anna.read_message(&format!("still{number}")).await;
     }
-    anna.write(&here, "after").await;
-    romeo.read("after").await;
+    anna.send_chat(&local_jid, "after").await;
+    romeo.read_message("after").await;
 }
 
 /// The other server is cut off from the network: messages to its users are returned. Then it can be
 /// reached again.
-pub async fn it_vanishes(kind: Kind) {
-    let two = Two::start(kind, Proof::External, 1, IMPATIENT);
-    let mut romeo = two.here("romeo", 0).await;
-    let mut anna = two.there("anna").await;
-    let there = anna.jid.clone();
+pub async fn check_peer_unreachable(kind: Kind) {
+    let fixture = Fixture::start(kind, Proof::External, 1, SHORT_TIMEOUTS);
+    let mut romeo = fixture.local_client("romeo", 0).await;
+    let mut anna = fixture.remote_client("anna").await;
+    let remote_jid = anna.jid.clone();
     let begin = Instant::now();
-    two.world.network.cut(1, 0);
-    two.world.network.cut(0, 1);
-    romeo.write(&there, "nowhere").await;
-    let answer = romeo.read("nowhere").await;
+    fixture.world.network.cut(1, 0);
+    fixture.world.network.cut(0, 1);
+    romeo.send_chat(&remote_jid, "nowhere").await;
+    let answer = romeo.read_message("nowhere").await;
     assert!(answer.contains("remote-server-timeout"), "{answer}");
     // with the default `connect_timeout` it would take longer
     assert!(begin.elapsed() < Duration::from_secs(10), "it took {:?}", begin.elapsed());
-    two.world.network.mend(0);
-    two.world.network.mend(1);
-    until_it_arrives(&mut romeo, &mut anna).await;
+    fixture.world.network.heal(0);
+    fixture.world.network.heal(1);
+    send_until_delivered(&mut romeo, &mut anna).await;
 }
 
 /// Sends messages until one arrives, because a failed link is not opened again at once.
-async fn until_it_arrives(from: &mut Person, to: &mut Person) {
+async fn send_until_delivered(from: &mut Person, to: &mut Person) {
     let jid = to.jid.clone();
     let begin = Instant::now();
     for number in 0.. {
         let text = format!("again{number}");
-        from.write(&jid, &text).await;
-        if to.comes(&text, Duration::from_secs(1)).await {
+        from.send_chat(&jid, &text).await;
+        if to.arrives_within(&text, Duration::from_secs(1)).await {
             return;
         }
-        assert!(begin.elapsed() < 2 * SOON, "nothing arrives at {jid} any more");
+        assert!(begin.elapsed() < 2 * STEP_TIME_MAX, "nothing arrives at {jid} any more");
     }
 }
 
 /// The node with the link is killed while messages from a client of another node are in transit.
 /// Each message is delivered or returned.
-pub async fn the_linked_node_is_killed(kind: Kind) {
-    let mut two = Two::start(kind, Proof::External, 3, IMPATIENT);
-    let mut anna = two.there("anna").await;
-    let there = anna.jid.clone();
+pub async fn check_link_node_killed(kind: Kind) {
+    let mut fixture = Fixture::start(kind, Proof::External, 3, SHORT_TIMEOUTS);
+    let mut anna = fixture.remote_client("anna").await;
+    let remote_jid = anna.jid.clone();
     // the node whose client writes first opens the link
-    let mut juliet = two.here("juliet", 1).await;
-    juliet.write(&there, "opened").await;
-    anna.read("opened").await;
-    let mut romeo = two.here("romeo", 0).await;
-    romeo.write(&there, "through").await;
-    anna.read("through").await;
-    for number in 0..MANY {
-        romeo.write(&there, &format!("many{number}")).await;
-        if number == MANY / 2 {
-            two.ours.nodes.list[1].kill();
+    let mut juliet = fixture.local_client("juliet", 1).await;
+    juliet.send_chat(&remote_jid, "opened").await;
+    anna.read_message("opened").await;
+    let mut romeo = fixture.local_client("romeo", 0).await;
+    romeo.send_chat(&remote_jid, "through").await;
+    anna.read_message("through").await;
+    for number in 0..MESSAGE_COUNT {
+        romeo.send_chat(&remote_jid, &format!("many{number}")).await;
+        if number == MESSAGE_COUNT / 2 {
+            fixture.ours.nodes.list[1].kill();
         }
     }
     let mut arrived: BTreeMap<String, usize> = BTreeMap::new();
     let mut bounced: BTreeMap<String, usize> = BTreeMap::new();
     let begin = Instant::now();
     while arrived.keys().chain(bounced.keys()).collect::<std::collections::BTreeSet<_>>().len()
-        < MANY
+        < MESSAGE_COUNT
     {
-        for (person, account) in [(&mut anna, &mut arrived), (&mut romeo, &mut bounced)] {
-            for stanza in person.gather(Duration::from_millis(100)).await {
+        for (person, counts) in [(&mut anna, &mut arrived), (&mut romeo, &mut bounced)] {
+            for stanza in person.read_available(Duration::from_millis(100)).await {
                 let id = attribute(&stanza, "id").unwrap_or_default();
                 if id.starts_with("many") {
-                    *account.entry(id.to_owned()).or_default() += 1;
+                    *counts.entry(id.to_owned()).or_default() += 1;
                 }
             }
         }
         let known = arrived.len() + bounced.len();
         assert!(
-            begin.elapsed() < 2 * SOON,
-            "{} of {MANY} have vanished",
-            MANY.saturating_sub(known)
+            begin.elapsed() < 2 * STEP_TIME_MAX,
+            "{} of {MESSAGE_COUNT} are lost",
+            MESSAGE_COUNT.saturating_sub(known)
         );
     }
     let is_twice = |id: &str| arrived.get(id).is_some_and(|count| *count > 1);
@@ -131,8 +131,8 @@ pub async fn the_linked_node_is_killed(kind: Kind) {
         arrived.keys().partition(|id| is_twice(id) || bounced.contains_key(*id));
     eprintln!("    {} arrived once, {} again, {} bounced", once.len(), twice.len(), bounced.len());
     // the other server had received these messages, but its acknowledgements were lost (XEP-0198).
-    // Messages that were sent after the death of the node arrive only once
+    // Messages that were sent after the node was killed arrive only once
     let number = |id: &str| id.trim_start_matches("many").parse::<usize>().expect("a number");
-    let late: Vec<&&String> = twice.iter().filter(|id| number(id) > MANY / 2).collect();
-    assert!(late.is_empty(), "{late:?} came again, and no dead node had them");
+    let late: Vec<&&String> = twice.iter().filter(|id| number(id) > MESSAGE_COUNT / 2).collect();
+    assert!(late.is_empty(), "{late:?} are duplicates, but were sent after the kill");
 }

@@ -17,7 +17,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{Node, Nodes, SOON, free_port, tls, wait_for};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, free_port, tls, wait_for};
 
 /// The key of an account that exists already, as base64url.
 pub const ACCOUNT_KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W";
@@ -25,8 +25,8 @@ pub const ACCOUNT_KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEt
 pub struct Authority {
     folder: TempDir,
     port: u16,
-    names: u16,
-    records: u16,
+    dns_port: u16,
+    management_port: u16,
     dns: Child,
     pebble: Option<Child>,
 }
@@ -43,61 +43,63 @@ fn start(program: &str, args: &[&str], environment: &[(&str, &str)], log: &Path)
     child.unwrap_or_else(|error| panic!("{program}: {error}; this test needs Debian's pebble"))
 }
 
-fn end(child: &mut Child) {
+fn kill(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
 }
 
 impl Authority {
-    /// `check`: the port at which Pebble checks names. `settings`: additional settings of Pebble.
-    pub fn start(check: u16, settings: Value) -> Self {
+    /// `challenge_port`: where Pebble validates challenges. `settings`: additional Pebble settings.
+    pub fn start(challenge_port: u16, settings: Value) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
-        let (port, names, records) = (free_port(), free_port(), free_port());
-        let mut all = json!({
+        let (port, dns_port, management_port) = (free_port(), free_port(), free_port());
+        let mut config = json!({
             "listenAddress": format!("127.0.0.1:{port}"),
             "managementListenAddress": format!("127.0.0.1:{}", free_port()),
             "certificate": tls().join("cert.pem"),
             "privateKey": tls().join("key.pem"),
-            "httpPort": check,
-            "tlsPort": check,
+            "httpPort": challenge_port,
+            "tlsPort": challenge_port,
             "certificateValidityPeriod": 86_400,
         });
-        let more = settings.as_object().expect("settings").clone();
-        all.as_object_mut().expect("settings").extend(more);
-        let text = json!({ "pebble": all }).to_string();
+        let overrides = settings.as_object().expect("settings").clone();
+        config.as_object_mut().expect("settings").extend(overrides);
+        let text = json!({ "pebble": config }).to_string();
         std::fs::write(folder.path().join("pebble.json"), text).expect("writable");
-        let (dns, management) = (format!("127.0.0.1:{names}"), format!("127.0.0.1:{records}"));
-        let off = ["-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv6", ""];
-        let args = [&["-dns01", &dns, "-management", &management][..], &off].concat();
+        let (dns, management) =
+            (format!("127.0.0.1:{dns_port}"), format!("127.0.0.1:{management_port}"));
+        let disabled = ["-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv6", ""];
+        let args = [&["-dns01", &dns, "-management", &management][..], &disabled].concat();
         let dns = start("pebble-challtestsrv", &args, &[], &folder.path().join("dns.log"));
-        let mut authority = Self { folder, port, names, records, dns, pebble: None };
-        authority.come_back();
+        let mut authority = Self { folder, port, dns_port, management_port, dns, pebble: None };
+        authority.start_pebble();
         authority
     }
 
-    /// Starts Pebble again. It has lost all accounts and orders.
-    pub fn come_back(&mut self) {
+    /// Starts Pebble. A restart loses all accounts and orders.
+    pub fn start_pebble(&mut self) {
         let config = self.folder.path().join("pebble.json");
         let args = ["-config", config.to_str().expect("text"), "-dnsserver"];
-        let dns = format!("127.0.0.1:{}", self.names);
+        let dns = format!("127.0.0.1:{}", self.dns_port);
         let args = [&args[..], &[dns.as_str()]].concat();
-        let quick = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")];
-        self.pebble = Some(start("pebble", &args, &quick, &self.folder.path().join("log")));
-        let ports = [self.port, self.records];
+        let environment = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")];
+        self.pebble = Some(start("pebble", &args, &environment, &self.folder.path().join("log")));
+        let ports = [self.port, self.management_port];
         let listens = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).is_ok();
         wait_for("the authority listens", || ports.iter().all(listens));
     }
 
-    pub fn go_away(&mut self) {
-        end(&mut self.pebble.take().expect("it runs"));
+    pub fn stop_pebble(&mut self) {
+        kill(&mut self.pebble.take().expect("Pebble is running"));
     }
 
     /// Sets the address of a name.
-    pub fn lead(&self, name: &str, address: &str) {
+    pub fn set_address(&self, name: &str, address: &str) {
         let body = json!({ "host": format!("{name}."), "addresses": [address] }).to_string();
         for path in ["clear-a", "add-a"] {
-            let mut tcp = TcpStream::connect(("127.0.0.1", self.records)).expect("it listens");
-            tcp.set_read_timeout(Some(SOON)).expect("a timeout");
+            let mut tcp =
+                TcpStream::connect(("127.0.0.1", self.management_port)).expect("the port is open");
+            tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
             let length = body.len();
             write!(tcp, "POST /{path} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}")
                 .expect("sent");
@@ -107,24 +109,25 @@ impl Authority {
         }
     }
 
-    /// Nodes that order certificates from this authority. Each answers its checks at one of the
+    /// Nodes that order certificates from this authority. Each answers challenges at one of the
     /// returned ports.
-    pub fn nodes(&self, count: usize, keys: &str) -> (Nodes, Vec<u16>) {
+    pub fn nodes(&self, count: usize, extra: &str) -> (Nodes, Vec<u16>) {
         let directory = format!("https://localhost:{}/dir", self.port);
-        nodes(&directory, count, keys)
+        nodes(&directory, count, extra)
     }
 
     /// Starts an ACME directory that uses this authority, and suggests renewing each certificate at
     /// once.
-    pub fn hurrying(&self) -> String {
+    pub fn start_early_renewal_directory(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let own = format!("https://localhost:{}", listener.local_addr().expect("bound").port());
-        let there = |path: &str| format!("https://localhost:{}/{path}", self.port);
+        let base_url =
+            format!("https://localhost:{}", listener.local_addr().expect("bound").port());
+        let pebble_url = |path: &str| format!("https://localhost:{}/{path}", self.port);
         let directory = json!({
-            "newNonce": there("nonce-plz"),
-            "newAccount": there("sign-me-up"),
-            "newOrder": there("order-plz"),
-            "renewalInfo": format!("{own}/renewal"),
+            "newNonce": pebble_url("nonce-plz"),
+            "newAccount": pebble_url("sign-me-up"),
+            "newOrder": pebble_url("order-plz"),
+            "renewalInfo": format!("{base_url}/renewal"),
         });
         let window = json!({ "start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z" });
         let window = json!({ "suggestedWindow": window });
@@ -137,15 +140,15 @@ impl Authority {
             .expect("versions")
             .with_no_client_auth()
             .with_single_cert(chain, key);
-        let config = Arc::new(config.expect("a pair"));
+        let config = Arc::new(config.expect("a matching key"));
         thread::spawn(move || {
             for tcp in listener.incoming() {
                 let connection = ServerConnection::new(Arc::clone(&config)).expect("TLS");
                 let mut tls = StreamOwned::new(connection, tcp.expect("a connection"));
-                let (mut request, mut some) = (Vec::new(), [0; 4_096]);
+                let (mut request, mut buffer) = (Vec::new(), [0; 4_096]);
                 while !request.ends_with(b"\r\n\r\n") {
-                    match tls.read(&mut some) {
-                        Ok(count) if count > 0 => request.extend(&some[..count]),
+                    match tls.read(&mut buffer) {
+                        Ok(count) if count > 0 => request.extend(&buffer[..count]),
                         _ => break,
                     }
                 }
@@ -160,13 +163,13 @@ impl Authority {
                 let _ = tls.flush();
             }
         });
-        format!("{own}/directory")
+        format!("{base_url}/directory")
     }
 }
 
 impl Drop for Authority {
     fn drop(&mut self) {
-        self.pebble.iter_mut().chain([&mut self.dns]).for_each(end);
+        self.pebble.iter_mut().chain([&mut self.dns]).for_each(kill);
         if thread::panicking() {
             let log = std::fs::read_to_string(self.folder.path().join("log"));
             eprintln!("--- log of the authority\n{}", log.unwrap_or_default());
@@ -175,12 +178,12 @@ impl Drop for Authority {
 }
 
 /// Nodes that order certificates from this ACME directory.
-pub fn nodes(directory: &str, count: usize, keys: &str) -> (Nodes, Vec<u16>) {
+pub fn nodes(directory: &str, count: usize, extra: &str) -> (Nodes, Vec<u16>) {
     let ca = tls().join("ca.pem");
     let section = format!(
         "[acme]\nenabled = true\naccept_terms = true\ncontact = [\"admin@im.example\"]\n\
          directory = \"{directory}\"\nroots = {ca:?}\nretry_interval = \"1s\"\n\
-         listen = [\"own\"]\n{keys}"
+         listen = [\"own\"]\n{extra}"
     );
     let nodes = Nodes::prepare(count, &section);
     let ports: Vec<u16> = nodes.list.iter().map(|_| free_port()).collect();
@@ -193,11 +196,11 @@ pub fn nodes(directory: &str, count: usize, keys: &str) -> (Nodes, Vec<u16>) {
 /// The names in the certificate that a client gets for `name`; none if that is the one in the
 /// configuration.
 pub fn names(node: &Node, name: &str) -> BTreeSet<String> {
-    let shown = crate::support::raw::shown(node, name);
-    if shown == crate::support::raw::certificate(&tls().join("cert.pem")) {
+    let der = crate::support::raw::certificate_for(node, name);
+    if der == crate::support::raw::certificate(&tls().join("cert.pem")) {
         return BTreeSet::new();
     }
-    let (_, parsed) = x509_parser::parse_x509_certificate(&shown).expect("DER");
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der).expect("DER");
     let names = parsed.subject_alternative_name().expect("valid").expect("names");
     let text = |name: &x509_parser::extensions::GeneralName<'_>| match name {
         x509_parser::extensions::GeneralName::DNSName(name) => (*name).to_owned(),

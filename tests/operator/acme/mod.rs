@@ -12,14 +12,14 @@ use std::{fs, thread};
 use serde_json::json;
 
 use self::authority::{ACCOUNT_KEY, Authority, names};
-use crate::support::raw::shown;
+use crate::support::raw::certificate_for;
 use crate::support::{self, Node, Nodes, free_port, wait_for};
 
 /// Starts all nodes at the same time. Otherwise the first one could order a certificate before the
-/// others run, and Pebble gives up a check after 15 seconds.
+/// others run, and Pebble abandons a challenge after 15 seconds.
 fn start_together(nodes: &mut Nodes) {
     nodes.list.iter_mut().for_each(Node::spawn);
-    nodes.list.iter_mut().for_each(Node::wait_until_it_serves);
+    nodes.list.iter_mut().for_each(Node::wait_until_serving);
     nodes.wait_until_all_agree();
 }
 
@@ -30,15 +30,15 @@ fn orderer(nodes: &Nodes) -> usize {
         orderer = nodes.list.iter().position(|node| node.log().contains("ordering a certificate"));
         orderer.is_some()
     });
-    orderer.expect("it orders")
+    orderer.expect("an ordering node")
 }
 
-fn both() -> BTreeSet<String> {
+fn both_names() -> BTreeSet<String> {
     ["localhost", "other.localhost"].map(str::to_owned).into()
 }
 
-/// What `jabiru status` says of the first certificate.
-fn state(node: &Node) -> serde_json::Value {
+/// The entry of the first certificate in `jabiru status`.
+fn acme_status(node: &Node) -> serde_json::Value {
     node.status().map(|status| status["acme"][0].clone()).unwrap_or_default()
 }
 
@@ -49,28 +49,33 @@ fn one_node_orders_for_all_and_any_node_answers_the_challenge() {
     let (mut nodes, ports) = authority.nodes(3, "");
     start_together(&mut nodes);
     let orderer = orderer(&nodes);
-    let asked = (orderer + 1) % 3;
-    balancer.lead_to(ports[asked]);
+    let responder = (orderer + 1) % 3;
+    balancer.set_target(ports[responder]);
     for node in &nodes.list {
-        wait_for("it has the certificate", || names(node, "localhost") == both());
-        assert_eq!(shown(node, "other.localhost"), shown(&nodes.list[0], "localhost"));
+        wait_for("the node has the certificate", || names(node, "localhost") == both_names());
+        assert_eq!(
+            certificate_for(node, "other.localhost"),
+            certificate_for(&nodes.list[0], "localhost")
+        );
         let file = node.folder.join("data/acme/localhost.pem");
         assert!(fs::read_to_string(&file).expect("readable").contains("PRIVATE KEY"));
-        assert_eq!(fs::metadata(&file).expect("there").permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o600);
         let store = fs::read(node.folder.join("data/store.redb")).expect("readable");
-        let is_open = memchr::memmem::find(&store, b"PRIVATE KEY").is_some();
-        assert!(!is_open, "other nodes get the key in sealed form");
+        let has_plain_key = memchr::memmem::find(&store, b"PRIVATE KEY").is_some();
+        assert!(!has_plain_key, "the store has the key only in encrypted form");
     }
-    let text = nodes.list[asked].jabiru(&["status"], "");
+    let text = nodes.list[responder].jabiru(&["status"], "");
     assert!(text.contains("the certificate of localhost (ACME) is valid until 2"), "{text}");
     let issued = |node: &Node| node.metric("jabiru_acme_orders_total{reason=\"issued\"}") as u32;
     let orders: Vec<u32> = nodes.list.iter().map(issued).collect();
     assert_eq!((orders.iter().sum::<u32>(), orders[orderer]), (1, 1));
 
-    let before = shown(&nodes.list[0], "localhost");
-    nodes.list[asked].jabiru(&["acme", "renew"], "");
+    let before = certificate_for(&nodes.list[0], "localhost");
+    nodes.list[responder].jabiru(&["acme", "renew"], "");
     for node in &nodes.list {
-        wait_for("it has the new certificate", || shown(node, "localhost") != before);
+        wait_for("the node has the new certificate", || {
+            certificate_for(node, "localhost") != before
+        });
     }
     nodes.wait_until_all_agree();
 }
@@ -83,11 +88,11 @@ fn certificate_is_renewed_in_time() {
     let node = &mut nodes.list[0];
     node.configure(&ports[0].to_string(), &public_port.to_string());
     node.start();
-    wait_for("it has a certificate", || names(node, "localhost") == both());
-    let before = shown(node, "localhost");
-    wait_for("it has another one", || {
+    wait_for("the node has a certificate", || names(node, "localhost") == both_names());
+    let before = certificate_for(node, "localhost");
+    wait_for("the certificate is renewed", || {
         // an expired certificate would be replaced by the one in the configuration
-        shown(node, "localhost") != before && names(node, "localhost") == both()
+        certificate_for(node, "localhost") != before && names(node, "localhost") == both_names()
     });
 }
 
@@ -97,24 +102,25 @@ fn old_certificate_stays_while_the_authority_is_down() {
     let mut authority = Authority::start(public_port, json!({}));
     let (mut nodes, _) = authority.nodes(1, "challenge = \"tls-alpn-01\"\n");
     let node = &mut nodes.list[0];
-    // the authority checks names at the port for clients
+    // the authority validates challenges at the port for clients
     node.configure(&node.ports.direct.to_string(), &public_port.to_string());
     node.ports.direct = public_port;
     node.start();
-    wait_for("it has a certificate", || names(node, "localhost") == both());
-    let before = shown(node, "localhost");
-    authority.go_away();
+    wait_for("the node has a certificate", || names(node, "localhost") == both_names());
+    let before = certificate_for(node, "localhost");
+    authority.stop_pebble();
     node.jabiru(&["acme", "renew"], "");
     wait_for("the log warns", || node.log().contains("the present one stays in use"));
-    let is_told = |words: &str| state(node)["error"].as_str().is_some_and(|it| it.contains(words));
-    wait_for("the status says why", || is_told("localhost cannot be reached"));
-    wait_for("it is counted", || node.metric("jabiru_acme_failing") == 1.0);
-    assert_eq!(shown(node, "localhost"), before);
+    let error_contains =
+        |text: &str| acme_status(node)["error"].as_str().is_some_and(|it| it.contains(text));
+    wait_for("the status has the error", || error_contains("localhost cannot be reached"));
+    wait_for("the metric shows the failure", || node.metric("jabiru_acme_failing") == 1.0);
+    assert_eq!(certificate_for(node, "localhost"), before);
     // the authority no longer knows the account
-    authority.come_back();
-    wait_for("the certificate is renewed", || shown(node, "localhost") != before);
-    wait_for("the fault is over", || state(node)["error"].is_null());
-    assert_eq!(names(node, "localhost"), both());
+    authority.start_pebble();
+    wait_for("the certificate is renewed", || certificate_for(node, "localhost") != before);
+    wait_for("the error is cleared", || acme_status(node)["error"].is_null());
+    assert_eq!(names(node, "localhost"), both_names());
 }
 
 #[test]
@@ -126,9 +132,9 @@ fn unverifiable_name_does_not_delay_the_others() {
     let web = free_port();
     let authority = Authority::start(web, settings);
     // nothing listens at this address
-    authority.lead("other.localhost", "127.0.0.2");
-    let keys = "external_account = \"ours\"\nexternal_account_key_file = \"account\"\n";
-    let (mut nodes, _) = authority.nodes(1, keys);
+    authority.set_address("other.localhost", "127.0.0.2");
+    let extra = "external_account = \"ours\"\nexternal_account_key_file = \"account\"\n";
+    let (mut nodes, _) = authority.nodes(1, extra);
     let node = &mut nodes.list[0];
     fs::write(node.folder.join("account"), format!("{ACCOUNT_KEY}\n")).expect("writable");
     // as behind a reverse proxy that forwards all requests to the port for web clients
@@ -136,15 +142,17 @@ fn unverifiable_name_does_not_delay_the_others() {
     node.configure(section, &format!("{section}plain_listen = [\"127.0.0.1:{web}\"]\n"));
     node.start();
     let first: BTreeSet<String> = ["localhost".to_owned()].into();
-    wait_for("it has a certificate for one name", || names(node, "localhost") == first);
-    let line = state(node);
+    wait_for("the node has a certificate for one name", || names(node, "localhost") == first);
+    let line = acme_status(node);
     let error = line["error"].as_str().expect("an error");
     assert!(error.starts_with("other.localhost: "), "{error}");
     assert!(error.contains("DNS must lead each name to this cluster, and port 80"), "{error}");
-    authority.lead("other.localhost", "127.0.0.1");
+    authority.set_address("other.localhost", "127.0.0.1");
     node.jabiru(&["acme", "renew", "localhost"], "");
-    wait_for("it has one for both", || names(node, "localhost") == both());
-    wait_for("the fault is over", || state(node)["error"].is_null());
+    wait_for("the node has a certificate for both names", || {
+        names(node, "localhost") == both_names()
+    });
+    wait_for("the error is cleared", || acme_status(node)["error"].is_null());
 }
 
 #[test]
@@ -153,13 +161,13 @@ fn certificate_is_renewed_when_the_authority_suggests_it() {
     // by itself, a node renews a certificate after two thirds of its lifetime: later than this test
     // waits
     let authority = Authority::start(public_port, json!({ "certificateValidityPeriod": 120 }));
-    let (mut nodes, ports) = authority::nodes(&authority.hurrying(), 1, "");
+    let (mut nodes, ports) = authority::nodes(&authority.start_early_renewal_directory(), 1, "");
     let node = &mut nodes.list[0];
     node.configure(&ports[0].to_string(), &public_port.to_string());
     node.start();
-    wait_for("it has a certificate", || names(node, "localhost") == both());
-    let before = shown(node, "localhost");
-    wait_for("the certificate is renewed", || shown(node, "localhost") != before);
+    wait_for("the node has a certificate", || names(node, "localhost") == both_names());
+    let before = certificate_for(node, "localhost");
+    wait_for("the certificate is renewed", || certificate_for(node, "localhost") != before);
 }
 
 #[test]
@@ -172,20 +180,20 @@ fn certificate_files_are_used_until_acme_is_enabled() {
     let (on, off) = ("[acme]\nenabled = true", "[acme]\nenabled = false");
     node.configure(on, off);
     node.start();
-    let before = shown(node, "localhost");
+    let before = certificate_for(node, "localhost");
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| support::tls().join(name));
     node.configure(&format!("[[tls]]\ncertificate = {certificate:?}\nkey = {key:?}\n"), "");
     node.configure(off, on);
     let text = node.jabiru(&["reload"], "");
     assert!(text.contains("needs a restart: acme.enabled"), "{text}");
-    assert_eq!(shown(node, "localhost"), before);
+    assert_eq!(certificate_for(node, "localhost"), before);
     node.stop();
     node.start();
-    wait_for("it has a certificate", || node.log().contains("new certificates are in use"));
-    assert_eq!(names(node, "localhost"), both());
+    wait_for("the node has a certificate", || node.log().contains("new certificates are in use"));
+    assert_eq!(names(node, "localhost"), both_names());
 }
 
-/// A load balancer that lets connections wait until it knows a node.
+/// A load balancer that holds connections until its target is set.
 struct Balancer {
     port: u16,
     waiting: Arc<AtomicUsize>,
@@ -204,17 +212,17 @@ impl Balancer {
                 waiting.fetch_add(1, Ordering::Relaxed);
                 thread::spawn(move || {
                     let (port, changed) = &*target;
-                    let port = port.lock().expect("whole");
-                    let port = changed.wait_while(port, |port| port.is_none()).expect("whole");
-                    forward(tcp, port.expect("it is known"));
+                    let port = port.lock().expect("no panic");
+                    let port = changed.wait_while(port, |port| port.is_none()).expect("no panic");
+                    forward(tcp, port.expect("a target"));
                 });
             }
         });
         balancer
     }
 
-    fn lead_to(&self, port: u16) {
-        *self.target.0.lock().expect("whole") = Some(port);
+    fn set_target(&self, port: u16) {
+        *self.target.0.lock().expect("no panic") = Some(port);
         self.target.1.notify_all();
     }
 }
@@ -239,12 +247,14 @@ fn another_node_orders_when_the_ordering_node_is_killed() {
     let (mut nodes, ports) = authority.nodes(2, "");
     start_together(&mut nodes);
     let orderer = orderer(&nodes);
-    wait_for("the authority checks a name", || balancer.waiting.load(Ordering::Relaxed) > 0);
+    wait_for("the authority starts a validation", || balancer.waiting.load(Ordering::Relaxed) > 0);
     nodes.list[orderer].kill();
-    balancer.lead_to(ports[1 - orderer]);
+    balancer.set_target(ports[1 - orderer]);
     let other = &nodes.list[1 - orderer];
-    wait_for("it has a certificate", || names(other, "localhost") == both());
+    wait_for("the node has a certificate", || names(other, "localhost") == both_names());
     nodes.list[orderer].start();
     nodes.wait_until_all_agree();
-    wait_for("the first one has it too", || names(&nodes.list[orderer], "localhost") == both());
+    wait_for("the restarted node has the certificate", || {
+        names(&nodes.list[orderer], "localhost") == both_names()
+    });
 }

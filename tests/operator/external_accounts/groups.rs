@@ -9,11 +9,11 @@ use crate::support::raw::Raw;
 use crate::support::{JABIRU, Node, Nodes, deadline, run, succeed, wait_for};
 
 /// More accounts than the directory sends on one page.
-const CROWD: usize = 600;
+const EXTRA_MEMBERS: usize = 600;
 
 /// Changes the directory as its administrator.
 fn modify(slapd: &Slapd, changes: &str) {
-    slapd.change("ldapmodify", &[], changes);
+    slapd.run_tool("ldapmodify", &[], changes);
 }
 
 /// The configuration of nodes whose accounts and groups are in the directory, which they read each
@@ -33,21 +33,22 @@ fn config(slapd: &Slapd) -> String {
 fn online(node: &Node, name: &str) -> (Raw, String) {
     let mut raw = Raw::direct(node);
     raw.bind(name, "secret", "x");
-    raw.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-    let roster = raw.hear("</query>");
-    raw.say(b"<presence/>");
+    raw.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    let roster = raw.read_until("</query>");
+    raw.send(b"<presence/>");
     (raw, roster)
 }
 
 #[test]
 fn groups_of_the_directory_reach_clients_and_outlive_it() {
-    let crowd: Vec<String> = (0..CROWD).map(|number| format!("u{number}")).collect();
-    let crowd: Vec<&str> = crowd.iter().map(String::as_str).collect();
-    let names = [&["romeo", "juliet", "nurse", "friar"], &crowd[..]].concat();
+    let extra_members: Vec<String> =
+        (0..EXTRA_MEMBERS).map(|number| format!("u{number}")).collect();
+    let extra_members: Vec<&str> = extra_members.iter().map(String::as_str).collect();
+    let names = [&["romeo", "juliet", "nurse", "friar"], &extra_members[..]].concat();
     let people: Vec<(&str, &str)> = names.iter().map(|name| (*name, "secret")).collect();
-    let mut slapd = Slapd::start(&people, &[&["romeo", "juliet"], &crowd[..]].concat());
+    let mut slapd = Slapd::start(&people, &[&["romeo", "juliet"], &extra_members[..]].concat());
     let mut nodes = Nodes::start_with(2, &config(&slapd));
-    let count = (CROWD + 2).to_string();
+    let count = (EXTRA_MEMBERS + 2).to_string();
     wait_for("the directory has been read", || {
         let list = nodes.list[0].jabiru(&["group", "list"], "");
         list.contains(&count) && list.contains("directory")
@@ -55,13 +56,13 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
 
     // no other member has ever logged in
     let (mut romeo, roster) = online(&nodes.list[0], "romeo");
-    assert_eq!(roster.matches("<item").count(), CROWD + 1);
+    assert_eq!(roster.matches("<item").count(), EXTRA_MEMBERS + 1);
     assert!(
         roster.contains("jid='juliet@localhost' subscription='both' name='juliet'"),
         "{roster}"
     );
     let (_juliet, _) = online(&nodes.list[1], "juliet");
-    romeo.hear("from='juliet@localhost/x'");
+    romeo.read_until("from='juliet@localhost/x'");
 
     // one member leaves, and a group that the filter does not find joins
     modify(
@@ -72,17 +73,17 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
          member: cn=nurses,ou=groups,dc=company\n-\n\
          delete: member\nmember: uid=juliet,ou=people,dc=company\n",
     );
-    let heard = romeo.hear("jid='nurse@localhost' subscription='both'");
-    romeo.hear_on(heard, "jid='juliet@localhost' subscription='remove'");
+    let received = romeo.read_until("jid='nurse@localhost' subscription='both'");
+    romeo.read_more_until(received, "jid='juliet@localhost' subscription='remove'");
 
     let config = nodes.list[0].folder.join("jabiru.toml");
     let config = config.to_str().expect("text");
-    let checked = succeed(&["check", "-c", config, "groups"], "");
-    assert!(checked.starts_with(&format!("chat: {count} members: ")), "{checked}");
-    assert!(checked.contains("nurse@localhost") && !checked.contains("juliet@"), "{checked}");
+    let report = succeed(&["check", "-c", config, "groups"], "");
+    assert!(report.starts_with(&format!("chat: {count} members: ")), "{report}");
+    assert!(report.contains("nurse@localhost") && !report.contains("juliet@"), "{report}");
 
     slapd.stop();
-    wait_for("operators are told", || {
+    wait_for("the status has a note", || {
         let status = nodes.list[1].status().unwrap_or_default();
         status["notes"].to_string().contains("cannot read the groups of the directory")
     });
@@ -90,7 +91,7 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
     nodes.list[0].start();
     nodes.wait_until_all_agree();
     let (mut romeo, roster) = online(&nodes.list[0], "romeo");
-    assert_eq!(roster.matches("<item").count(), CROWD + 1);
+    assert_eq!(roster.matches("<item").count(), EXTRA_MEMBERS + 1);
     assert!(roster.contains("nurse@localhost") && !roster.contains("juliet@"), "{roster}");
 
     // one member leaves, another gets a second user name, and a Unix group has the same name
@@ -103,9 +104,9 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
          dn: gidNumber=7,ou=groups,dc=company\nchangetype: add\nobjectClass: posixGroup\n\
          cn: chat\ngidNumber: 7\nmemberUid: friar\n",
     );
-    let heard = romeo.hear("jid='u0@localhost' subscription='remove'");
-    let heard = romeo.hear_on(heard, "jid='angelica@localhost' subscription='both'");
-    romeo.hear_on(heard, "jid='friar@localhost' subscription='both'");
+    let received = romeo.read_until("jid='u0@localhost' subscription='remove'");
+    let received = romeo.read_more_until(received, "jid='angelica@localhost' subscription='both'");
+    romeo.read_more_until(received, "jid='friar@localhost' subscription='both'");
 
     // access rules may hide all groups: this looks as if there were none
     modify(
@@ -113,12 +114,12 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
         "dn: cn=chat,ou=groups,dc=company\nchangetype: delete\n\n\
          dn: gidNumber=7,ou=groups,dc=company\nchangetype: delete\n",
     );
-    wait_for("operators are told", || {
+    wait_for("the status has a note", || {
         let status = nodes.list[1].status().unwrap_or_default();
         status["notes"].to_string().contains("no group with members is found")
     });
     let (_angelica, roster) = online(&nodes.list[0], "angelica");
-    assert_eq!(roster.matches("<item").count(), CROWD + 2);
+    assert_eq!(roster.matches("<item").count(), EXTRA_MEMBERS + 2);
 
     // slapd sends at most 500 entries to a login without limits of its own
     let other = &nodes.list[1];
@@ -171,7 +172,7 @@ fn large_directory_is_read_and_its_changes_are_seen() {
     print_time("a login with the whole roster", begin);
     assert_eq!(roster.matches("<item").count(), count - 1);
 
-    let rows = || nodes.list[0].status().expect("it answers")["nodes"][0]["durable_rows"].as_u64();
+    let rows = || nodes.list[0].status().expect("a status")["nodes"][0]["durable_rows"].as_u64();
     let before = rows().expect("a number");
     let begin = Instant::now();
     modify(
@@ -179,7 +180,7 @@ fn large_directory_is_read_and_its_changes_are_seen() {
         "dn: cn=chat,ou=groups,dc=company\nchangetype: modify\ndelete: member\n\
          member: uid=u1,ou=people,dc=company\n",
     );
-    client.hear("jid='u1@localhost' subscription='remove'");
+    client.read_until("jid='u1@localhost' subscription='remove'");
     print_time("until a client hears of a change", begin);
-    assert!(rows().expect("a number") < before + 10, "a reading writes only what has changed");
+    assert!(rows().expect("a number") < before + 10, "only changed rows are written");
 }

@@ -28,19 +28,19 @@ use crate::support::{self, Node, Nodes, run, wait_for};
 /// Tries to log in. Returns the name of the last element that the client receives.
 fn log_in(node: &Node, name: &str, password: &str) -> String {
     let mut raw = Raw::direct(node);
-    raw.say(HEADER.as_bytes());
-    raw.hear("</stream:features>");
+    raw.send(HEADER.as_bytes());
+    raw.read_until("</stream:features>");
     let plain = STANDARD.encode(format!("\0{name}\0{password}"));
     let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-    raw.say(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
-    let heard = raw.hear("/>");
-    let last = heard.rsplit('<').find(|tag| !tag.starts_with('/')).unwrap_or_default();
+    raw.send(format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>").as_bytes());
+    let received = raw.read_until("/>");
+    let last = received.rsplit('<').find(|tag| !tag.starts_with('/')).unwrap_or_default();
     last.split([' ', '/', '>']).next().unwrap_or_default().to_owned()
 }
 
-const IN: &str = "success";
-const WRONG: &str = "not-authorized";
-const AWAY: &str = "temporary-auth-failure";
+const SUCCESS: &str = "success";
+const NOT_AUTHORIZED: &str = "not-authorized";
+const TEMPORARY_FAILURE: &str = "temporary-auth-failure";
 
 #[track_caller]
 fn check(node: &Node, name: &str, password: &str, expected: &str) {
@@ -51,14 +51,14 @@ fn check(node: &Node, name: &str, password: &str, expected: &str) {
 fn online(node: &Node, name: &str, password: &str) -> Raw {
     let mut raw = Raw::direct(node);
     raw.bind(name, password, "x");
-    raw.say(b"<presence/>");
-    raw.hear("<presence");
+    raw.send(b"<presence/>");
+    raw.read_until("<presence");
     raw
 }
 
-fn write(from: &mut Raw, to: &str) {
+fn send_chat(from: &mut Raw, to: &str) {
     let message = format!("<message to='{to}' type='chat'><body>hello</body></message>");
-    from.say(message.as_bytes());
+    from.send(message.as_bytes());
 }
 
 #[test]
@@ -80,13 +80,13 @@ fn ldap_accounts_log_in_on_all_nodes() {
     );
     let mut nodes = Nodes::start_with(3, &extra);
     let [one, two, three] = &nodes.list[..] else { panic!("three nodes") };
-    check(one, "romeo", "r0m30", IN);
-    check(two, "romeo", "wrong", WRONG);
-    check(three, "nobody", "r0m30", WRONG);
-    check(one, "paris", "p4r1s", WRONG);
-    check(one, "romeo", "", WRONG);
+    check(one, "romeo", "r0m30", SUCCESS);
+    check(two, "romeo", "wrong", NOT_AUTHORIZED);
+    check(three, "nobody", "r0m30", NOT_AUTHORIZED);
+    check(one, "paris", "p4r1s", NOT_AUTHORIZED);
+    check(one, "romeo", "", NOT_AUTHORIZED);
     for name in ["*", "r*", "romeo)(uid=*"] {
-        check(two, name, "r0m30", WRONG);
+        check(two, name, "r0m30", NOT_AUTHORIZED);
     }
 
     // slixmpp, and an account of this server besides those in the directory
@@ -95,46 +95,46 @@ fn ldap_accounts_log_in_on_all_nodes() {
     slix.wait_for("juliet mechanism PLAIN");
     slix.wait_for("juliet online");
     one.jabiru(&["user", "add", "bot@localhost"], "b0t");
-    check(three, "bot", "b0t", IN);
+    check(three, "bot", "b0t", SUCCESS);
     let refused = run(&["user", "add", "new@localhost", "--socket", &one.socket()], "x");
     let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(refused.contains("live in another service (LDAP)"), "{refused}");
 
     // the nurse has never logged in, so messages for her are stored
     let mut romeo = online(one, "romeo", "r0m30");
-    write(&mut romeo, "nurse@localhost");
-    write(&mut romeo, "nobody@localhost");
-    let returned = romeo.hear("</message>");
+    send_chat(&mut romeo, "nurse@localhost");
+    send_chat(&mut romeo, "nobody@localhost");
+    let returned = romeo.read_until("</message>");
     assert!(returned.contains("from='nobody@localhost'"), "{returned}");
     assert!(returned.contains("<service-unavailable"), "{returned}");
     let mut nurse = Raw::direct(three);
     nurse.bind("nurse", "n0rs3", "x");
-    nurse.say(b"<presence/>");
-    nurse.hear("<body>hello</body>");
+    nurse.send(b"<presence/>");
+    nurse.read_until("<body>hello</body>");
 
     // a new password is valid at once, and the old one no longer
     slapd.set_password("romeo", "new");
-    check(two, "romeo", "new", IN);
-    check(three, "romeo", "r0m30", WRONG);
+    check(two, "romeo", "new", SUCCESS);
+    check(three, "romeo", "r0m30", NOT_AUTHORIZED);
 
     // users who have logged in before can log in while the directory is down, also if a node is
     // killed
     slapd.stop();
-    check(three, "romeo", "new", IN);
-    check(two, "paris", "p4r1s", AWAY);
+    check(three, "romeo", "new", SUCCESS);
+    check(two, "paris", "p4r1s", TEMPORARY_FAILURE);
     assert!(two.log().contains("the service for accounts has not answered"), "{}", two.log());
     nodes.list[0].kill();
     let [_, two, three] = &nodes.list[..] else { panic!("three nodes") };
-    check(two, "romeo", "new", IN);
-    check(three, "nurse", "n0rs3", IN);
+    check(two, "romeo", "new", SUCCESS);
+    check(three, "nurse", "n0rs3", SUCCESS);
     slapd.run();
-    wait_for("the directory is asked again", || log_in(two, "romeo", "wrong") == WRONG);
+    wait_for("the directory is asked again", || log_in(two, "romeo", "wrong") == NOT_AUTHORIZED);
 
     let config = two.folder.join("jabiru.toml");
-    let asked = ["check", "-c", config.to_str().expect("text"), "login", "romeo@localhost"];
-    let may = support::succeed(&asked, "new");
-    assert!(may.starts_with("romeo@localhost may log in (asked: LDAP"), "{may}");
-    assert_eq!(run(&asked, "wrong").status.code(), Some(1));
+    let args = ["check", "-c", config.to_str().expect("text"), "login", "romeo@localhost"];
+    let output = support::succeed(&args, "new");
+    assert!(output.starts_with("romeo@localhost may log in (asked: LDAP"), "{output}");
+    assert_eq!(run(&args, "wrong").status.code(), Some(1));
 }
 
 #[test]
@@ -143,11 +143,11 @@ fn ldap_failover_and_groups() {
     // the first closes each connection, the second sends invalid data, and the third never answers
     let listen = || TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = |listener: &TcpListener| listener.local_addr().expect("an address").port();
-    let (gone, nonsense, silent) = (listen(), listen(), listen());
-    let bad = [port(&gone), port(&nonsense), port(&silent)];
-    thread::spawn(move || gone.incoming().for_each(drop));
+    let (closing, invalid, silent) = (listen(), listen(), listen());
+    let bad = [port(&closing), port(&invalid), port(&silent)];
+    thread::spawn(move || closing.incoming().for_each(drop));
     thread::spawn(move || {
-        for mut tcp in nonsense.incoming().map_while(Result::ok) {
+        for mut tcp in invalid.incoming().map_while(Result::ok) {
             let _ = tcp.write_all("HTTP/1.1 400 Bad Request\r\n".repeat(9).as_bytes());
             let _ = tcp.read_to_end(&mut Vec::new());
         }
@@ -174,13 +174,16 @@ fn ldap_failover_and_groups() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         for port in bad {
-            let none = directories(&[port], "300ms");
-            let answer =
-                none.for_account(&romeo).expect("its own").ask(&romeo, AuthOperation::Exists).await;
+            let failing = directories(&[port], "300ms");
+            let answer = failing
+                .for_account(&romeo)
+                .expect("a service")
+                .ask(&romeo, AuthOperation::Exists)
+                .await;
             assert!(answer.is_err(), "{answer:?}");
         }
         let all = directories(&[&bad[..], &[slapd.port]].concat(), "12s");
-        let directory = all.for_account(&romeo).expect("its own");
+        let directory = all.for_account(&romeo).expect("a service");
         let answer = directory.ask(&romeo, AuthOperation::LogIn("r0m30")).await;
         assert_eq!(answer, Ok(AuthAnswer::Yes));
         let search = |filter: &str, attribute: &str| DirectorySearch {
@@ -217,46 +220,46 @@ fn http_service_outage_spares_known_accounts() {
     );
     let nodes = Nodes::start_with(1, &extra);
     let node = &nodes.list[0];
-    check(node, "romeo", "r0m30", IN);
-    check(node, "romeo", "wrong", WRONG);
-    check(node, "nobody", "r0m30", WRONG);
-    for behavior in [Behavior::Slow, Behavior::Nonsense, Behavior::Gone] {
+    check(node, "romeo", "r0m30", SUCCESS);
+    check(node, "romeo", "wrong", NOT_AUTHORIZED);
+    check(node, "nobody", "r0m30", NOT_AUTHORIZED);
+    for behavior in [Behavior::NoResponse, Behavior::InvalidResponse, Behavior::Disconnect] {
         service.set(behavior);
-        check(node, "juliet", "j0l13t", AWAY);
-        check(node, "romeo", "r0m30", IN);
-        service.set(Behavior::Well);
-        wait_for("it is asked again", || log_in(node, "juliet", "j0l13t") == IN);
+        check(node, "juliet", "j0l13t", TEMPORARY_FAILURE);
+        check(node, "romeo", "r0m30", SUCCESS);
+        service.set(Behavior::Normal);
+        wait_for("the service is asked again", || log_in(node, "juliet", "j0l13t") == SUCCESS);
         node.jabiru(&["user", "password", "juliet@localhost"], "j0l13t");
     }
 
     // an operator creates an account, which the service stores
     node.jabiru(&["user", "add", "nurse@localhost"], "n0rs3");
-    check(node, "nurse", "n0rs3", IN);
+    check(node, "nurse", "n0rs3", SUCCESS);
     assert_eq!(service.count("register"), 1);
 
     // a login token is no longer accepted when the service does not know the account any more
     let token = {
         let mut raw = Raw::direct(node);
-        let wanted = "<user-agent id='phone'/><request-token xmlns='urn:xmpp:fast:0' \
+        let token_request = "<user-agent id='phone'/><request-token xmlns='urn:xmpp:fast:0' \
                       mechanism='HT-SHA-256-NONE'/>";
-        raw.say_all(("PLAIN", b"\0romeo\0r0m30"), wanted);
-        let heard = raw.hear("</success>");
-        let token = heard.split_once(" token='").expect("a token").1;
+        raw.send_sasl2(("PLAIN", b"\0romeo\0r0m30"), token_request);
+        let received = raw.read_until("</success>");
+        let token = received.split_once(" token='").expect("a token").1;
         token.split('\'').next().expect("a token").to_owned()
     };
-    let redeemed = || {
+    let log_in_with_token = || {
         let mut raw = Raw::direct(node);
-        let used = "<user-agent id='phone'/><fast xmlns='urn:xmpp:fast:0'/>";
-        raw.redeem("romeo", &token, used);
-        let features = raw.hear("</stream:features>");
-        raw.hear_one_of(features, &["</success>", "</failure>"])
+        let fast = "<user-agent id='phone'/><fast xmlns='urn:xmpp:fast:0'/>";
+        raw.send_fast_token("romeo", &token, fast);
+        let features = raw.read_until("</stream:features>");
+        raw.read_more_until_any(features, &["</success>", "</failure>"])
     };
-    assert!(redeemed().contains("<success"), "it is good");
+    assert!(log_in_with_token().contains("<success"), "the token is accepted");
     service.state.lock().expect("no panic").accounts.remove("romeo@localhost");
-    let refused = redeemed();
+    let refused = log_in_with_token();
     assert!(refused.contains("<not-authorized"), "{refused}");
-    service.set(Behavior::Gone);
-    check(node, "romeo", "r0m30", AWAY);
+    service.set(Behavior::Disconnect);
+    check(node, "romeo", "r0m30", TEMPORARY_FAILURE);
 }
 
 #[test]
@@ -273,17 +276,17 @@ fn external_program_of_ejabberd() {
     let nodes = Nodes::start_with(1, &extra);
     let node = &nodes.list[0];
     // a new process may need longer than a client waits
-    let is_let_in = || log_in(node, "romeo", "r0:m3:0") == IN;
-    wait_for("the program has started", is_let_in);
-    check(node, "romeo", "wrong", WRONG);
+    let can_log_in = || log_in(node, "romeo", "r0:m3:0") == SUCCESS;
+    wait_for("the program has started", can_log_in);
+    check(node, "romeo", "wrong", NOT_AUTHORIZED);
     for (password, logged) in [
         ("die", "a program that knows accounts has ended"),
         ("hang", "killing a program that does not answer"),
         ("babble", "its answer is not understood"),
     ] {
-        check(node, "romeo", password, AWAY);
+        check(node, "romeo", password, TEMPORARY_FAILURE);
         wait_for(logged, || node.log().contains(logged));
-        wait_for("another process has started", is_let_in);
+        wait_for("another process has started", can_log_in);
     }
 
     // slixmpp registers an account and changes its password
@@ -311,9 +314,9 @@ fn jwt_is_accepted_as_password() {
     let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": x}]});
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(file.path(), keys.to_string()).expect("writable");
-    let token = |account: &str, end: i64| {
+    let token = |account: &str, lifetime_seconds: i64| {
         let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs() as i64;
-        let claims = json!({"sub": account, "aud": "xmpp", "exp": now + end});
+        let claims = json!({"sub": account, "aud": "xmpp", "exp": now + lifetime_seconds});
         let encode = |part: serde_json::Value| URL_SAFE_NO_PAD.encode(part.to_string());
         let signed = format!("{}.{}", encode(json!({"alg": "EdDSA", "kid": "1"})), encode(claims));
         let signature = URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes()));
@@ -327,11 +330,11 @@ fn jwt_is_accepted_as_password() {
     nodes.list[0].kill();
     for node in &nodes.list[1..] {
         // the first login creates the account, whose home node may be the killed one
-        let is_let_in = || log_in(node, "romeo", &token("romeo@localhost", 600)) == IN;
-        wait_for("the token is accepted", is_let_in);
-        check(node, "romeo", &token("juliet", 600), WRONG);
-        check(node, "romeo", &token("romeo", -600), WRONG);
-        check(node, "romeo", "r0m30", WRONG);
+        let can_log_in = || log_in(node, "romeo", &token("romeo@localhost", 600)) == SUCCESS;
+        wait_for("the token is accepted", can_log_in);
+        check(node, "romeo", &token("juliet", 600), NOT_AUTHORIZED);
+        check(node, "romeo", &token("romeo", -600), NOT_AUTHORIZED);
+        check(node, "romeo", "r0m30", NOT_AUTHORIZED);
     }
 }
 
@@ -357,8 +360,8 @@ fn services_are_asked_by_any_node_while_one_is_killed() {
         nodes.list[0].kill();
         for node in &nodes.list[1..] {
             // a new program may need longer than a client waits
-            wait_for("the service has answered", || log_in(node, "romeo", "r0m30") == IN);
-            check(node, "romeo", "wrong", WRONG);
+            wait_for("the service has answered", || log_in(node, "romeo", "r0m30") == SUCCESS);
+            check(node, "romeo", "wrong", NOT_AUTHORIZED);
         }
     }
 }

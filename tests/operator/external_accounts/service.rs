@@ -7,23 +7,23 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 
-/// How it answers the next requests.
+/// How the service answers the next requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Behavior {
-    Well,
-    /// It reads, and never answers.
-    Slow,
-    /// It answers with a page instead of JSON.
-    Nonsense,
-    /// It ends the connection.
-    Gone,
+    Normal,
+    /// Reads the request and never answers.
+    NoResponse,
+    /// Answers with HTML instead of JSON.
+    InvalidResponse,
+    /// Closes the connection.
+    Disconnect,
 }
 
 pub(crate) struct State {
     pub(crate) behavior: Behavior,
     pub(crate) accounts: BTreeMap<String, String>,
-    /// The requests so far.
-    pub(crate) asked: Vec<String>,
+    /// The `question` field of each request so far.
+    pub(crate) questions: Vec<String>,
     /// Connections whose requests are not answered.
     waiting: Vec<TcpStream>,
 }
@@ -38,9 +38,13 @@ impl HttpService {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let accounts = accounts.iter().map(|(name, password)| ((*name).into(), (*password).into()));
-        let (accounts, asked, waiting) = (accounts.collect(), Vec::new(), Vec::new());
-        let state =
-            Arc::new(Mutex::new(State { behavior: Behavior::Well, accounts, asked, waiting }));
+        let (accounts, questions, waiting) = (accounts.collect(), Vec::new(), Vec::new());
+        let state = Arc::new(Mutex::new(State {
+            behavior: Behavior::Normal,
+            accounts,
+            questions,
+            waiting,
+        }));
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for tcp in listener.incoming().map_while(Result::ok) {
@@ -55,10 +59,10 @@ impl HttpService {
         self.state.lock().expect("no panic").behavior = behavior;
     }
 
-    /// Number of requests with this text.
+    /// Number of requests with this `question` field.
     pub(crate) fn count(&self, question: &str) -> usize {
         let state = self.state.lock().expect("no panic");
-        state.asked.iter().filter(|asked| *asked == question).count()
+        state.questions.iter().filter(|one| *one == question).count()
     }
 }
 
@@ -81,20 +85,20 @@ fn serve(tcp: &TcpStream, state: &Mutex<State>) -> Option<()> {
     }
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
-    let asked: Value = serde_json::from_slice(&body).ok()?;
+    let request: Value = serde_json::from_slice(&body).ok()?;
     let mut state = state.lock().expect("no panic");
-    let word = |name: &str| asked[name].as_str().unwrap_or_default().to_owned();
-    state.asked.push(word("question"));
+    let field = |name: &str| request[name].as_str().unwrap_or_default().to_owned();
+    state.questions.push(field("question"));
     let (status, answer) = match state.behavior {
-        Behavior::Gone => return None,
-        Behavior::Slow => {
+        Behavior::Disconnect => return None,
+        Behavior::NoResponse => {
             state.waiting.push(tcp.try_clone().ok()?);
             return None;
         }
-        Behavior::Nonsense => ("200 OK", "<html>It works!</html>".to_owned()),
-        Behavior::Well if !has_secret => ("401 Unauthorized", String::new()),
-        Behavior::Well => {
-            let answer = state.answer(&word("question"), word("account"), word("password"));
+        Behavior::InvalidResponse => ("200 OK", "<html>It works!</html>".to_owned()),
+        Behavior::Normal if !has_secret => ("401 Unauthorized", String::new()),
+        Behavior::Normal => {
+            let answer = state.answer(&field("question"), field("account"), field("password"));
             ("200 OK", json!({"answer": answer}).to_string())
         }
     };

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::support::deadline::succeed;
 use crate::support::{free_port, tls, wait_for};
 
-const PEOPLE: &str = "
+const BASE_ENTRIES: &str = "
 dn: dc=company
 objectClass: dcObject
 objectClass: organization
@@ -29,7 +29,7 @@ userPassword: searches
 ";
 
 /// `cn=jabiru` may read everything but passwords, and every entry with a password may log in.
-const RIGHTS: &str = "
+const ACCESS_RULES: &str = "
 access to attrs=userPassword by anonymous auth by * none
 access to * by dn.exact=\"cn=jabiru,dc=company\" read by * none
 ";
@@ -40,7 +40,7 @@ pub(crate) struct Slapd {
     child: Option<Child>,
 }
 
-/// An entry of a person whose user name and password these are.
+/// The entry of a person with this user name and password.
 fn person(name: &str, password: &str) -> String {
     format!(
         "\ndn: uid={name},ou=people,dc=company\nobjectClass: inetOrgPerson\nuid: {name}\ncn: {name}\n\
@@ -55,7 +55,7 @@ fn group(name: &str, members: &[&str]) -> String {
 }
 
 impl Slapd {
-    /// With these people, of whom some are in the group `chat`.
+    /// Starts slapd with these people. `chat`: the members of the group of that name.
     pub(crate) fn start(people: &[(&str, &str)], chat: &[&str]) -> Slapd {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, tls) = (folder.path().display(), tls());
@@ -68,18 +68,18 @@ impl Slapd {
              modulepath /usr/lib/ldap\nmoduleload back_mdb\n\
              TLSCertificateFile {tls}/cert.pem\nTLSCertificateKeyFile {tls}/key.pem\n\
              database mdb\nsuffix dc=company\nrootdn cn=root,dc=company\nrootpw root\n\
-             directory {path}/data\nmaxsize 1073741824\n{RIGHTS}"
+             directory {path}/data\nmaxsize 1073741824\n{ACCESS_RULES}"
         );
         fs::write(folder.path().join("slapd.conf"), config).expect("writable");
         let people: String = people.iter().map(|(name, password)| person(name, password)).collect();
-        let data = format!("{}{people}{}", PEOPLE.trim_start(), group("chat", chat));
+        let data = format!("{}{people}{}", BASE_ENTRIES.trim_start(), group("chat", chat));
         fs::write(folder.path().join("data.ldif"), data).expect("writable");
         fs::write(folder.path().join("root.password"), "root").expect("writable");
         let mut slapd = Slapd { port: free_port(), folder, child: None };
         let (config, data) = (slapd.file("slapd.conf"), slapd.file("data.ldif"));
-        let mut adding = Command::new("/usr/sbin/slapadd");
-        adding.arg("-q");
-        succeed(adding.arg("-f").arg(config).arg("-l").arg(data), "");
+        let mut slapadd = Command::new("/usr/sbin/slapadd");
+        slapadd.arg("-q");
+        succeed(slapadd.arg("-f").arg(config).arg("-l").arg(data), "");
         slapd.run();
         slapd
     }
@@ -88,7 +88,7 @@ impl Slapd {
         self.folder.path().join(name)
     }
 
-    /// Starts it, or starts it again.
+    /// Starts or restarts the process.
     pub(crate) fn run(&mut self) {
         let child = Command::new("/usr/sbin/slapd")
             .arg("-f")
@@ -97,28 +97,28 @@ impl Slapd {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        self.child = Some(child.expect("it starts"));
+        self.child = Some(child.expect("slapd starts"));
         let port = self.port;
         wait_for("slapd listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
     pub(crate) fn stop(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        child.kill().expect("it is ours");
-        child.wait().expect("it has ended");
+        let mut child = self.child.take().expect("slapd is running");
+        child.kill().expect("a child process");
+        child.wait().expect("an exit status");
     }
 
     /// Runs a tool as the administrator of the directory.
-    pub(crate) fn change(&self, tool: &str, arguments: &[&str], input: &str) {
+    pub(crate) fn run_tool(&self, tool: &str, args: &[&str], input: &str) {
         let url = format!("ldap://127.0.0.1:{}", self.port);
         let mut command = Command::new(tool);
         command.args(["-x", "-H", &url, "-D", "cn=root,dc=company", "-w", "root"]);
-        succeed(command.args(arguments), input);
+        succeed(command.args(args), input);
     }
 
     pub(crate) fn set_password(&self, name: &str, password: &str) {
         let dn = format!("uid={name},ou=people,dc=company");
-        self.change("ldappasswd", &["-s", password, &dn], "");
+        self.run_tool("ldappasswd", &["-s", password, &dn], "");
     }
 }
 

@@ -1,5 +1,5 @@
-//! A client's connection: it sends the text of the scenario unchanged, and keeps what it receives until
-//! the scenario waits for it. It answers the requests that every client answers.
+//! A client's connection: it sends the text of the scenario unchanged, and keeps what it receives
+//! until the scenario waits for it. It answers the requests that every client answers.
 
 use std::io::ErrorKind;
 use std::net::TcpStream;
@@ -23,7 +23,7 @@ use crate::tree::{Item, Reader, Tree};
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number and length of the received elements that a failure shows.
-const SHOWN: usize = 6;
+const SHOWN_ELEMENTS_MAX: usize = 6;
 const SHOWN_CHARS_MAX: usize = 500;
 
 const CLIENT: &str = "jabber:client";
@@ -39,7 +39,7 @@ pub struct ScenarioConnection {
     /// `None` between `<proceed/>` and TLS, and after [`Self::disconnect`].
     raw: Option<Raw>,
     reader: Reader,
-    /// Text that is sent with the next flush: clients send in one piece what needs no answer between.
+    /// Text for the next flush: clients send consecutive elements in one write.
     outgoing: String,
     /// Elements that the scenario has not waited for yet.
     received: Vec<Tree>,
@@ -146,7 +146,7 @@ impl ScenarioConnection {
                     let _ = web.socket.send(Message::text(text));
                 }
             }
-            Some(raw) => raw.say(text.as_bytes()),
+            Some(raw) => raw.send(text.as_bytes()),
         }
     }
 
@@ -252,7 +252,7 @@ impl ScenarioConnection {
 
     /// The last received elements that the scenario has not waited for.
     fn describe_received(&self) -> String {
-        let from = self.received.len().saturating_sub(SHOWN);
+        let from = self.received.len().saturating_sub(SHOWN_ELEMENTS_MAX);
         let lines = self.received[from..].iter().map(|tree| {
             let text: String = tree.to_string().chars().take(SHOWN_CHARS_MAX).collect();
             format!("\n    received {text}")
@@ -264,7 +264,7 @@ impl ScenarioConnection {
     fn read(&mut self, deadline: Instant) -> Result<Vec<u8>, StepError> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err("nothing is received".into());
+            return Err("timed out".into());
         }
         let raw = self.raw.as_mut().ok_or("there is no connection")?;
         raw.tcp().set_read_timeout(Some(left)).map_err(|error| error.to_string())?;

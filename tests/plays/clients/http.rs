@@ -11,18 +11,18 @@ pub fn request(
     headers: &[String],
     body: &[u8],
 ) -> Result<(u16, Vec<u8>), StepError> {
-    let rest = url.strip_prefix("https://").ok_or(format!("{url} is not for clients"))?;
-    let (host, path) = rest.split_once('/').ok_or("a URL has a path")?;
+    let rest = url.strip_prefix("https://").ok_or(format!("{url} is not an HTTPS URL"))?;
+    let (host, path) = rest.split_once('/').ok_or("the URL has no path")?;
     let port = host.split_once(':').map_or(Ok(443), |(_, port)| port.parse());
     let mut raw = Raw::https(port.map_err(|_| format!("{url} has no port"))?);
-    raw.patience(TIMEOUT);
+    raw.set_timeout(TIMEOUT);
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     let head = format!(
         "{method} /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\
          Content-Length: {}\r\n{headers}\r\n",
         body.len()
     );
-    raw.say(&[head.as_bytes(), body].concat());
+    raw.send(&[head.as_bytes(), body].concat());
     let deadline = Deadline::after(TIMEOUT);
     let mut answer = Vec::new();
     let mut buffer = vec![0; 65_536];

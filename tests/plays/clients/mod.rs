@@ -1,7 +1,7 @@
-//! What real clients send when they log in, resume, publish keys and avatars, keep bookmarks, upload
-//! files, enter rooms and call: one scenario for each client, in `*.client`;
-//! `README.md` has the format. Each scenario runs on one node, and again on three, where each
-//! connection goes to another node than the one before.
+//! What real clients send when they log in, resume, publish keys and avatars, keep bookmarks,
+//! upload files, enter rooms and call: one scenario for each client, in `*.client`; `README.md` has
+//! the format. Each scenario runs on one node, and again on three, where each connection goes to
+//! another node than the one before.
 //!
 //! `JABIRU_CLIENT=dino` runs only the scenarios whose file name contains this.
 
@@ -124,7 +124,7 @@ fn real_clients_work() {
     let _name_server = NameServer::start(&servers[0].addresses[0]);
     let run = |index: usize| {
         let outcomes = run_scenario(&scenarios[index], &servers[0], index, true);
-        // at once: if the clients together take too long, the test ends without its summary
+        // printed at once, because a test that times out prints no summary
         println!("{}: {outcomes:?}", scenarios[index].file);
         (index, 0, outcomes)
     };

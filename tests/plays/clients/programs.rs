@@ -13,23 +13,23 @@ use tempfile::TempDir;
 
 use super::connection::StepError;
 use super::servers::{ServerAddresses, TestServer};
-use crate::support::deadline::{ended, ended_within, lines, output};
+use crate::support::deadline::{lines, output, wait_for_exit, wait_for_exit_within};
 use crate::support::{self, wait_for};
 
 /// Longest wait for a client to show or send something. Some start slowly.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Longest time of all clients together, as `.config/nextest.toml` has it.
+/// Time limit for all clients together; the same as in `.config/nextest.toml`.
 const TEST_TIME_MAX: Duration = Duration::from_secs(900);
 
-/// The user `nobody`, in numbers.
+/// User id and group id of `nobody`.
 const NOBODY: u32 = 65_534;
 
 /// Set in the process that runs in the network namespace.
-const INSIDE: &str = "JABIRU_CLIENTS_INSIDE";
+const IN_NAMESPACE_VARIABLE: &str = "JABIRU_CLIENTS_INSIDE";
 
 /// Folder of the screenshots.
-const PICTURES: &str = "target/clients";
+const SCREENSHOT_FOLDER: &str = "target/clients";
 
 /// What a client is displayed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct ClientProgram {
 /// Whether the process runs in the network namespace of the clients. If not, starts the test again
 /// inside of one.
 pub fn is_in_namespace(test: &str) -> bool {
-    if std::env::var_os(INSIDE).is_some() {
+    if std::env::var_os(IN_NAMESPACE_VARIABLE).is_some() {
         return true;
     }
     let folder = tempfile::tempdir().expect("a folder");
@@ -70,13 +70,13 @@ pub fn is_in_namespace(test: &str) -> bool {
         shift\n\
         exec \"$@\"";
     let mut command = Command::new("unshare");
-    // ends with all processes that a client has started
+    // when it ends, all processes that a client has started end too
     command.args(["--net", "--mount", "--pid", "--fork", "--kill-child"]);
     command.args(["sh", "-c", script, "sh"]).arg(folder.path());
     command.arg(std::env::current_exe().expect("this program"));
-    command.args([test, "--exact", "--ignored", "--nocapture"]).env(INSIDE, "1");
+    command.args([test, "--exact", "--ignored", "--nocapture"]).env(IN_NAMESPACE_VARIABLE, "1");
     let mut inside = command.spawn().expect("unshare");
-    assert!(ended_within(&mut inside, TEST_TIME_MAX).success(), "clients fail: see above");
+    assert!(wait_for_exit_within(&mut inside, TEST_TIME_MAX).success(), "clients fail: see above");
     false
 }
 
@@ -114,8 +114,8 @@ impl Drop for NameServer {
 }
 
 impl ClientProgram {
-    /// Starts `programs/NAME.sh`, which writes the settings of the client and runs it. The folders of
-    /// the repository that its lines `# needs FOLDER` name are copied into the client's folder.
+    /// Starts `programs/NAME.sh`, which writes the settings of the client and runs it. The folders
+    /// of the repository that its lines `# needs FOLDER` name are copied into the client's folder.
     pub fn start(
         name: &str,
         kind: DisplayKind,
@@ -159,8 +159,8 @@ impl ClientProgram {
         let errors = log.try_clone().map_err(|error| error.to_string())?;
         let child = command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn();
         let mut child = child.map_err(|error| error.to_string())?;
-        // tmux ends when the terminal exists: before that, it has no text
-        if kind == DisplayKind::Terminal && !ended(&mut child).success() {
+        // the tmux command returns once the terminal exists; until then, it cannot be read
+        if kind == DisplayKind::Terminal && !wait_for_exit(&mut child).success() {
             return Err(format!("{} gets no terminal: {}", program.name, program.log()));
         }
         program.children.push(child);
@@ -213,7 +213,8 @@ impl ClientProgram {
         Ok(())
     }
 
-    /// Types a line. The first letter is typed alone, because some clients open their input line with it.
+    /// Types a line. The first letter is typed alone, because some clients open their input line
+    /// with it.
     pub fn type_line(&self, text: &str) -> Result<(), StepError> {
         let start = text.chars().next().map_or(0, char::len_utf8);
         let (first, rest) = text.split_at(start);
@@ -267,20 +268,21 @@ impl ClientProgram {
 
     /// Saves the contents of the display, as a picture or as text.
     pub fn capture(&self, name: &str) -> Result<PathBuf, StepError> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(PICTURES);
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(SCREENSHOT_FOLDER);
         fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
         if self.kind == DisplayKind::Terminal {
             let path = folder.join(format!("{name}.txt"));
             fs::write(&path, self.text()?).map_err(|error| error.to_string())?;
             return Ok(path);
         }
-        let (path, taken) = (folder.join(format!("{name}.png")), self.folder.path().join("png"));
+        let (path, screenshot) =
+            (folder.join(format!("{name}.png")), self.folder.path().join("png"));
         let mut command = self.command("scrot");
         run({
-            command.arg("-o").arg(taken.with_extension("png"));
+            command.arg("-o").arg(screenshot.with_extension("png"));
             command
         })?;
-        fs::copy(taken.with_extension("png"), &path).map_err(|error| error.to_string())?;
+        fs::copy(screenshot.with_extension("png"), &path).map_err(|error| error.to_string())?;
         Ok(path)
     }
 

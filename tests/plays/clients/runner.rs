@@ -75,8 +75,8 @@ struct ScenarioRun<'a> {
     connection_count: usize,
 }
 
-/// Sections whose variants belong to different versions of a client: Jabiru must support all of them.
-/// Variants of other sections are for servers where the first one is not possible.
+/// Sections whose variants belong to different versions of a client: Jabiru must support all of
+/// them. Variants of other sections are for servers where the first one is not possible.
 const ALL_VARIANTS_REQUIRED: [&str; 2] = ["log in", "resume"];
 
 /// Runs a scenario, and returns the outcome of each section in order. One variant of a section is
@@ -116,23 +116,23 @@ pub fn run_scenario(
         if !is_wanted {
             continue;
         }
-        let mut done = Ok(());
+        let mut result = Ok(());
         if section.title == "log in" {
             run.open_connections.remove(&0);
         } else if previous.is_some() || !run.is_logged_in() {
             // a new session for another variant, and after a failure
             let login = login.ok_or_else(|| "it cannot log in".to_owned());
-            done = login.and_then(|login| run.run_section(login));
+            result = login.and_then(|login| run.run_section(login));
         }
-        let done = done.and_then(|()| run.run_section(section));
-        if done.is_err() || (section.title == "log in" && login.is_some()) {
+        let result = result.and_then(|()| run.run_section(section));
+        if result.is_err() || (section.title == "log in" && login.is_some()) {
             run.open_connections.remove(&0);
         } else if section.title == "log in" {
             login = Some(section);
         }
-        let seen = run.take_picture(&section.title);
-        let done = done.map_err(|why| why + &seen);
-        let outcome = done.map_or_else(SectionOutcome::Failed, |()| SectionOutcome::Succeeded);
+        let details = run.capture_display(&section.title);
+        let result = result.map_err(|why| why + &details);
+        let outcome = result.map_or_else(SectionOutcome::Failed, |()| SectionOutcome::Succeeded);
         match previous {
             None => outcomes.push((section.title.clone(), outcome)),
             Some(at) if outcome == SectionOutcome::Succeeded && !is_strict => {
@@ -428,12 +428,14 @@ impl ScenarioRun<'_> {
             let text = text.replace("{n}", &at.to_string());
             let id = Tree::parse_all(&text)?[0].attribute("id").map(str::to_owned);
             self.connection(participant)?.queue(&text);
-            asked.push((item, id.ok_or("a request has an id")?));
+            asked.push((item, id.ok_or("the request has no id")?));
         }
         for (item, id) in asked {
             let received = self
                 .connection(participant)?
-                .wait_for(&format!("what {item} is"), |tree| tree.attribute("id") == Some(&id))?;
+                .wait_for(&format!("the features of {item}"), |tree| {
+                    tree.attribute("id") == Some(&id)
+                })?;
             self.services.push((item, true, received));
         }
         Ok(())
@@ -594,12 +596,12 @@ impl ScenarioRun<'_> {
     }
 
     /// Saves what a real client shows after a section, and returns the path and the end of its log.
-    fn take_picture(&self, title: &str) -> String {
+    fn capture_display(&self, title: &str) -> String {
         let Some(program) = self.programs.get(&0) else { return String::new() };
         let capture =
             program.capture(&format!("{}-{}", self.scenario.file, title.replace(' ', "-")));
-        let seen = capture.map_or_else(|why| why, |path| path.display().to_string());
-        format!("\n    {seen}\n    {}", program.log())
+        let details = capture.map_or_else(|why| why, |path| path.display().to_string());
+        format!("\n    {details}\n    {}", program.log())
     }
 
     fn connection(
@@ -619,9 +621,9 @@ impl ScenarioRun<'_> {
     }
 
     /// The value of `{name}`.
-    fn value(&self, word: &str) -> Result<String, StepError> {
-        let name = word.trim_matches(['{', '}']);
-        self.known.get(name).cloned().ok_or_else(|| format!("{word} is not known"))
+    fn value(&self, placeholder: &str) -> Result<String, StepError> {
+        let name = placeholder.trim_matches(['{', '}']);
+        self.known.get(name).cloned().ok_or_else(|| format!("{placeholder} is not known"))
     }
 
     /// Replaces the names in braces by their values.

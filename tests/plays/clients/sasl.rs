@@ -89,7 +89,7 @@ pub fn offer(features: &Tree, ns: &str) -> String {
     }
 }
 
-/// Whether a client with this binding can use a mechanism. `/tls-unique` and `/y` behind its name
+/// Whether a client with this binding can use a mechanism. `/tls-unique` and `/y` after its name
 /// stand for clients that ignore which types the server offers.
 pub fn is_possible(mechanism: &str, binding: &ClientBinding) -> bool {
     !mechanism.ends_with("-PLUS") || binding.best().is_some()
@@ -98,7 +98,7 @@ pub fn is_possible(mechanism: &str, binding: &ClientBinding) -> bool {
 /// Returns the first message, and the state after it.
 pub fn begin(mechanism: &str, secrets: &LoginSecrets) -> Result<(Vec<u8>, ClientExchange), String> {
     let LoginSecrets { user, secret, binding, offer } = secrets;
-    let (name, manner) = mechanism.split_once('/').unwrap_or((mechanism, ""));
+    let (name, variant) = mechanism.split_once('/').unwrap_or((mechanism, ""));
     if name == "PLAIN" {
         return Ok((format!("\0{user}\0{secret}").into_bytes(), ClientExchange::Plain));
     }
@@ -125,7 +125,7 @@ pub fn begin(mechanism: &str, secrets: &LoginSecrets) -> Result<(Vec<u8>, Client
         "SCRAM-SHA-512" => ClientHash::Sha512,
         _ => return Err(format!("unknown mechanism {mechanism}")),
     };
-    let (flag, data) = match (manner, is_bound) {
+    let (flag, data) = match (variant, is_bound) {
         ("", true) => {
             let (kind, data) = binding.best().ok_or("the server names no channel binding")?;
             (format!("p={kind}"), data.to_vec())
@@ -155,7 +155,7 @@ impl ClientExchange {
         };
         let nonce = field("r=")?;
         if !nonce.starts_with(NONCE) || nonce == NONCE {
-            return Err("the server's nonce is not its own".into());
+            return Err("the server's nonce does not extend the client's".into());
         }
         // Monal, Movim and go-xmpp end the login if the hash is wrong
         if let (Some(offer), Ok(found)) = (offer, field("h="))
@@ -167,13 +167,13 @@ impl ClientExchange {
         let iterations = field("i=")?.parse().map_err(|_| "no iterations")?;
         let salted = hash.salted(password.as_bytes(), &salt, iterations);
         let client_key = hash.hmac(&salted, b"Client Key");
-        let unproved = format!("c={},r={nonce}", STANDARD.encode(bound));
-        let signed = format!("{bare},{challenge},{unproved}");
+        let without_proof = format!("c={},r={nonce}", STANDARD.encode(bound));
+        let signed = format!("{bare},{challenge},{without_proof}");
         let signature = hash.hmac(&hash.of(&client_key), signed.as_bytes());
         let proof: Vec<u8> = client_key.iter().zip(signature).map(|(a, b)| a ^ b).collect();
         let server = hash.hmac(&hash.hmac(&salted, b"Server Key"), signed.as_bytes());
         *expected = STANDARD.encode(format!("v={}", STANDARD.encode(server)));
-        Ok(format!("{unproved},p={}", STANDARD.encode(proof)).into_bytes())
+        Ok(format!("{without_proof},p={}", STANDARD.encode(proof)).into_bytes())
     }
 
     /// Checks that the server has proved to know the secret.

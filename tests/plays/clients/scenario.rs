@@ -1,5 +1,5 @@
-//! Parser of scenarios: what a client sends, and what it must receive to continue. `README.md` in this
-//! folder describes the format.
+//! Parser of scenarios: what a client sends, and what it must receive to continue. `README.md` in
+//! this folder describes the format.
 
 use super::programs::DisplayKind;
 use crate::tree::Tree;
@@ -25,7 +25,7 @@ pub const TITLES: [&str; 12] = [
 pub struct Scenario {
     /// The name of its file, without the extension.
     pub file: String,
-    /// The sessions; the first is the client, the others are people that it talks to.
+    /// The sessions; the first is the client, the others are its peers.
     pub participants: Vec<Participant>,
     /// Pairs of accounts that see each other's presence.
     pub friends: Vec<(ParticipantIndex, ParticipantIndex)>,
@@ -186,7 +186,7 @@ pub fn parse(file: &str, text: &str) -> Result<Scenario, ParseError> {
     if scenario.participants.is_empty()
         || scenario.sections.first().is_none_or(|one| one.title != "log in")
     {
-        return Err((0, "a client has an address, and logs in first".into()));
+        return Err((0, "expected a client, and a section \"log in\"".into()));
     }
     match scenario.sections.iter().find(|section| section.lines.is_empty()) {
         Some(empty) => Err((0, format!("the section {:?} is empty", empty.title))),
@@ -194,8 +194,8 @@ pub fn parse(file: &str, text: &str) -> Result<Scenario, ParseError> {
     }
 }
 
-/// Joins indented lines to the line above. Elements follow each other without a space, as most clients
-/// send them.
+/// Joins indented lines to the line above. Elements follow each other without a space, as most
+/// clients send them.
 fn joined_lines(text: &str) -> Vec<(usize, String)> {
     let mut found: Vec<(usize, String)> = Vec::new();
     for (at, line) in text.lines().enumerate() {
@@ -289,7 +289,7 @@ fn parse_step(text: &str) -> Result<ScenarioStep, String> {
         ("types", Some(text)) => ScenarioStep::TypeLine(text.to_owned()),
         ("shows", Some(text)) => ScenarioStep::ExpectShown(text.to_owned()),
         ("says", Some(text)) => {
-            // a stream is never whole, and names may stand where only a value can
+            // a stream header or closing tag cannot be parsed by itself
             if !["<stream:stream", "<?xml", "</stream"].iter().any(|open| text.contains(open)) {
                 Tree::parse_all(text)?;
             }
@@ -340,7 +340,8 @@ fn parse_step_with_parameters(verb: &str, rest: Option<&str>) -> Result<Scenario
         if rest.contains("{newline}") {
             messages.iter_mut().for_each(|message| message.push('\n'));
         }
-        let [first, next] = <[String; 2]>::try_from(messages).map_err(|_| "expected two")?;
+        let [first, next] =
+            <[String; 2]>::try_from(messages).map_err(|_| "expected two elements")?;
         let mechanisms = split_list(text);
         let login = LoginStep { mechanisms, tries_all, is_early, secret, first, next };
         return Ok(ScenarioStep::Authenticate(login));
@@ -396,7 +397,8 @@ fn elements(text: &str) -> Result<Vec<String>, String> {
     let mut found = Vec::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
-        let end = crate::support::wire::whole(rest.as_bytes()).ok_or("an element is not closed")?;
+        let end =
+            crate::support::wire::element_end(rest.as_bytes()).ok_or("an element is not closed")?;
         let (one, more) = rest.split_at(end);
         found.push(one.trim().to_owned());
         rest = more.trim();
@@ -452,7 +454,7 @@ mod tests {
 
     #[test]
     fn syntax_errors_have_line_and_reason() {
-        let why = |text: &str| parse("x", text).expect_err("it is wrong");
+        let why = |text: &str| parse("x", text).expect_err("a syntax error");
         assert_eq!(why(&format!("{PARTICIPANT}Dino sings")), (3, "unknown step \"sings\"".into()));
         assert_eq!(why(&format!("{PARTICIPANT}Gajim sings")), (3, "unknown name Gajim".into()));
         assert_eq!(why(&format!("{PARTICIPANT}Dino says: <a>")).0, 3);

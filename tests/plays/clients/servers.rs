@@ -1,5 +1,5 @@
-//! The servers that scenarios run on: nodes of this build, and Debian's ejabberd and Prosody with the
-//! modules that current clients use.
+//! The servers that scenarios run on: nodes of this build, and Debian's ejabberd and Prosody with
+//! the modules that current clients use.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -14,8 +14,8 @@ use super::scenario::{Participant, Transport};
 use crate::support::{Nodes, free_port, tls, wait_within};
 use crate::tree::HEADER;
 
-/// Longest time in which ejabberd or Prosody starts. With other work on two slow cores, ejabberd needs
-/// more than the usual deadline.
+/// Longest time in which ejabberd or Prosody starts. With other work on two slow cores, ejabberd
+/// needs more than the usual deadline.
 const START_TIME_MAX: Duration = Duration::from_secs(90);
 
 /// Where clients connect to one node.
@@ -42,7 +42,7 @@ const JABIRU_CONFIG: &str = "[register]\nenabled = true\nper_address_max = 10000
     [archive]\nenabled = true\n\
     [[xep.external_services]]\ntype = \"turn\"\nhost = \"turn.localhost\"\nsecret = \"s3cret\"\n";
 
-fn at(port: u16) -> SocketAddr {
+fn loopback(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
@@ -51,9 +51,9 @@ impl TestServer {
     pub fn jabiru(count: usize) -> TestServer {
         let nodes = Nodes::start_with(count, JABIRU_CONFIG);
         let addresses = nodes.list.iter().map(|node| ServerAddresses {
-            starttls: at(node.ports.plain),
-            tls: at(node.ports.direct),
-            web: at(node.ports.web),
+            starttls: loopback(node.ports.plain),
+            tls: loopback(node.ports.direct),
+            web: loopback(node.ports.web),
         });
         TestServer {
             name: "Jabiru",
@@ -95,9 +95,9 @@ impl TestServer {
         let path = folder.path();
         fs::create_dir_all(path.join("data")).expect("writable");
         let addresses = ServerAddresses {
-            starttls: at(free_port()),
-            tls: at(free_port()),
-            web: at(free_port()),
+            starttls: loopback(free_port()),
+            tls: loopback(free_port()),
+            web: loopback(free_port()),
         };
         fs::write(path.join(file), config(path, &addresses)).expect("writable");
         let log = fs::File::create(path.join("out")).expect("writable");
@@ -164,8 +164,8 @@ impl Drop for TestServer {
 
 /// The modules that Prosody's documentation recommends for current clients, with rooms, files and
 /// calls (<https://prosody.im/doc/modules_enabled>), and push notifications of Debian's package
-/// `prosody-modules`. That package has SASL2 too, but for later versions of Prosody: with Debian's, no
-/// client gets stream features.
+/// `prosody-modules`. That package has SASL2 too, but for later versions of Prosody: with Debian's,
+/// no client gets stream features.
 fn prosody(folder: &Path, addresses: &ServerAddresses) -> String {
     const CONFIG: &str = r#"
 run_as_root = true
@@ -199,7 +199,7 @@ Component "conference.localhost" "muc"
 Component "upload.localhost" "http_file_share"
     http_host = "localhost"
 "#;
-    filled(CONFIG, folder, addresses)
+    fill_template(CONFIG, folder, addresses)
 }
 
 /// The `ejabberd.yml` of Debian's package without shapers, with archives, files and registration,
@@ -263,10 +263,10 @@ modules:
 "#;
     let read = |name: &str| fs::read_to_string(tls().join(name)).expect("readable");
     fs::write(folder.join("both.pem"), read("key.pem") + &read("cert.pem")).expect("writable");
-    filled(CONFIG, folder, addresses)
+    fill_template(CONFIG, folder, addresses)
 }
 
-fn filled(config: &str, folder: &Path, addresses: &ServerAddresses) -> String {
+fn fill_template(config: &str, folder: &Path, addresses: &ServerAddresses) -> String {
     config
         .replace("{folder}", &folder.display().to_string())
         .replace("{certificates}", &tls().display().to_string())

@@ -45,10 +45,10 @@ fn cell(scenario: usize, title: &str, servers: &[TestServer], results: &Scenario
     if (0..servers.len()).all(|server| outcome(server).is_none()) {
         return "-".into();
     }
-    let able = servers.iter().enumerate().filter(|(server, _)| {
+    let succeeded = servers.iter().enumerate().filter(|(server, _)| {
         outcome(*server).is_some_and(|outcome| *outcome == SectionOutcome::Succeeded)
     });
-    able.map(|(_, server)| letter(server.name)).collect::<Vec<_>>().join(" ")
+    succeeded.map(|(_, server)| letter(server.name)).collect::<Vec<_>>().join(" ")
 }
 
 /// The reason of each failure, for the output of the test.

@@ -31,7 +31,7 @@ use super::world::{Slot, Time, World};
 type Key = Vec<u8>;
 
 #[derive(Debug)]
-struct Wanted {
+struct ChangeRecord {
     begun: Time,
     /// For each row: its key, the id that identifies the change in the row, and whether the row is
     /// removed.
@@ -42,14 +42,14 @@ struct Wanted {
 #[derive(Debug)]
 struct Acknowledged {
     at: Time,
-    made: ChangeConfirmation,
+    confirmation: ChangeConfirmation,
     /// For each row: its timestamp, and the slots whose disks had it.
     rows: Vec<(RowTimestamp, BTreeSet<Slot>)>,
 }
 
 #[derive(Debug, Default)]
 pub struct Record {
-    changes: BTreeMap<u64, Wanted>,
+    changes: BTreeMap<u64, ChangeRecord>,
     /// All rows that were ever on a disk, by key and timestamp; the value says whether it is a
     /// removal.
     written: BTreeMap<Key, BTreeMap<RowTimestamp, bool>>,
@@ -73,7 +73,7 @@ impl Record {
         &mut self,
         now: Time,
         number: u64,
-        by: u64,
+        change_id: u64,
         slot: Slot,
         changes: &[DurableChange],
     ) {
@@ -81,11 +81,11 @@ impl Record {
         let rows = changes.iter().zip(0..).map(|(change, at)| {
             let (table, key, is_removal) = change.summary();
             assert_eq!(table, Table::Roster);
-            (row_key(table, key), by.wrapping_add(at), is_removal)
+            (row_key(table, key), change_id.wrapping_add(at), is_removal)
         });
-        let wanted = Wanted { begun: now, rows: rows.collect(), done: None };
-        self.numbers.extend(wanted.rows.iter().map(|(_, by, _)| (*by, number)));
-        self.changes.insert(number, wanted);
+        let change = ChangeRecord { begun: now, rows: rows.collect(), done: None };
+        self.numbers.extend(change.rows.iter().map(|(_, change_id, _)| (*change_id, number)));
+        self.changes.insert(number, change);
     }
 
     pub fn done(
@@ -96,15 +96,16 @@ impl Record {
         disks: &[&Disk],
     ) {
         self.log(now, format!("change {number} ends: {answer:?}"));
-        let wanted = self.changes.get(&number).expect("it was wanted");
+        let change = self.changes.get(&number).expect("a recorded change");
         match answer {
-            Ok(made) => {
+            Ok(confirmation) => {
                 self.acknowledged += 1;
-                let begun = wanted.begun;
-                let is_full = *made == ChangeConfirmation { nodes: disks.len() as u32, late: 0 };
-                for (key, by, _) in wanted.rows.iter().filter(|_| is_full) {
+                let begun = change.begun;
+                let is_full =
+                    *confirmation == ChangeConfirmation { nodes: disks.len() as u32, late: 0 };
+                for (key, change_id, _) in change.rows.iter().filter(|_| is_full) {
                     for row in disks.iter().filter_map(|disk| disk.rows.get(key)) {
-                        let row = DurableRow::decode(row).filter(|row| row.change_id != *by);
+                        let row = DurableRow::decode(row).filter(|row| row.change_id != *change_id);
                         let other = row.and_then(|row| self.numbers.get(&row.change_id)).copied();
                         let other = other.filter(|other| *other != number);
                         let done = other.and_then(|other| self.changes[&other].done.as_ref());
@@ -115,12 +116,14 @@ impl Record {
                         );
                     }
                 }
-                let wanted = self.changes.get_mut(&number).expect("it was wanted");
-                let rows = wanted.rows.iter().map(|(key, by, _)| {
+                let change = self.changes.get_mut(&number).expect("a recorded change");
+                let rows = change.rows.iter().map(|(key, change_id, _)| {
                     let on =
                         |disk: &Disk| disk.rows.get(key).and_then(|row| DurableRow::decode(row));
-                    let ours =
-                        disks.iter().filter_map(|disk| on(disk)).filter(|row| row.change_id == *by);
+                    let ours = disks
+                        .iter()
+                        .filter_map(|disk| on(disk))
+                        .filter(|row| row.change_id == *change_id);
                     let stamp = ours.map(|row| row.stamp).max();
                     // it may have been overwritten on all disks, which is allowed
                     let stamp = stamp.unwrap_or(RowTimestamp { time: 0, node: Default::default() });
@@ -129,26 +132,29 @@ impl Record {
                     (stamp, slots.map(|(slot, _)| slot).collect())
                 });
                 let rows = rows.collect();
-                wanted.done = Some(Acknowledged { at: now, made: *made, rows });
+                change.done = Some(Acknowledged { at: now, confirmation: *confirmation, rows });
             }
-            Err(ChangeError::Conflict) => panic!("no change here follows from a row that was read"),
+            Err(ChangeError::Conflict) => panic!("conflict, but no change is based on a read row"),
             Err(error @ (ChangeError::Exists | ChangeError::Missing)) => {
-                // a row on any disk that is in the way, or that is missing
+                // whether this row, or its absence, explains the error
                 let is_reason = |row: Option<&DurableRow>| match error {
                     ChangeError::Exists => row.is_some_and(|row| row.value.is_some()),
                     _ => row.is_none_or(|row| row.value.is_none()),
                 };
-                let (mut is_made, mut has_reason) = (false, false);
-                for (key, by, _) in &wanted.rows {
+                let (mut is_applied, mut has_reason) = (false, false);
+                for (key, change_id, _) in &change.rows {
                     for disk in disks {
                         let row = disk.rows.get(key).and_then(|row| DurableRow::decode(row));
-                        let is_own = row.as_ref().is_some_and(|row| row.change_id == *by);
-                        is_made |= is_own;
+                        let is_own = row.as_ref().is_some_and(|row| row.change_id == *change_id);
+                        is_applied |= is_own;
                         has_reason |= !is_own && is_reason(row.as_ref());
                     }
                 }
-                let found_itself = is_made && !has_reason;
-                assert!(!found_itself, "{now}: change {number} found itself: {error} (15)");
+                let found_itself = is_applied && !has_reason;
+                assert!(
+                    !found_itself,
+                    "{now}: change {number} conflicts with itself: {error} (15)"
+                );
             }
             Err(ChangeError::Store(_)) => {}
         }
@@ -167,14 +173,14 @@ impl Record {
         for write in writes {
             match write {
                 StoreWrite::Put(key, stored) if is_row(key) => {
-                    let row = DurableRow::decode(stored).expect("only whole rows are written");
+                    let row = DurableRow::decode(stored).expect("a valid row");
                     let text = row.value.as_ref().map(|value| String::from_utf8_lossy(value));
                     self.trace.push(format!(
                         "{now} n{slot} has {} = {text:?} of {:?}",
                         String::from_utf8_lossy(key),
                         row.stamp
                     ));
-                    self.check_again(now, key, &row);
+                    self.check_not_reapplied(now, key, &row);
                     let is_removal = row.value.is_none();
                     self.written.entry(key.clone()).or_default().insert(row.stamp, is_removal);
                 }
@@ -182,7 +188,7 @@ impl Record {
                     let row = disk.rows.get(key).and_then(|row| DurableRow::decode(row));
                     let Some(row) = row else { continue };
                     self.trace.push(format!(
-                        "{now} n{slot} gives up {} of {:?}, {}",
+                        "{now} n{slot} deletes {} of {:?}, {}",
                         String::from_utf8_lossy(key),
                         row.stamp,
                         if row.value.is_some() { "a value" } else { "a tombstone" }
@@ -198,14 +204,14 @@ impl Record {
     }
 
     /// An acknowledged change that was overwritten is not made again.
-    fn check_again(&self, now: Time, key: &Key, row: &DurableRow) {
+    fn check_not_reapplied(&self, now: Time, key: &Key, row: &DurableRow) {
         let Some(number) = self.numbers.get(&row.change_id).filter(|_| self.clocks_are_right)
         else {
             return;
         };
-        let wanted = &self.changes[number];
+        let change = &self.changes[number];
         let (Some(done), Some(at)) =
-            (&wanted.done, wanted.rows.iter().position(|(other, ..)| other == key))
+            (&change.done, change.rows.iter().position(|(other, ..)| other == key))
         else {
             return;
         };
@@ -219,8 +225,8 @@ impl Record {
 
     /// Records that a disk was replaced by a copy from the time `when`.
     pub fn restored(&mut self, slot: Slot, when: Time) {
-        for wanted in self.changes.values_mut() {
-            if let Some(done) = wanted.done.as_mut().filter(|done| done.at >= when) {
+        for change in self.changes.values_mut() {
+            if let Some(done) = change.done.as_mut().filter(|done| done.at >= when) {
                 done.rows.iter_mut().for_each(|(_, slots)| slots.retain(|other| *other != slot));
             }
         }
@@ -228,18 +234,18 @@ impl Record {
 
     /// Records that a node was away for too long: the rows that it had at the time `horizon` no
     /// longer count as stored there.
-    pub fn gave_up(&mut self, slot: Slot, horizon: Time) {
-        for wanted in self.changes.values_mut() {
-            if let Some(done) = wanted.done.as_mut().filter(|done| done.at <= horizon) {
+    pub fn discarded(&mut self, slot: Slot, horizon: Time) {
+        for change in self.changes.values_mut() {
+            if let Some(done) = change.done.as_mut().filter(|done| done.at <= horizon) {
                 done.rows.iter_mut().for_each(|(_, slots)| slots.retain(|other| *other != slot));
             }
         }
     }
 
     fn forget(&mut self, slot: Slot, is_gone: impl Fn(&Key, RowTimestamp) -> bool) {
-        for wanted in self.changes.values_mut() {
-            let Some(done) = &mut wanted.done else { continue };
-            for ((key, ..), (stamp, slots)) in wanted.rows.iter().zip(&mut done.rows) {
+        for change in self.changes.values_mut() {
+            let Some(done) = &mut change.done else { continue };
+            for ((key, ..), (stamp, slots)) in change.rows.iter().zip(&mut done.rows) {
                 if is_gone(key, *stamp) {
                     slots.remove(&slot);
                 }
@@ -271,9 +277,9 @@ impl Record {
     /// Acknowledged rows that are on at least one disk: the number of the change, the key, the
     /// timestamp, and whether the row is removed.
     fn acknowledged_rows(&self) -> impl Iterator<Item = (u64, &Key, RowTimestamp, bool)> {
-        self.changes.iter().flat_map(|(number, wanted)| {
-            let done = wanted.done.iter().flat_map(|done| &done.rows);
-            let rows = wanted.rows.iter().zip(done).filter(|(_, (_, slots))| !slots.is_empty());
+        self.changes.iter().flat_map(|(number, change)| {
+            let done = change.done.iter().flat_map(|done| &done.rows);
+            let rows = change.rows.iter().zip(done).filter(|(_, (_, slots))| !slots.is_empty());
             rows.map(|((key, _, is_removal), (stamp, _))| (*number, key, *stamp, *is_removal))
         })
     }
@@ -281,19 +287,22 @@ impl Record {
     /// Of two changes that were made one after the other, the first does not stay, if the node of
     /// the second can have known of it.
     fn check_order(&self, last: &BTreeMap<Key, DurableRow>, slots: usize) {
-        let is_full =
-            |done: &Acknowledged| done.made == ChangeConfirmation { nodes: slots as u32, late: 0 };
-        for (number, wanted) in &self.changes {
-            let Some(done) = &wanted.done else { continue };
-            for ((key, by, _), (stamp, _)) in wanted.rows.iter().zip(&done.rows) {
-                let Some(row) = last.get(key).filter(|row| row.change_id == *by) else { continue };
+        let is_full = |done: &Acknowledged| {
+            done.confirmation == ChangeConfirmation { nodes: slots as u32, late: 0 }
+        };
+        for (number, change) in &self.changes {
+            let Some(done) = &change.done else { continue };
+            for ((key, change_id, _), (stamp, _)) in change.rows.iter().zip(&done.rows) {
+                let Some(row) = last.get(key).filter(|row| row.change_id == *change_id) else {
+                    continue;
+                };
                 for (later, (second, held)) in self.later_than(done.at, key) {
                     // the first change was made again after it had been overwritten
-                    let is_again = row.stamp > *stamp && second > stamp;
+                    let is_reapplied = row.stamp > *stamp && second > stamp;
                     // all nodes have acknowledged the second change, so one of them had the first
                     let is_seen = is_full(later);
                     assert!(
-                        held.is_empty() || !(is_again || is_seen || self.clocks_are_right),
+                        held.is_empty() || !(is_reapplied || is_seen || self.clocks_are_right),
                         "change {number} of {}, acknowledged as {stamp:?}, stays as {:?}, and one as {second:?} came after it (14)",
                         String::from_utf8_lossy(key),
                         row.stamp,
@@ -320,37 +329,40 @@ impl Record {
 
 fn rows_of(disk: &Disk) -> BTreeMap<Key, DurableRow> {
     let rows = disk.rows.iter().filter(|(key, _)| is_row(key));
-    rows.map(|(key, row)| (key.clone(), DurableRow::decode(row).expect("whole"))).collect()
+    rows.map(|(key, row)| (key.clone(), DurableRow::decode(row).expect("a valid row"))).collect()
 }
 
 /// The checksums and the index of tombstones match the rows of the disk.
-fn check_disk(slot: Slot, disk: &Disk, sums: &BucketChecksums) {
+fn check_disk(slot: Slot, disk: &Disk, checksums: &BucketChecksums) {
     let mut delta = ChecksumDelta::default();
     for (key, stored) in disk.rows.iter().filter(|(key, _)| is_row(key)) {
         delta.replace(bucket_of(key), None, Some(row_hash(key, stored)));
     }
-    let mut real = BucketChecksums::default();
-    real.add(&delta);
+    let mut expected = BucketChecksums::default();
+    expected.add(&delta);
     let (read, _) = BucketChecksums::read(disk).expect("readable");
-    for (what, sums) in [("own", sums), ("written", &read)] {
-        let same = (sums.digest(), sums.row_count()) == (real.digest(), real.row_count());
-        assert!(same, "n{slot}: the {what} sums are not those of its rows (12)");
+    for (what, checksums) in [("own", checksums), ("written", &read)] {
+        let same = (checksums.digest(), checksums.row_count())
+            == (expected.digest(), expected.row_count());
+        assert!(same, "n{slot}: the {what} checksums do not match its rows (12)");
     }
-    let dead = |(key, row): (Key, DurableRow)| row.value.is_none().then_some((row.stamp.time, key));
-    let dead: BTreeSet<(u64, Key)> = rows_of(disk).into_iter().filter_map(dead).collect();
+    let tombstone =
+        |(key, row): (Key, DurableRow)| row.value.is_none().then_some((row.stamp.time, key));
+    let tombstones: BTreeSet<(u64, Key)> =
+        rows_of(disk).into_iter().filter_map(tombstone).collect();
     let index = disk.rows.keys().filter(|key| key.starts_with(TOMBSTONES_PREFIX));
     let index = index.filter_map(|key| parse_tombstone_key(key));
     let index: BTreeSet<(u64, Key)> = index.map(|(time, key)| (time, key.to_vec())).collect();
-    assert_eq!(index, dead, "n{slot}: its index of tombstones is wrong (12)");
+    assert_eq!(index, tombstones, "n{slot}: its index of tombstones is wrong (12)");
 }
 
 /// Checks what must hold some time after the last fault.
-pub fn after_calm(world: &mut World) {
+pub fn check_final_state(world: &mut World) {
     let first = rows_of(&world.slots[0].disk);
-    for (slot, place) in world.slots.iter().enumerate() {
-        let incarnation = place.incarnation.as_ref().expect("all were started");
-        check_disk(slot, &place.disk, &incarnation.sums);
-        assert_eq!(rows_of(&place.disk), first, "n{slot} has other rows than n0 (12)");
+    for (slot, host) in world.slots.iter().enumerate() {
+        let incarnation = host.incarnation.as_ref().expect("all were started");
+        check_disk(slot, &host.disk, &incarnation.checksums);
+        assert_eq!(rows_of(&host.disk), first, "n{slot} has other rows than n0 (12)");
     }
     if world.old_nodes.is_some() {
         if world.old_nodes == Some(0) && world.record.clocks_are_right {

@@ -42,12 +42,13 @@ fn key(row: u64) -> String {
 /// A disk with the rows that all nodes have from the beginning.
 pub fn disk(begin: Time) -> Disk {
     let mut disk = Disk::default();
-    let (ledger, sums) = CommitPlanner::read(NodeId::new(0, 0), &disk).expect("empty");
-    let value = join(&FieldValues::new()).expect("written");
+    let (planner, checksums) = CommitPlanner::read(NodeId::new(0, 0), &disk).expect("empty");
+    let value = join(&FieldValues::new()).expect("encodable");
     let put = |row| DurableChange::put(Table::Rooms, key(row), value.clone());
     let changes = (0..ROWS).map(put).collect();
-    let make = Intent::Change { change_id: 1, time_min: hlc_from_millis(begin), changes };
-    let plan = ledger.with_field_codecs(FIELDS).plan(&disk, &sums, vec![make]).expect("planned");
+    let intent = Intent::Change { change_id: 1, time_min: hlc_from_millis(begin), changes };
+    let plan =
+        planner.with_field_codecs(FIELDS).plan(&disk, &checksums, vec![intent]).expect("planned");
     assert!(matches!(plan.outcomes[..], [IntentOutcome::Changed(_)]));
     disk.write(&plan.writes);
     disk
@@ -85,9 +86,9 @@ impl Edits {
         disk: &Disk,
     ) -> DurableChange {
         let (row, name) = (chosen % ROWS, NAMES[(chosen / ROWS) as usize % NAMES.len()]);
-        let (read, mut new) = parts(disk, row).expect("all have it");
+        let (read, mut new) = parts(disk, row).expect("every disk has the row");
         new.insert(name.into(), number.to_string().into_bytes());
-        let new = join(&new).expect("written");
+        let new = join(&new).expect("encodable");
         let mut change = DurableChange::put(Table::Rooms, key(row), new).based_on(read);
         change.record_changed_fields(FIELDS, hlc_from_millis(wall));
         self.0.insert(number, Edit { begun: now, row, name, done: None });
@@ -95,13 +96,13 @@ impl Edits {
     }
 
     /// Records that a change has ended. Returns whether it was a change of a field.
-    pub fn end(&mut self, now: Time, number: u64, is_made: bool, disks: &[&Disk]) -> bool {
+    pub fn end(&mut self, now: Time, number: u64, is_applied: bool, disks: &[&Disk]) -> bool {
         let Some(edit) = self.0.get_mut(&number) else { return false };
         let has = |disk: &Disk| {
             let parts = parts(disk, edit.row).map(|(_, parts)| parts).unwrap_or_default();
             parts.get(edit.name.as_bytes()) == Some(&number.to_string().into_bytes())
         };
-        if is_made {
+        if is_applied {
             let slots = disks.iter().enumerate().filter(|(_, disk)| has(disk));
             edit.done = Some((now, slots.map(|(slot, _)| slot).collect()));
         }
@@ -124,7 +125,7 @@ impl Edits {
             if slots.is_empty() {
                 continue;
             }
-            let (_, parts) = parts(disk, edit.row).expect("nobody removes it");
+            let (_, parts) = parts(disk, edit.row).expect("the row is never removed");
             let text = parts.get(edit.name.as_bytes()).map(|text| String::from_utf8_lossy(text));
             let last =
                 text.and_then(|text| text.parse().ok()).and_then(|last: u64| self.0.get(&last));

@@ -14,10 +14,10 @@ use rand::seq::IndexedRandom;
 use world::{MINUTE, SECOND, World};
 
 /// How long tombstones are kept.
-const KEPT: u64 = 120 * MINUTE;
+const TOMBSTONES_KEPT: u64 = 120 * MINUTE;
 
 /// Maximum error of a clock, in milliseconds.
-const SKEW: i64 = 10 * 60_000;
+const SKEW_MAX: i64 = 10 * 60_000;
 
 pub struct Run {
     world: World,
@@ -26,13 +26,13 @@ pub struct Run {
 
 impl Run {
     pub fn new(seed: u64) -> Self {
-        Self::of(World::new(seed, KEPT))
+        Self::of(World::new(seed, TOMBSTONES_KEPT))
     }
 
     /// A run that changes rows with fields. In some runs, the first nodes are of a version that
     /// does not know fields.
     pub fn with_fields(seed: u64) -> Self {
-        let mut world = World::new(seed, KEPT);
+        let mut world = World::new(seed, TOMBSTONES_KEPT);
         world.old_nodes = Some(if seed.is_multiple_of(4) { 1 + seed as usize / 4 % 2 } else { 0 });
         Self::of(world)
     }
@@ -46,7 +46,7 @@ impl Run {
         world.record.clocks_are_right = !is_skewed;
         if is_skewed {
             for slot in 0..slots {
-                world.set_clock(slot, SKEW);
+                world.set_clock(slot, SKEW_MAX);
             }
         }
         Self { world, is_skewed }
@@ -55,7 +55,7 @@ impl Run {
     /// Simulates the run, and checks the invariants.
     pub fn run_and_check(mut self) {
         self.simulate();
-        checks::after_calm(&mut self.world);
+        checks::check_final_state(&mut self.world);
     }
 
     /// Simulates the run, and returns the log of what happened.
@@ -73,7 +73,7 @@ impl Run {
         let faults = self.world.random.random_range(1..9);
         let mut is_long = self.world.random.random_bool(0.3);
         for _ in 0..faults {
-            self.fault();
+            self.inject_fault();
             let pause = match self.world.random.random_range(0..4) {
                 0 => self.world.random.random_range(0..300),
                 1 => self.world.random.random_range(0..5 * SECOND),
@@ -89,11 +89,11 @@ impl Run {
         self.world.run_for(20 * SECOND);
         self.world.is_busy = false;
         // rows with a timestamp in the future are accepted only when that time has come
-        let calm = if self.is_skewed { 26 * MINUTE } else { 4 * MINUTE };
-        self.world.run_for(calm);
+        let settle_time = if self.is_skewed { 26 * MINUTE } else { 4 * MINUTE };
+        self.world.run_for(settle_time);
     }
 
-    fn fault(&mut self) {
+    fn inject_fault(&mut self) {
         let slots = self.world.slots.len();
         let slot = self.world.random.random_range(0..slots);
         let span = *[200, 800, 3 * SECOND, 20 * SECOND, 3 * MINUTE]
@@ -127,7 +127,7 @@ impl Run {
                 }
                 false => self.world.back_up(slot),
             },
-            _ if self.is_skewed => self.world.set_clock(slot, SKEW),
+            _ if self.is_skewed => self.world.set_clock(slot, SKEW_MAX),
             _ => self.world.kill_in_commit(slot, span),
         }
     }
@@ -145,7 +145,7 @@ impl Run {
                 self.world.kill(slot);
                 if self.world.random.random_bool(0.4) {
                     // its clock has stood still meanwhile, or was set back
-                    let more = self.world.random.random_range(0..=KEPT);
+                    let more = self.world.random.random_range(0..=TOMBSTONES_KEPT);
                     self.world.set_back(slot, span + more);
                 }
                 self.world.start_later(slot, span);

@@ -39,43 +39,43 @@ pub const MINUTE: Time = 60 * SECOND;
 const BEGIN: Time = 1_700_000_000_000;
 
 /// How long a node that cannot be reached stays visible, in milliseconds.
-const PATIENCE: Time = 600;
+const UNREACHABLE_TIME_MAX: Time = 600;
 
 #[derive(Debug, Clone)]
 enum Event {
     Start(Slot),
     Tick(NodeId, Slot),
-    Look(NodeId, Slot),
+    UpdateView(NodeId, Slot),
     Wake(NodeId, Slot),
     /// A request arrives.
-    Asked {
+    Request {
         to: (NodeId, Slot),
         from: (NodeId, Slot),
-        ask: u64,
+        request: u64,
         topic: u8,
         body: Bytes,
     },
     /// The answer to a request arrives, or an error.
-    Answered {
+    Response {
         to: (NodeId, Slot),
-        ask: u64,
+        request: u64,
         answer: Result<Bytes, NodeRequestError>,
     },
     /// The disk has written and synced a commit.
     Committed(NodeId, Slot),
     Work,
     /// Another node changes one of the rows of a change that has just begun.
-    Rival(Vec<u8>),
+    ConcurrentChange(Vec<u8>),
     Heal(u64),
-    Mend(Slot),
+    RepairDisk(Slot),
 }
 
 pub struct Incarnation {
     pub id: NodeId,
-    born: Time,
+    started: Time,
     core: DurableCore,
-    ledger: CommitPlanner,
-    pub sums: BucketChecksums,
+    planner: CommitPlanner,
+    pub checksums: BucketChecksums,
     jobs: VecDeque<(u64, Intent)>,
     /// The commit that is being written, with the numbers of its changes.
     writing: Option<(Vec<u64>, CommitPlan)>,
@@ -87,31 +87,32 @@ pub struct Incarnation {
     /// Events that have arrived while it was frozen.
     missed: Vec<Event>,
     waiting: BTreeMap<u64, NodeId>,
-    questions: BTreeMap<u64, (NodeId, Slot, u64)>,
-    next_question: u64,
+    incoming_requests: BTreeMap<u64, (NodeId, Slot, u64)>,
+    next_incoming_request: u64,
 }
 
 #[derive(Default)]
-pub struct Place {
+pub struct Host {
     pub disk: Disk,
     pub incarnation: Option<Incarnation>,
     pub backup: Option<(Disk, Time)>,
     is_failing: bool,
-    clock: i64,
+    /// Error of its clock, in milliseconds.
+    clock_skew: i64,
     /// How far its clock is behind because it has stood still, in milliseconds.
-    lost_time: Time,
+    clock_lag: Time,
 }
 
 pub struct World {
     pub now: Time,
     pub random: StdRng,
-    pub slots: Vec<Place>,
+    pub slots: Vec<Host>,
     pub record: Record,
     pub is_busy: bool,
     /// If rows with fields are changed: how many nodes, from the first, do not know fields.
     pub old_nodes: Option<usize>,
     pub edits: Edits,
-    kept: Time,
+    tombstones_kept: Time,
     events: BinaryHeap<Reverse<(Time, u64)>>,
     waiting: BTreeMap<u64, Event>,
     next: u64,
@@ -121,7 +122,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(seed: u64, kept: Time) -> Self {
+    pub fn new(seed: u64, tombstones_kept: Time) -> Self {
         let mut world = Self {
             now: 0,
             random: StdRng::seed_from_u64(seed),
@@ -130,25 +131,25 @@ impl World {
             is_busy: true,
             old_nodes: None,
             edits: Edits::default(),
-            kept,
+            tombstones_kept,
             events: BinaryHeap::new(),
             waiting: BTreeMap::new(),
             next: 0,
             incarnations: 0,
             sides: None,
         };
-        world.put(0, Event::Work);
+        world.schedule(0, Event::Work);
         world
     }
 
     pub fn add(&mut self, slot: Slot) {
-        self.slots.resize_with(slot + 1, Place::default);
+        self.slots.resize_with(slot + 1, Host::default);
         if self.old_nodes.is_some() {
             self.slots[slot].disk = edits::disk(BEGIN);
         }
     }
 
-    fn put(&mut self, after: Time, event: Event) {
+    fn schedule(&mut self, after: Time, event: Event) {
         self.next += 1;
         self.waiting.insert(self.next, event);
         self.events.push(Reverse((self.now + after, self.next)));
@@ -162,8 +163,8 @@ impl World {
             }
             self.events.pop();
             self.now = at;
-            let event = self.waiting.remove(&number).expect("each happens once");
-            self.happen(event);
+            let event = self.waiting.remove(&number).expect("a scheduled event");
+            self.handle_event(event);
         }
         self.now = end;
     }
@@ -171,19 +172,19 @@ impl World {
     // --- faults
 
     pub fn set_clock(&mut self, slot: Slot, skew: i64) {
-        self.slots[slot].clock = self.random.random_range(-skew..=skew);
-        self.log(format!("the clock of n{slot} is {} ms off", self.slots[slot].clock));
+        self.slots[slot].clock_skew = self.random.random_range(-skew..=skew);
+        self.log(format!("the clock of n{slot} is {} ms off", self.slots[slot].clock_skew));
     }
 
     /// Sets the clock of a node that is down back by this time, until all faults end.
     pub fn set_back(&mut self, slot: Slot, by: Time) {
-        self.slots[slot].lost_time = by;
+        self.slots[slot].clock_lag = by;
         self.record.clocks_are_right = false;
         self.log(format!("n{slot} will start with a clock that is {by} ms behind"));
     }
 
     pub fn start_later(&mut self, slot: Slot, after: Time) {
-        self.put(after, Event::Start(slot));
+        self.schedule(after, Event::Start(slot));
     }
 
     pub fn kill(&mut self, slot: Slot) {
@@ -220,7 +221,7 @@ impl World {
             incarnation.frozen = Some(now);
             let id = incarnation.id;
             self.log(format!("n{slot} is frozen for {span}"));
-            self.put(span, Event::Wake(id, slot));
+            self.schedule(span, Event::Wake(id, slot));
         }
     }
 
@@ -228,13 +229,13 @@ impl World {
         self.log(format!("split {sides:?} for {span}"));
         self.next += 1;
         self.sides = Some((self.next, sides));
-        self.put(span, Event::Heal(self.next));
+        self.schedule(span, Event::Heal(self.next));
     }
 
     pub fn fail_disk(&mut self, slot: Slot, span: Time) {
         self.log(format!("the disk of n{slot} fails for {span}"));
         self.slots[slot].is_failing = true;
-        self.put(span, Event::Mend(slot));
+        self.schedule(span, Event::RepairDisk(slot));
     }
 
     pub fn back_up(&mut self, slot: Slot) {
@@ -244,8 +245,8 @@ impl World {
 
     /// Replaces the disk by an older copy of it.
     pub fn restore(&mut self, slot: Slot) {
-        let (disk, when) = self.slots[slot].backup.take().expect("there is one");
-        self.log(format!("n{slot} has its files of {when} again"));
+        let (disk, when) = self.slots[slot].backup.take().expect("a backup");
+        self.log(format!("n{slot} is restored from its backup of {when}"));
         self.record.restored(slot, when);
         self.edits.forget(slot, |done| done >= when);
         self.slots[slot].disk = disk;
@@ -255,7 +256,7 @@ impl World {
         self.sides = None;
         for slot in 0..self.slots.len() {
             self.slots[slot].is_failing = false;
-            self.slots[slot].lost_time = 0;
+            self.slots[slot].clock_lag = 0;
             match &self.slots[slot].incarnation {
                 None => self.start(slot),
                 Some(incarnation) if incarnation.frozen.is_some() => {
@@ -272,25 +273,25 @@ impl World {
         }
         self.incarnations += 1;
         let id = NodeId::new(self.incarnations, slot as u64);
-        let at = self.at(slot, self.now);
+        let at = self.read_clock(slot, self.now);
         let name = name_of(slot);
         let members = Arc::new(ClusterMembers::new(member(id, slot), []));
-        let place = &mut self.slots[slot];
-        let marks = place.disk.get(HISTORY_KEY).expect("readable");
+        let host = &mut self.slots[slot];
+        let history = host.disk.get(HISTORY_KEY).expect("readable");
         let settings = DurableSettings {
-            tombstones_kept: Duration::from_millis(self.kept),
+            tombstones_kept: Duration::from_millis(self.tombstones_kept),
             ..DurableSettings::default()
         };
-        let core = DurableCore::new(name, Arc::clone(&members), settings, marks.as_deref(), at);
-        let (ledger, sums) = CommitPlanner::read(id, &place.disk).expect("readable");
+        let core = DurableCore::new(name, Arc::clone(&members), settings, history.as_deref(), at);
+        let (planner, checksums) = CommitPlanner::read(id, &host.disk).expect("readable");
         let knows_fields = self.old_nodes.is_some_and(|old| slot >= old);
-        let ledger = ledger.with_field_codecs(if knows_fields { edits::FIELDS } else { &[] });
-        place.incarnation = Some(Incarnation {
+        let planner = planner.with_field_codecs(if knows_fields { edits::FIELDS } else { &[] });
+        host.incarnation = Some(Incarnation {
             id,
-            born: self.now,
+            started: self.now,
             core,
-            ledger,
-            sums,
+            planner,
+            checksums,
             jobs: VecDeque::new(),
             writing: None,
             view: BTreeMap::new(),
@@ -298,24 +299,24 @@ impl World {
             frozen: None,
             missed: Vec::new(),
             waiting: BTreeMap::new(),
-            questions: BTreeMap::new(),
-            next_question: 0,
+            incoming_requests: BTreeMap::new(),
+            next_incoming_request: 0,
         });
         self.log(format!("n{slot} is {id}"));
-        self.put(1, Event::Tick(id, slot));
-        self.put(self.next % 50, Event::Look(id, slot));
+        self.schedule(1, Event::Tick(id, slot));
+        self.schedule(self.next % 50, Event::UpdateView(id, slot));
     }
 
-    // --- what happens
+    // --- events
 
-    fn happen(&mut self, event: Event) {
-        let whose = match &event {
-            Event::Tick(id, slot) | Event::Look(id, slot) => Some((*id, *slot)),
-            Event::Asked { to, .. } | Event::Answered { to, .. } => Some(*to),
+    fn handle_event(&mut self, event: Event) {
+        let owner = match &event {
+            Event::Tick(id, slot) | Event::UpdateView(id, slot) => Some((*id, *slot)),
+            Event::Request { to, .. } | Event::Response { to, .. } => Some(*to),
             Event::Committed(id, slot) => Some((*id, *slot)),
             _ => None,
         };
-        if let Some((id, slot)) = whose {
+        if let Some((id, slot)) = owner {
             let incarnation =
                 self.slots[slot].incarnation.as_mut().filter(|incarnation| incarnation.id == id);
             let Some(incarnation) = incarnation else { return };
@@ -327,35 +328,35 @@ impl World {
             Event::Start(slot) => self.start(slot),
             Event::Tick(id, slot) => {
                 let pause = if self.is_busy { 700 } else { 20 * SECOND };
-                self.put(pause, Event::Tick(id, slot));
+                self.schedule(pause, Event::Tick(id, slot));
                 self.retry_disk(slot);
-                self.input(slot, DurableEvent::Tick);
+                self.step_core(slot, DurableEvent::Tick);
             }
-            Event::Look(id, slot) => {
+            Event::UpdateView(id, slot) => {
                 let pause = if self.is_busy { 50 } else { 5 * SECOND };
-                self.put(pause, Event::Look(id, slot));
-                self.look(slot);
+                self.schedule(pause, Event::UpdateView(id, slot));
+                self.update_view(slot);
             }
             Event::Wake(id, slot) => self.wake(id, slot),
-            Event::Asked { to: (_, slot), from, ask, topic, body } => {
-                self.asked(slot, from, ask, topic, body);
+            Event::Request { to: (_, slot), from, request, topic, body } => {
+                self.handle_request(slot, from, request, topic, body);
             }
-            Event::Answered { to: (_, slot), ask, answer } => {
+            Event::Response { to: (_, slot), request, answer } => {
                 let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
-                if incarnation.waiting.remove(&ask).is_some() {
-                    self.input(slot, DurableEvent::Answer { request: ask, answer });
+                if incarnation.waiting.remove(&request).is_some() {
+                    self.step_core(slot, DurableEvent::Answer { request, answer });
                 }
             }
             Event::Committed(_, slot) => self.committed(slot),
             Event::Work => self.work(),
-            Event::Rival(key) => self.rival(key),
+            Event::ConcurrentChange(key) => self.change_concurrently(key),
             Event::Heal(number) => {
                 if self.sides.as_ref().is_some_and(|(split, _)| *split == number) {
                     self.log("healed".into());
                     self.sides = None;
                 }
             }
-            Event::Mend(slot) => self.slots[slot].is_failing = false,
+            Event::RepairDisk(slot) => self.slots[slot].is_failing = false,
         }
     }
 
@@ -371,7 +372,7 @@ impl World {
         self.log(format!("n{slot} wakes"));
         for event in missed {
             // a little later, but in their order, and before any new event
-            self.put(0, event);
+            self.schedule(0, event);
         }
     }
 
@@ -381,22 +382,24 @@ impl World {
 
     /// Updates the nodes that a node sees. A change becomes visible some time after it has
     /// happened.
-    fn look(&mut self, slot: Slot) {
+    fn update_view(&mut self, slot: Slot) {
         let now = self.now;
-        let mut within: BTreeMap<NodeId, Slot> = BTreeMap::new();
+        let mut reachable: BTreeMap<NodeId, Slot> = BTreeMap::new();
         let mut alive = BTreeSet::new();
-        for (other, place) in self.slots.iter().enumerate() {
-            let Some(incarnation) = &place.incarnation else { continue };
+        for (other, host) in self.slots.iter().enumerate() {
+            let Some(incarnation) = &host.incarnation else { continue };
             alive.insert(incarnation.id);
             if other != slot && self.reaches(slot, other) && incarnation.frozen.is_none() {
-                within.insert(incarnation.id, other);
+                reachable.insert(incarnation.id, other);
             }
         }
         let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
-        for (id, other) in within {
+        for (id, other) in reachable {
             incarnation.view.insert(id, (other, now));
         }
-        incarnation.view.retain(|id, (_, heard)| alive.contains(id) && now - *heard < PATIENCE);
+        incarnation.view.retain(|id, (_, last_reached)| {
+            alive.contains(id) && now - *last_reached < UNREACHABLE_TIME_MAX
+        });
         let (id, view) = (incarnation.id, incarnation.view.clone());
         // a node whose disk fails is home node of nothing, and announces that
         let others = view.iter().map(|(id, (slot, _))| {
@@ -417,45 +420,52 @@ impl World {
             .waiting
             .iter()
             .filter(|(_, node)| !incarnation.view.contains_key(node))
-            .map(|(ask, _)| *ask)
+            .map(|(request, _)| *request)
             .collect();
         let me = (incarnation.id, slot);
-        self.input(slot, DurableEvent::Members(members));
-        for ask in gone {
-            self.put(
+        self.step_core(slot, DurableEvent::Members(members));
+        for request in gone {
+            self.schedule(
                 0,
-                Event::Answered { to: me, ask, answer: Err(NodeRequestError::Unreachable) },
+                Event::Response { to: me, request, answer: Err(NodeRequestError::Unreachable) },
             );
         }
     }
 
-    fn asked(&mut self, slot: Slot, from: (NodeId, Slot), ask: u64, topic: u8, body: Bytes) {
+    fn handle_request(
+        &mut self,
+        slot: Slot,
+        from: (NodeId, Slot),
+        request: u64,
+        topic: u8,
+        body: Bytes,
+    ) {
         if read_requests::is_read_request(topic) {
             let read =
                 read_requests::answer(&self.slots[slot].disk, topic, &body).expect("readable");
             if let Some(body) = read {
-                self.reply(slot, from, ask, body);
+                self.reply(slot, from, request, body);
             }
             return;
         }
         let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
-        incarnation.next_question += 1;
-        let number = incarnation.next_question;
-        incarnation.questions.insert(number, (from.0, from.1, ask));
-        self.input(slot, DurableEvent::Request { number, from: from.0, topic, body });
+        incarnation.next_incoming_request += 1;
+        let number = incarnation.next_incoming_request;
+        incarnation.incoming_requests.insert(number, (from.0, from.1, request));
+        self.step_core(slot, DurableEvent::Request { number, from: from.0, topic, body });
     }
 
-    fn reply(&mut self, slot: Slot, to: (NodeId, Slot), ask: u64, body: Bytes) {
+    fn reply(&mut self, slot: Slot, to: (NodeId, Slot), request: u64, body: Bytes) {
         if self.reaches(slot, to.1) {
             let after = self.random.random_range(0..20);
-            self.put(after, Event::Answered { to, ask, answer: Ok(body) });
+            self.schedule(after, Event::Response { to, request, answer: Ok(body) });
         }
     }
 
     /// A random node makes a random change.
     fn work(&mut self) {
         let pause = if self.is_busy { self.random.random_range(0..400) } else { 10 * SECOND };
-        self.put(pause, Event::Work);
+        self.schedule(pause, Event::Work);
         let slot = self.random.random_range(0..self.slots.len());
         let is_up = self.slots[slot]
             .incarnation
@@ -464,9 +474,9 @@ impl World {
         if !self.is_busy || !is_up {
             return;
         }
-        let by: u64 = self.random.random();
+        let change_id: u64 = self.random.random();
         if self.old_nodes.is_some() {
-            return self.edit(slot, by);
+            return self.edit(slot, change_id);
         }
         let number = self.record.next_change();
         // most changes are for a few rows; other rows are changed once or twice, which shows
@@ -496,13 +506,13 @@ impl World {
         if rows > 1 && self.random.random_bool(0.5) {
             let key = format!("{owner}\0{}", self.random.random_range(0..rows)).into_bytes();
             let soon = self.random.random_range(0..60);
-            self.put(soon, Event::Rival(key));
+            self.schedule(soon, Event::ConcurrentChange(key));
         }
-        self.record.begun(self.now, number, by, slot, &changes);
-        self.input(slot, DurableEvent::Change { number, change_id: by, changes });
+        self.record.begun(self.now, number, change_id, slot, &changes);
+        self.step_core(slot, DurableEvent::Change { number, change_id, changes });
     }
 
-    fn rival(&mut self, key: Vec<u8>) {
+    fn change_concurrently(&mut self, key: Vec<u8>) {
         let slot = self.random.random_range(0..self.slots.len());
         let is_up = self.slots[slot]
             .incarnation
@@ -511,36 +521,36 @@ impl World {
         if !is_up {
             return;
         }
-        let (by, number) = (self.random.random(), self.record.next_change());
+        let (change_id, number) = (self.random.random(), self.record.next_change());
         let changes =
             vec![DurableChange::put(Table::Roster, key, format!("{number}").into_bytes())];
-        self.record.begun(self.now, number, by, slot, &changes);
-        self.input(slot, DurableEvent::Change { number, change_id: by, changes });
+        self.record.begun(self.now, number, change_id, slot, &changes);
+        self.step_core(slot, DurableEvent::Change { number, change_id, changes });
     }
 
-    fn edit(&mut self, slot: Slot, by: u64) {
+    fn edit(&mut self, slot: Slot, change_id: u64) {
         self.next += 1;
         let (number, chosen) = (self.next, self.random.random());
-        let wall = self.at(slot, 0).wall;
+        let wall = self.read_clock(slot, 0).wall;
         let change = self.edits.begin(self.now, wall, number, chosen, &self.slots[slot].disk);
         self.log(format!("change {number} at n{slot}: {change:?}"));
-        self.input(slot, DurableEvent::Change { number, change_id: by, changes: vec![change] });
+        self.step_core(slot, DurableEvent::Change { number, change_id, changes: vec![change] });
     }
 
     // --- one node
 
-    fn at(&self, slot: Slot, born: Time) -> ClockReading {
-        let place = &self.slots[slot];
-        let wall = (BEGIN + self.now).saturating_add_signed(place.clock) - place.lost_time;
-        ClockReading { steady: self.now - born, wall }
+    fn read_clock(&self, slot: Slot, started: Time) -> ClockReading {
+        let host = &self.slots[slot];
+        let wall = (BEGIN + self.now).saturating_add_signed(host.clock_skew) - host.clock_lag;
+        ClockReading { steady: self.now - started, wall }
     }
 
-    fn input(&mut self, slot: Slot, input: DurableEvent) {
-        let born = self.slots[slot].incarnation.as_ref().expect("the node runs").born;
-        let at = self.at(slot, born);
+    fn step_core(&mut self, slot: Slot, input: DurableEvent) {
+        let started = self.slots[slot].incarnation.as_ref().expect("the node runs").started;
+        let at = self.read_clock(slot, started);
         let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
         let mut out = Vec::new();
-        incarnation.core.handle(at, &incarnation.sums, input, &mut out);
+        incarnation.core.handle(at, &incarnation.checksums, input, &mut out);
         for output in out {
             self.carry_out(slot, output);
         }
@@ -551,78 +561,85 @@ impl World {
         let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
         let me = (incarnation.id, slot);
         match output {
-            DurableAction::SendRequest { request: ask, to, topic, body, timeout: patience } => {
-                incarnation.waiting.insert(ask, to);
+            DurableAction::SendRequest { request, to, topic, body, timeout } => {
+                incarnation.waiting.insert(request, to);
                 let Some((other, _)) = incarnation.view.get(&to).copied() else {
                     let answer = Err(NodeRequestError::Unreachable);
-                    return self.put(0, Event::Answered { to: me, ask, answer });
+                    return self.schedule(0, Event::Response { to: me, request, answer });
                 };
-                let patience = patience.as_millis() as Time;
-                self.put(
-                    patience,
-                    Event::Answered { to: me, ask, answer: Err(NodeRequestError::TimedOut) },
+                let timeout = timeout.as_millis() as Time;
+                self.schedule(
+                    timeout,
+                    Event::Response { to: me, request, answer: Err(NodeRequestError::TimedOut) },
                 );
                 if self.reaches(slot, other) {
                     let after = self.random.random_range(0..20);
-                    self.put(after, Event::Asked { to: (to, other), from: me, ask, topic, body });
+                    self.schedule(
+                        after,
+                        Event::Request { to: (to, other), from: me, request, topic, body },
+                    );
                 }
             }
             DurableAction::Reply { number, body } => {
-                if let Some((id, other, ask)) = incarnation.questions.remove(&number) {
-                    self.reply(slot, (id, other), ask, body);
+                if let Some((id, other, request)) = incarnation.incoming_requests.remove(&number) {
+                    self.reply(slot, (id, other), request, body);
                 }
             }
-            DurableAction::DropRequest { number } => drop(incarnation.questions.remove(&number)),
+            DurableAction::DropRequest { number } => {
+                incarnation.incoming_requests.remove(&number);
+            }
             DurableAction::Write { intent_number: job, intent } => {
                 incarnation.jobs.push_back((job, intent))
             }
             DurableAction::FinishChange { number, answer } => {
-                let disks: Vec<&Disk> = self.slots.iter().map(|place| &place.disk).collect();
+                let disks: Vec<&Disk> = self.slots.iter().map(|host| &host.disk).collect();
                 if !self.edits.end(self.now, number, answer.is_ok(), &disks) {
                     self.record.done(self.now, number, &answer, &disks);
                 }
             }
             // for delivery of stored messages, which is not simulated
             DurableAction::AnnounceNewRows(_) => {}
-            DurableAction::Log(say) => {
-                if matches!(say, DurableLogMessage::Discarded { .. }) {
-                    let horizon = self.now.saturating_sub(self.kept);
-                    self.record.gave_up(slot, horizon);
+            DurableAction::Log(message) => {
+                if matches!(message, DurableLogMessage::Discarded { .. }) {
+                    let horizon = self.now.saturating_sub(self.tombstones_kept);
+                    self.record.discarded(slot, horizon);
                     self.edits.forget(slot, |done| done <= horizon);
                 }
-                if !matches!(say, DurableLogMessage::Fetched { .. }) {
-                    self.log(format!("n{slot}: {say:?}"));
+                if !matches!(message, DurableLogMessage::Fetched { .. }) {
+                    self.log(format!("n{slot}: {message:?}"));
                 }
             }
         }
     }
 
     fn begin_commit(&mut self, slot: Slot) {
-        let together = self.random.random_range(1..10);
-        let place = &mut self.slots[slot];
-        let incarnation = place.incarnation.as_mut().expect("the node runs");
+        let batch_max = self.random.random_range(1..10);
+        let host = &mut self.slots[slot];
+        let incarnation = host.incarnation.as_mut().expect("the node runs");
         if incarnation.writing.is_some() || incarnation.jobs.is_empty() {
             return;
         }
-        let count = together.min(incarnation.jobs.len());
+        let count = batch_max.min(incarnation.jobs.len());
         let (numbers, intents): (Vec<_>, Vec<_>) = incarnation.jobs.drain(..count).unzip();
-        let mut plan =
-            incarnation.ledger.plan(&place.disk, &incarnation.sums, intents).expect("readable");
-        let made = plan.take_changed_rows(&numbers);
-        incarnation.ledger.record_sent(&plan);
+        let mut plan = incarnation
+            .planner
+            .plan(&host.disk, &incarnation.checksums, intents)
+            .expect("readable");
+        let changed_rows = plan.take_changed_rows(&numbers);
+        incarnation.planner.record_sent(&plan);
         incarnation.writing = Some((numbers, plan));
         let id = incarnation.id;
         // a sync may take longer than other nodes need for the replicated rows
         let after = self.random.random_range(1..30);
-        self.put(after, Event::Committed(id, slot));
-        if !made.is_empty() {
-            self.input(slot, DurableEvent::Planned(made));
+        self.schedule(after, Event::Committed(id, slot));
+        if !changed_rows.is_empty() {
+            self.step_core(slot, DurableEvent::Planned(changed_rows));
         }
     }
 
     fn commit(&mut self, slot: Slot, plan: &CommitPlan) {
         // clocks may be ten minutes wrong
-        let old = (BEGIN + self.now + 10 * MINUTE).saturating_sub(self.kept);
+        let old = (BEGIN + self.now + 10 * MINUTE).saturating_sub(self.tombstones_kept);
         self.record.committed(self.now, old, slot, &self.slots[slot].disk, &plan.writes);
         self.slots[slot].disk.write(&plan.writes);
     }
@@ -634,7 +651,7 @@ impl World {
             false => {
                 self.commit(slot, &plan);
                 let incarnation = self.slots[slot].incarnation.as_mut().expect("the node runs");
-                incarnation.ledger.record_committed(&plan, &mut incarnation.sums);
+                incarnation.planner.record_committed(&plan, &mut incarnation.checksums);
                 numbers.into_iter().zip(plan.outcomes.into_iter().map(Ok)).collect()
             }
             true => {
@@ -642,25 +659,25 @@ impl World {
                 if self.random.random_bool(0.3) {
                     self.commit(slot, &plan);
                 }
-                self.read_again(slot);
+                self.reload_checksums(slot);
                 let failed =
                     StoreError { place: "disk".into(), reason: "no space left on device".into() };
                 numbers.into_iter().map(|number| (number, Err(failed.clone()))).collect()
             }
         };
-        self.input(slot, DurableEvent::Written(results));
+        self.step_core(slot, DurableEvent::Written(results));
     }
 
-    fn read_again(&mut self, slot: Slot) {
-        let place = &mut self.slots[slot];
-        let incarnation = place.incarnation.as_mut().expect("the node runs");
-        incarnation.sums = incarnation.ledger.reload(&place.disk).expect("readable");
+    fn reload_checksums(&mut self, slot: Slot) {
+        let host = &mut self.slots[slot];
+        let incarnation = host.incarnation.as_mut().expect("the node runs");
+        incarnation.checksums = incarnation.planner.reload(&host.disk).expect("readable");
     }
 
     fn retry_disk(&mut self, slot: Slot) {
         let incarnation = self.slots[slot].incarnation.as_ref().expect("the node runs");
         if self.slots[slot].is_failing && incarnation.writing.is_none() {
-            self.read_again(slot);
+            self.reload_checksums(slot);
         }
     }
 

@@ -1,4 +1,4 @@
-//! SASL: the answer to every way to fail, and who is logged in.
+//! SASL: the response to each kind of failure, and which account is logged in.
 
 use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings, ExternalAccountDomain};
 use jabiru::sasl::hash::HashFunction;
@@ -8,19 +8,19 @@ use jabiru::xmpp::jid::{BareJid, Domain};
 
 use super::client::{ABORT, Scram, auth, plain, raw_auth, raw_response, response};
 use super::harness::{HEADER, Harness, bindings, settings};
-use super::{opened, romeo, rows, trusting};
+use super::{check_rows, opened, romeo, tls_optional};
 
 #[test]
 fn invalid_auth_requests_are_refused() {
     let scram = romeo().first();
     let no_tls = "failure encryption-required";
-    rows(opened, &[(&scram, no_tls), (&plain("", "romeo", "pencil"), no_tls)]);
-    rows(opened, &[(&auth("X-NONE", ""), "failure invalid-mechanism")]);
-    rows(trusting, &[(&plain("", "romeo", "pencil"), no_tls), (&scram, "challenge")]);
+    check_rows(opened, &[(&scram, no_tls), (&plain("", "romeo", "pencil"), no_tls)]);
+    check_rows(opened, &[(&auth("X-NONE", ""), "failure invalid-mechanism")]);
+    check_rows(tls_optional, &[(&plain("", "romeo", "pencil"), no_tls), (&scram, "challenge")]);
     let bound = romeo().bound("p=tls-exporter", None).first();
-    rows(trusting, &[(&bound, "failure invalid-mechanism")]);
+    check_rows(tls_optional, &[(&bound, "failure invalid-mechanism")]);
     let malformed = "failure malformed-request";
-    rows(
+    check_rows(
         Harness::secured,
         &[
             (&auth("DIGEST-MD5", ""), "failure invalid-mechanism"),
@@ -65,21 +65,21 @@ fn looking_for_a_channel_binding_is_no_guess_at_a_password() {
                 true => (format!("{mechanism}-PLUS"), "failure malformed-request"),
                 false => (mechanism.to_owned(), "failure not-authorized"),
             };
-            assert_eq!(harness.say(auth(&mechanism, first)), expected);
+            assert_eq!(harness.send(auth(&mechanism, first)), expected);
         }
     }
-    assert_eq!(harness.say(plain("", "romeo", "pencil")), "success");
+    assert_eq!(harness.send(plain("", "romeo", "pencil")), "success");
 }
 
 #[test]
 fn invalid_responses_are_refused() {
     let challenged = || {
         let mut harness = Harness::secured();
-        assert_eq!(harness.say(romeo().first()), "challenge");
+        assert_eq!(harness.send(romeo().first()), "challenge");
         harness
     };
     let malformed = "failure malformed-request";
-    rows(
+    check_rows(
         challenged,
         &[
             (ABORT, "failure aborted"),
@@ -97,12 +97,12 @@ fn invalid_responses_are_refused() {
 #[test]
 fn initial_response_may_follow_an_empty_challenge() {
     let mut harness = Harness::secured();
-    assert_eq!(harness.say(raw_auth("PLAIN", "")), "challenge");
+    assert_eq!(harness.send(raw_auth("PLAIN", "")), "challenge");
     assert_eq!(harness.message(), "");
-    assert_eq!(harness.say(raw_response("AHJvbWVvAHBlbmNpbA==")), "success");
+    assert_eq!(harness.send(raw_response("AHJvbWVvAHBlbmNpbA==")), "success");
     let mut harness = Harness::secured();
-    assert_eq!(harness.say(raw_auth("SCRAM-SHA-1", "")), "challenge");
-    assert_eq!(harness.say(ABORT), "failure aborted");
+    assert_eq!(harness.send(raw_auth("SCRAM-SHA-1", "")), "challenge");
+    assert_eq!(harness.send(ABORT), "failure aborted");
 }
 
 #[test]
@@ -114,16 +114,16 @@ fn valid_credentials_log_in() {
         for (flag, data) in [("n", None), exporter(), end_point()] {
             let scram = scram.clone().bound(flag, data);
             let mut harness = Harness::secured();
-            assert_eq!(scram.harness(&mut harness), "challenge, success", "{scram:?}");
-            assert_eq!(harness.asked, ["romeo@example.org"]);
+            assert_eq!(scram.run(&mut harness), "challenge, success", "{scram:?}");
+            assert_eq!(harness.looked_up, ["romeo@example.org"]);
         }
-        assert_eq!(scram.harness(&mut trusting()), "challenge, success");
+        assert_eq!(scram.run(&mut tls_optional()), "challenge, success");
     }
     let own = Scram { authorization: "a=ROMEO@example.org", ..romeo() };
-    assert_eq!(own.harness(&mut Harness::secured()), "challenge, success");
+    assert_eq!(own.run(&mut Harness::secured()), "challenge, success");
     for (authorization, name) in [("", "romeo"), ("", "ROMEO"), ("romeo@example.org", "romeo")] {
         let mut harness = Harness::secured();
-        assert_eq!(harness.say(plain(authorization, name, "pencil")), "success", "{name}");
+        assert_eq!(harness.send(plain(authorization, name, "pencil")), "success", "{name}");
     }
 }
 
@@ -136,26 +136,26 @@ fn wrong_channel_binding_fails() {
         ("p=tls-server-end-point", bindings().exporter),
     ] {
         let scram = romeo().bound(flag, data);
-        assert_eq!(scram.harness(&mut Harness::secured()), wrong, "{flag}");
+        assert_eq!(scram.run(&mut Harness::secured()), wrong, "{flag}");
     }
     let unoffered = romeo().bound("p=tls-server-end-point", bindings().end_point);
     let exporter_only = ChannelBindings { end_point: None, ..bindings() };
     let mut harness = Harness::secured_with(settings(), exporter_only);
-    assert_eq!(unoffered.harness(&mut harness), "failure malformed-request");
+    assert_eq!(unoffered.run(&mut harness), "failure malformed-request");
 }
 
 #[test]
 fn channel_binding_downgrade_fails() {
-    let deceived = romeo().bound("y", None);
-    assert_eq!(deceived.harness(&mut Harness::secured()), "failure not-authorized");
+    let downgraded = romeo().bound("y", None);
+    assert_eq!(downgraded.run(&mut Harness::secured()), "failure not-authorized");
     // if the server has offered no channel binding, the client's flag is right
     let mut unbindable = Harness::secured_with(settings(), ChannelBindings::default());
-    assert_eq!(deceived.harness(&mut unbindable), "challenge, success");
-    assert_eq!(deceived.harness(&mut trusting()), "challenge, success");
+    assert_eq!(downgraded.run(&mut unbindable), "challenge, success");
+    assert_eq!(downgraded.run(&mut tls_optional()), "challenge, success");
     let unbound = Mechanism::DEFAULT.into_iter().filter(|one| !one.is_bound()).collect();
     let settings = ClientStreamSettings { mechanisms: unbound, ..settings() };
     let mut unconfigured = Harness::secured_with(settings, bindings());
-    assert_eq!(deceived.harness(&mut unconfigured), "challenge, success");
+    assert_eq!(downgraded.run(&mut unconfigured), "challenge, success");
 }
 
 /// A certificate names the accounts of its client (XEP-0178 §2).
@@ -165,7 +165,7 @@ fn certificate_logs_in_without_a_password() {
     let (own, both) = (["romeo@example.org"], ["romeo@example.org", "juliet@example.org"]);
     let empty = || raw_auth("EXTERNAL", "=");
     let juliet = || auth("EXTERNAL", "juliet@example.org");
-    for (accounts, words, answer) in [
+    for (accounts, request, answer) in [
         (&own[..], empty(), "success"),
         (&own[..], juliet(), "failure invalid-authzid"),
         (&both[..], juliet(), "success"),
@@ -180,7 +180,7 @@ fn certificate_logs_in_without_a_password() {
         let mut harness = Harness::secured_with(settings(), bindings);
         let is_offered = harness.text().contains("<mechanism>EXTERNAL</mechanism>");
         assert_eq!(is_offered, answer != none, "{accounts:?}");
-        assert_eq!(harness.say(&words), answer, "{accounts:?}: {words}");
+        assert_eq!(harness.send(&request), answer, "{accounts:?}: {request}");
     }
 }
 
@@ -189,9 +189,9 @@ fn disabled_mechanism_is_refused() {
     let settings = ClientStreamSettings { mechanisms: vec![Mechanism::DEFAULT[2]], ..settings() };
     let start = || Harness::secured_with(settings.clone(), bindings());
     let none = "failure invalid-mechanism";
-    assert_eq!(start().say(plain("", "romeo", "pencil")), none);
-    assert_eq!(Scram::new(HashFunction::Sha1, "romeo", "pencil").harness(&mut start()), none);
-    assert_eq!(romeo().harness(&mut start()), "challenge, success");
+    assert_eq!(start().send(plain("", "romeo", "pencil")), none);
+    assert_eq!(Scram::new(HashFunction::Sha1, "romeo", "pencil").run(&mut start()), none);
+    assert_eq!(romeo().run(&mut start()), "challenge, success");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn accounts_without_sha_256_keys_change_the_offer_of_their_domain() {
             ..settings()
         };
         let mut harness = Harness::new(settings, ClientChannel::Tls(bindings.clone()), bindings);
-        harness.say(HEADER.replace("example.org", domain));
+        harness.send(HEADER.replace("example.org", domain));
         let text = harness.text();
         let text = text.split("</mechanisms>").next().unwrap_or_default();
         let names = text.split("<mechanism>").skip(1).filter_map(|name| name.split('<').next());
@@ -226,27 +226,30 @@ fn accounts_without_sha_256_keys_change_the_offer_of_their_domain() {
 #[test]
 fn external_accounts_use_plain_inside_tls() {
     let domain = Domain::parse("example.net").expect("a domain");
-    let outside = [ExternalAccountDomain { domain, can_register: false, accepts_tokens: true }];
-    let settings =
-        ClientStreamSettings { external_domains: outside.into(), require_tls: false, ..settings() };
+    let external = [ExternalAccountDomain { domain, can_register: false, accepts_tokens: true }];
+    let settings = ClientStreamSettings {
+        external_domains: external.into(),
+        require_tls: false,
+        ..settings()
+    };
     let header = HEADER.replace("example.org", "example.net");
     let start = |channel: ClientChannel| {
         let mut harness = Harness::new(settings.clone(), channel, bindings());
-        assert!(harness.say(&header).starts_with("header, features"));
+        assert!(harness.send(&header).starts_with("header, features"));
         harness
     };
     let mut plain_text = start(ClientChannel::Plain);
     assert!(plain_text.text().contains("<required/>"), "{}", plain_text.text());
-    let required = plain_text.say(plain("", "nurse", "pencil"));
+    let required = plain_text.send(plain("", "nurse", "pencil"));
     assert_eq!(required, "failure encryption-required");
     let mut harness = start(ClientChannel::Tls(bindings()));
     let offer = harness.text();
     assert!(offer.contains("<mechanism>PLAIN</mechanism>") && !offer.contains("SCRAM"), "{offer}");
-    assert_eq!(harness.say(romeo().first()), "failure invalid-mechanism");
-    assert_eq!(harness.say(plain("", "nurse", "wrong")), "failure not-authorized");
-    assert_eq!(harness.say(plain("", "nurse", "pencil")), "success");
+    assert_eq!(harness.send(romeo().first()), "failure invalid-mechanism");
+    assert_eq!(harness.send(plain("", "nurse", "wrong")), "failure not-authorized");
+    assert_eq!(harness.send(plain("", "nurse", "pencil")), "success");
 
-    // a token by OAUTHBEARER; what is refused has to be confirmed first (RFC 7628 §3.2.3)
+    // OAUTHBEARER: the client must confirm a refusal before it gets the failure (RFC 7628 §3.2.3)
     assert!(offer.contains("<mechanism>OAUTHBEARER</mechanism>"), "{offer}");
     let bearer = |account: &str, token: &str| {
         auth(
@@ -255,12 +258,12 @@ fn external_accounts_use_plain_inside_tls() {
         )
     };
     let mut harness = start(ClientChannel::Tls(bindings()));
-    assert_eq!(harness.say(bearer("a=nurse@example.net", "wrong")), "challenge");
+    assert_eq!(harness.send(bearer("a=nurse@example.net", "wrong")), "challenge");
     assert_eq!(harness.message(), r#"{"status":"invalid_token"}"#);
-    assert_eq!(harness.say(response("\x01")), "failure not-authorized");
-    assert_eq!(harness.say(bearer("", "pencil")), "failure malformed-request");
-    assert_eq!(harness.say(bearer("a=nurse@example.org", "pencil")), "failure invalid-authzid");
-    assert_eq!(harness.say(bearer("a=nurse@example.net", "pencil")), "success");
+    assert_eq!(harness.send(response("\x01")), "failure not-authorized");
+    assert_eq!(harness.send(bearer("", "pencil")), "failure malformed-request");
+    assert_eq!(harness.send(bearer("a=nurse@example.org", "pencil")), "failure invalid-authzid");
+    assert_eq!(harness.send(bearer("a=nurse@example.net", "pencil")), "success");
 
     // a refused token counts as a failed attempt, also if the client does not confirm the refusal
     let wrong = bearer("a=nurse@example.net", "wrong");
@@ -275,12 +278,12 @@ fn external_accounts_use_plain_inside_tls() {
         let is_repeated = next == wrong;
         for _ in 0..4 {
             if !is_repeated {
-                assert_eq!(harness.say(&wrong), "challenge", "{next}");
+                assert_eq!(harness.send(&wrong), "challenge", "{next}");
             }
-            assert_eq!(harness.say(&next), answer, "{next}");
+            assert_eq!(harness.send(&next), answer, "{next}");
         }
-        assert_eq!(harness.say(&wrong), "challenge", "{next}");
-        assert_eq!(harness.say(&next), last, "{next}");
+        assert_eq!(harness.send(&wrong), "challenge", "{next}");
+        assert_eq!(harness.send(&next), last, "{next}");
     }
 }
 
@@ -288,10 +291,10 @@ fn external_accounts_use_plain_inside_tls() {
 fn answers_do_not_reveal_which_accounts_exist() {
     let answers = |name: &'static str| {
         let mut harness = Harness::secured();
-        let mut heard = Vec::new();
+        let mut responses = Vec::new();
         for hash in [HashFunction::Sha1, HashFunction::Sha256] {
             let scram = Scram::new(hash, name, "wrong");
-            assert_eq!(harness.say(scram.first()), "challenge");
+            assert_eq!(harness.send(scram.first()), "challenge");
             let challenge = harness.message();
             // the nonce always differs, and the salt depends on the account
             let mut salt = String::new();
@@ -303,16 +306,16 @@ fn answers_do_not_reveal_which_accounts_exist() {
                 ("r=", nonce) => format!("r={}", nonce.len()),
                 _ => field.to_owned(),
             });
-            heard.push(shape.collect::<Vec<_>>().join(","));
-            heard.push(harness.say(scram.last(&challenge).0));
-            heard.push(harness.text());
-            assert_eq!(harness.say(scram.first()), "challenge");
+            responses.push(shape.collect::<Vec<_>>().join(","));
+            responses.push(harness.send(scram.last(&challenge).0));
+            responses.push(harness.text());
+            assert_eq!(harness.send(scram.first()), "challenge");
             assert!(harness.message().contains(&salt), "one salt for {name}");
-            harness.say(ABORT);
+            harness.send(ABORT);
         }
-        heard.push(harness.say(plain("", name, "wrong")));
-        heard.push(harness.text());
-        heard
+        responses.push(harness.send(plain("", name, "wrong")));
+        responses.push(harness.text());
+        responses
     };
     let known = answers("romeo");
     for unknown in ["paris", "PARIS", "juliet@example.org", "a b"] {
@@ -320,7 +323,7 @@ fn answers_do_not_reveal_which_accounts_exist() {
     }
     let salt = |name| {
         let mut harness = Harness::secured();
-        harness.say(Scram::new(HashFunction::Sha256, name, "").first());
+        harness.send(Scram::new(HashFunction::Sha256, name, "").first());
         harness.message().split(',').nth(1).map(str::to_owned)
     };
     assert_eq!(salt("paris"), salt("PARIS"), "two spellings of one name have one salt");
@@ -334,16 +337,16 @@ fn missing_sha_512_keys_do_not_reveal_an_account() {
     for name in ["romeo", "paris"] {
         let mut harness = Harness::secured_with(settings.clone(), bindings());
         assert_eq!(
-            harness.say(Scram::new(HashFunction::Sha256, name, "pencil").first()),
+            harness.send(Scram::new(HashFunction::Sha256, name, "pencil").first()),
             "challenge"
         );
         let usual = harness.message();
         let scram = Scram::new(HashFunction::Sha512, name, "pencil");
-        assert_eq!(harness.say(scram.first()), "challenge");
+        assert_eq!(harness.send(scram.first()), "challenge");
         let challenge = harness.message();
         let salt = |challenge: &str| challenge.split_once(",s=").map(|(_, salt)| salt.to_owned());
         assert_eq!(salt(&challenge), salt(&usual), "{name}: the same salt and iterations");
-        assert_eq!(harness.say(scram.last(&challenge).0), "failure not-authorized", "{name}");
+        assert_eq!(harness.send(scram.last(&challenge).0), "failure not-authorized", "{name}");
     }
 }
 
@@ -360,24 +363,20 @@ fn scram_proof_must_match_password_and_challenge() {
         ("tybalt", "rapier", "challenge, failure account-disabled"),
         ("mercutio", "any", "failure temporary-auth-failure"),
     ] {
-        assert_eq!(
-            scram(name, password).harness(&mut Harness::secured()),
-            answer,
-            "{name} {password}"
-        );
+        assert_eq!(scram(name, password).run(&mut Harness::secured()), answer, "{name} {password}");
     }
     // an answer of one exchange is not valid in the next
     let mut harness = Harness::secured();
-    assert_eq!(harness.say(romeo().first()), "challenge");
+    assert_eq!(harness.send(romeo().first()), "challenge");
     let (last, _) = romeo().last(&harness.message());
-    assert_eq!(harness.say(ABORT), "failure aborted");
-    assert_eq!(harness.say(romeo().first()), "challenge");
-    assert_eq!(harness.say(last), "failure not-authorized");
+    assert_eq!(harness.send(ABORT), "failure aborted");
+    assert_eq!(harness.send(romeo().first()), "challenge");
+    assert_eq!(harness.send(last), "failure not-authorized");
 }
 
 #[test]
 fn the_fifth_failure_ends_the_stream() {
-    for (said, word) in [
+    for (input, condition) in [
         (plain("", "romeo", "wrong"), "not-authorized"),
         (plain("", "paris", "wrong"), "not-authorized"),
         (plain("", "tybalt", "rapier"), "account-disabled"),
@@ -387,21 +386,32 @@ fn the_fifth_failure_ends_the_stream() {
     ] {
         let mut harness = Harness::secured();
         for _ in 0..4 {
-            assert_eq!(harness.say(&said), format!("failure {word}"));
+            assert_eq!(harness.send(&input), format!("failure {condition}"));
         }
-        assert_eq!(harness.say(&said), format!("failure {word}, error policy-violation, end"));
-        assert_eq!(harness.say(plain("", "romeo", "pencil")), "", "nothing is heard after the end");
+        assert_eq!(
+            harness.send(&input),
+            format!("failure {condition}, error policy-violation, end")
+        );
+        assert_eq!(harness.send(plain("", "romeo", "pencil")), "", "the stream has ended");
     }
     let mut harness = Harness::secured();
     for _ in 0..4 {
-        assert_eq!(harness.say(plain("", "romeo", "wrong")), "failure not-authorized");
+        assert_eq!(harness.send(plain("", "romeo", "wrong")), "failure not-authorized");
     }
     for _ in 0..9 {
-        assert_eq!(harness.say(ABORT), "failure aborted", "giving up is no guess");
-        let away = "failure temporary-auth-failure";
-        assert_eq!(harness.say(plain("", "mercutio", "any")), away, "our fault is not theirs");
+        assert_eq!(harness.send(ABORT), "failure aborted", "an abort does not count");
+        let temporary = "failure temporary-auth-failure";
+        assert_eq!(
+            harness.send(plain("", "mercutio", "any")),
+            temporary,
+            "a server error does not count"
+        );
     }
-    assert_eq!(harness.say(plain("", "romeo", "pencil")), "success", "the last one may be right");
+    assert_eq!(
+        harness.send(plain("", "romeo", "pencil")),
+        "success",
+        "the fifth attempt can succeed"
+    );
 }
 
 #[test]
@@ -409,7 +419,7 @@ fn sender_of_the_header_must_match_the_account() {
     for (from, answer) in [("romeo", "success"), ("juliet", "error invalid-from, end")] {
         let header = HEADER.replace("version", &format!("from='{from}@example.org' version"));
         let mut harness = Harness::new(settings(), ClientChannel::Tls(bindings()), bindings());
-        assert_eq!(harness.say(&header), "header, features mechanisms");
-        assert_eq!(harness.say(plain("", "romeo", "pencil")), answer);
+        assert_eq!(harness.send(&header), "header, features mechanisms");
+        assert_eq!(harness.send(plain("", "romeo", "pencil")), answer);
     }
 }

@@ -2,8 +2,8 @@
 //! decides which resources are free.
 
 use super::client::plain;
-use super::harness::{HEADER, Harness, KEPT, START_TLS, TAKEN};
-use super::{authenticated, rows};
+use super::harness::{HEADER, Harness, RESUMABLE_ID, START_TLS, TAKEN_RESOURCE};
+use super::{authenticated, check_rows};
 
 pub(crate) fn bind(content: &str) -> String {
     format!(
@@ -20,8 +20,8 @@ fn stream_keeps_its_account_after_authentication() {
         ("version='1.0'", "", "header, error unsupported-version, end"),
     ] {
         let mut harness = Harness::secured();
-        assert_eq!(harness.say(plain("", "romeo", "pencil")), "success");
-        assert_eq!(harness.say(HEADER.replace(change, by)), answer, "{by}");
+        assert_eq!(harness.send(plain("", "romeo", "pencil")), "success");
+        assert_eq!(harness.send(HEADER.replace(change, by)), answer, "{by}");
     }
 }
 
@@ -36,7 +36,7 @@ fn binding_a_resource_creates_a_session() {
         ("<resource xmlns='urn:x'>orchard</resource>", "romeo@example.org/made-1"),
     ] {
         let mut harness = authenticated();
-        assert_eq!(harness.say(bind(content)), "iq result bind", "{content}");
+        assert_eq!(harness.send(bind(content)), "iq result bind", "{content}");
         assert!(harness.text().contains("id='b1'"), "{}", harness.text());
         let escaped = jid.replace('&', "&amp;");
         assert!(harness.text().contains(&format!("<jid>{escaped}</jid>")), "{}", harness.text());
@@ -49,16 +49,16 @@ fn binding_a_resource_creates_a_session() {
 #[test]
 fn client_learns_its_address_before_its_first_stanza() {
     let mut harness = authenticated();
-    harness.sent = "<message/>".into();
-    assert_eq!(harness.say(bind("")), "iq result bind, message");
+    harness.incoming = "<message/>".into();
+    assert_eq!(harness.send(bind("")), "iq result bind, message");
 }
 
 #[test]
 fn last_header_sets_the_language() {
     let mut harness = Harness::secured();
-    harness.say(plain("", "romeo", "pencil"));
-    harness.say(HEADER.replace("version", "xml:lang='it' version"));
-    harness.say(bind(""));
+    harness.send(plain("", "romeo", "pencil"));
+    harness.send(HEADER.replace("version", "xml:lang='it' version"));
+    harness.send(bind(""));
     assert_eq!(harness.established.and_then(|established| established.lang), Some("it".into()));
 }
 
@@ -66,30 +66,30 @@ fn last_header_sets_the_language() {
 fn refused_resource_can_be_tried_again() {
     let get = bind("").replace("type='set'", "type='get'");
     let table = [
-        (bind(&format!("<resource>{TAKEN}</resource>")), "iq error conflict"),
+        (bind(&format!("<resource>{TAKEN_RESOURCE}</resource>")), "iq error conflict"),
         (bind("<resource>\u{7f}</resource>"), "iq error bad-request"),
         (get, "iq error bad-request"),
         (bind("").replace(" id='b1'", ""), "iq error bad-request"),
     ];
-    for (said, answer) in &table {
+    for (input, answer) in &table {
         let mut harness = authenticated();
-        assert_eq!(harness.say(said), *answer, "{said}");
-        assert!(harness.established.is_none(), "{said}");
-        assert_eq!(harness.say(bind("")), "iq result bind", "{said}");
-        assert!(harness.established.is_some(), "{said}");
+        assert_eq!(harness.send(input), *answer, "{input}");
+        assert!(harness.established.is_none(), "{input}");
+        assert_eq!(harness.send(bind("")), "iq result bind", "{input}");
+        assert!(harness.established.is_some(), "{input}");
     }
     let (conflict, answer) = &table[0];
     let mut harness = authenticated();
     for _ in 0..9 {
-        assert_eq!(harness.say(conflict), *answer);
+        assert_eq!(harness.send(conflict), *answer);
     }
-    assert_eq!(harness.say(conflict), format!("{answer}, error policy-violation, end"));
+    assert_eq!(harness.send(conflict), format!("{answer}, error policy-violation, end"));
 }
 
 #[test]
 fn no_stanzas_before_a_resource_is_bound() {
     let refused = "error not-authorized, end";
-    rows(
+    check_rows(
         authenticated,
         &[
             ("<message to='juliet@example.org'><body>hi</body></message>", refused),
@@ -113,13 +113,13 @@ fn no_stanzas_before_a_resource_is_bound() {
 fn resumption_takes_the_place_of_binding() {
     let sm = |rest: &str| format!("<{rest} xmlns='urn:xmpp:sm:3'/>");
     let mut harness = authenticated();
-    harness.say(sm("resume previd='other' h='7'"));
+    harness.send(sm("resume previd='other' h='7'"));
     assert!(harness.text().contains("<item-not-found"), "{}", harness.text());
     for early in ["enable", "r", "a h='1'", "resume h='7'", "resume previd='x' h='many'"] {
-        harness.say(sm(early));
+        harness.send(sm(early));
         assert!(harness.text().contains("<unexpected-request"), "{early}: {}", harness.text());
     }
-    harness.say(sm(&format!("resume previd='{KEPT}' h='7'")));
+    harness.send(sm(&format!("resume previd='{RESUMABLE_ID}' h='7'")));
     let established = harness.established.expect("a session");
     assert_eq!(established.jid.as_str(), "romeo@example.org/before");
 }

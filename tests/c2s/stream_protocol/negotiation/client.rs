@@ -67,25 +67,25 @@ impl Scram {
         let signature = self.hash.hmac(&self.hash.digest(&key), signed.as_bytes());
         let proof: Vec<u8> = key.iter().zip(&signature).map(|(a, b)| a ^ b).collect();
         let server_key = self.hash.hmac(&salted, b"Server Key");
-        let theirs = STANDARD.encode(self.hash.hmac(&server_key, signed.as_bytes()));
+        let server_signature = STANDARD.encode(self.hash.hmac(&server_key, signed.as_bytes()));
         let last = format!("{without_proof},p={}", STANDARD.encode(proof));
-        (response(last), format!("v={theirs}"))
+        (response(last), format!("v={server_signature}"))
     }
 
     /// Runs the exchange to its end. The test fails if the server does not prove that it knows the
     /// keys.
     #[track_caller]
-    pub(crate) fn harness(&self, harness: &mut Harness) -> String {
-        let said = harness.say(self.first());
-        if said != "challenge" {
-            return said;
+    pub(crate) fn run(&self, harness: &mut Harness) -> String {
+        let answer = harness.send(self.first());
+        if answer != "challenge" {
+            return answer;
         }
-        let (last, theirs) = self.last(&harness.message());
-        let said = harness.say(last);
-        if said == "success" {
-            assert_eq!(harness.message(), theirs, "the server proves itself");
+        let (last, server_signature) = self.last(&harness.message());
+        let answer = harness.send(last);
+        if answer == "success" {
+            assert_eq!(harness.message(), server_signature, "the server's signature");
         }
-        format!("challenge, {said}")
+        format!("challenge, {answer}")
     }
 }
 

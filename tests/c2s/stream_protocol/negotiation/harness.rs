@@ -1,5 +1,5 @@
 //! A client stream without sockets. What the client sends goes through the real framer into the
-//! negotiation, and the server's answers are summarised in words. This file takes the place of the
+//! negotiation, and the server's answers are summarised as text. This file takes the place of the
 //! connection: it answers the negotiation's requests for accounts, TLS and resources.
 
 use std::collections::VecDeque;
@@ -33,10 +33,10 @@ pub(crate) const HEADER: &str = "<stream:stream xmlns='jabber:client' \
 pub(crate) const START_TLS: &str = "<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
 
 /// A resource that another session uses.
-pub(crate) const TAKEN: &str = "taken";
+pub(crate) const TAKEN_RESOURCE: &str = "taken";
 
 /// The id of a session that can be resumed. Its client has received 7 stanzas.
-pub(crate) const KEPT: &str = "kept";
+pub(crate) const RESUMABLE_ID: &str = "kept";
 
 pub(crate) struct Harness {
     machine: ClientStreamMachine,
@@ -44,16 +44,16 @@ pub(crate) struct Harness {
     buffer: BytesMut,
     random: StdRng,
     bindings: ChannelBindings,
-    made: u32,
+    bind_count: u32,
     was_refused: bool,
     /// Stanzas that others send to the session as soon as it is bound.
-    pub(crate) sent: Bytes,
-    /// The part of `sent` that the client has not received yet.
-    waiting: Bytes,
+    pub(crate) incoming: Bytes,
+    /// The part of `incoming` that the client has not received yet.
+    undelivered: Bytes,
     /// Parses what the server sends, as a client would.
     output_parser: OutputParser,
     /// The accounts that were looked up.
-    pub(crate) asked: Vec<String>,
+    pub(crate) looked_up: Vec<String>,
     /// The accounts that were created.
     pub(crate) registered: Vec<String>,
     /// The account for which SCRAM-SHA-512 keys were stored, with these keys.
@@ -69,10 +69,10 @@ pub(crate) struct Harness {
 struct OutputParser {
     framer: Option<Framer>,
     buffer: BytesMut,
-    heard: Vec<Heard>,
+    frames: Vec<OutputFrame>,
 }
 
-enum Heard {
+enum OutputFrame {
     Header(String),
     Element(Raw),
     End,
@@ -81,7 +81,10 @@ enum Heard {
 pub(crate) fn settings() -> ClientStreamSettings {
     let domain = |text| Domain::parse(text).expect("a domain");
     let domains = vec![domain("example.org"), domain("example.net")];
-    ClientStreamSettings { iterations: few(), ..ClientStreamSettings::new(domains, [7; 32]) }
+    ClientStreamSettings {
+        iterations: few_iterations(),
+        ..ClientStreamSettings::new(domains, [7; 32])
+    }
 }
 
 /// The channel bindings of TLS 1.3 with a certificate.
@@ -90,14 +93,14 @@ pub(crate) fn bindings() -> ChannelBindings {
     ChannelBindings { exporter, end_point, ..ChannelBindings::default() }
 }
 
-fn few() -> Iterations {
+fn few_iterations() -> Iterations {
     Iterations::try_from(4096).expect("allowed")
 }
 
 /// Looks up an account. The lookup of Mercutio's account fails.
 fn look_up(account: &BareJid) -> SaslAccountLookup {
     let known = |password, is_disabled| {
-        let credentials = Credentials::from_password(password, [9; 16], few());
+        let credentials = Credentials::from_password(password, [9; 16], few_iterations());
         let mut credentials = credentials.expect("a password");
         credentials.is_disabled = is_disabled;
         SaslAccountLookup::Known(credentials)
@@ -113,13 +116,13 @@ fn look_up(account: &BareJid) -> SaslAccountLookup {
 }
 
 /// Checks a login token. Romeo has one, and an older one that has expired.
-fn redeem(asked: &FastTokenLogin) -> Result<VerifiedFastToken, SaslFailure> {
-    match asked.account.as_str() {
-        "romeo@example.org" if asked.proof.matches("given") => Ok(VerifiedFastToken {
-            server_proof: asked.proof.server_proof("given"),
+fn verify_token(login: &FastTokenLogin) -> Result<VerifiedFastToken, SaslFailure> {
+    match login.account.as_str() {
+        "romeo@example.org" if login.proof.matches("given") => Ok(VerifiedFastToken {
+            server_proof: login.proof.server_proof("given"),
             new_token: Bytes::new(),
         }),
-        "romeo@example.org" if asked.proof.matches("old") => Err(SaslFailure::CredentialsExpired),
+        "romeo@example.org" if login.proof.matches("old") => Err(SaslFailure::CredentialsExpired),
         _ => Err(SaslFailure::NotAuthorized),
     }
 }
@@ -137,12 +140,12 @@ impl Harness {
             buffer: BytesMut::new(),
             random: StdRng::seed_from_u64(1),
             bindings,
-            made: 0,
+            bind_count: 0,
             was_refused: false,
-            sent: Bytes::new(),
-            waiting: Bytes::new(),
+            incoming: Bytes::new(),
+            undelivered: Bytes::new(),
             output_parser: OutputParser::default(),
-            asked: Vec::new(),
+            looked_up: Vec::new(),
             registered: Vec::new(),
             upgraded: None,
             established: None,
@@ -164,35 +167,35 @@ impl Harness {
     /// As [`Self::secured`], with these settings and channel bindings.
     pub(crate) fn secured_with(settings: ClientStreamSettings, bindings: ChannelBindings) -> Self {
         let mut harness = Self::new(settings, ClientChannel::Tls(bindings.clone()), bindings);
-        harness.say(HEADER);
+        harness.send(HEADER);
         harness
     }
 
-    /// Sends a text, and returns the answers as words. Returns nothing after the stream has ended.
-    pub(crate) fn say(&mut self, text: impl AsRef<[u8]>) -> String {
-        self.output_parser.heard.clear();
+    /// Sends a text, and returns a summary of the answers, which is empty after the stream ends.
+    pub(crate) fn send(&mut self, text: impl AsRef<[u8]>) -> String {
+        self.output_parser.frames.clear();
         self.buffer.extend_from_slice(text.as_ref());
         while !self.is_over && self.established.is_none() {
             match self.framer.next(&mut self.buffer) {
                 Ok(None) => break,
                 Ok(Some(Frame::Close)) => self.is_over = true,
-                Ok(Some(Frame::Open(header))) => self.take(ClientStreamEvent::Opened(*header)),
-                Ok(Some(Frame::Element(raw))) => self.take(ClientStreamEvent::Element(&raw)),
+                Ok(Some(Frame::Open(header))) => self.handle(ClientStreamEvent::Opened(*header)),
+                Ok(Some(Frame::Element(raw))) => self.handle(ClientStreamEvent::Element(&raw)),
                 Err(_) => {
                     let error = StreamCondition::NotWellFormed.into();
-                    let words = self.machine.fail(error, &mut self.random);
-                    self.output_parser.hear(&words);
+                    let bytes = self.machine.fail(error, &mut self.random);
+                    self.output_parser.feed(&bytes);
                     self.is_over = true;
                 }
             }
         }
-        self.output_parser.words()
+        self.output_parser.summary()
     }
 
     /// The content of the last element that the server has sent, decoded: its message in a SASL
     /// exchange.
     pub(crate) fn message(&self) -> String {
-        let Some(Heard::Element(raw)) = self.output_parser.heard.last() else {
+        let Some(OutputFrame::Element(raw)) = self.output_parser.frames.last() else {
             return String::new();
         };
         let text = String::from_utf8(raw.content().to_vec()).expect("UTF-8");
@@ -204,35 +207,35 @@ impl Harness {
 
     /// The elements of the last answer, as XML.
     pub(crate) fn text(&self) -> String {
-        let texts = self.output_parser.heard.iter().map(|heard| match heard {
-            Heard::Header(id) => format!("id {id}"),
-            Heard::Element(raw) => String::from_utf8_lossy(&raw.bytes).into_owned(),
-            Heard::End => String::new(),
+        let texts = self.output_parser.frames.iter().map(|frame| match frame {
+            OutputFrame::Header(id) => format!("id {id}"),
+            OutputFrame::Element(raw) => String::from_utf8_lossy(&raw.bytes).into_owned(),
+            OutputFrame::End => String::new(),
         });
         texts.collect()
     }
 
     /// The id of the stream that the last answer has opened.
     pub(crate) fn id(&self) -> Option<&str> {
-        self.output_parser.heard.iter().find_map(|heard| match heard {
-            Heard::Header(id) => Some(id.as_str()),
+        self.output_parser.frames.iter().find_map(|frame| match frame {
+            OutputFrame::Header(id) => Some(id.as_str()),
             _ => None,
         })
     }
 
-    fn take(&mut self, input: ClientStreamEvent<'_>) {
+    fn handle(&mut self, input: ClientStreamEvent<'_>) {
         let mut out = Vec::new();
         self.machine.handle(input, &mut self.random, &mut out);
-        let mut wishes = VecDeque::from(out);
-        while let Some(wish) = wishes.pop_front() {
-            let answer = match wish {
+        let mut actions = VecDeque::from(out);
+        while let Some(action) = actions.pop_front() {
+            let event = match action {
                 ClientStreamAction::Send(bytes) => {
-                    self.output_parser.hear(&std::mem::take(&mut self.waiting));
-                    self.output_parser.hear(&bytes);
+                    self.output_parser.feed(&std::mem::take(&mut self.undelivered));
+                    self.output_parser.feed(&bytes);
                     continue;
                 }
-                ClientStreamAction::Close(words, _) => {
-                    self.output_parser.hear(&words);
+                ClientStreamAction::Close(bytes, _) => {
+                    self.output_parser.feed(&bytes);
                     self.is_over = true;
                     return;
                 }
@@ -240,7 +243,7 @@ impl Harness {
                 | ClientStreamAction::Authenticated
                 | ClientStreamAction::AllowFormTime => continue,
                 ClientStreamAction::SendFirst(pieces) => {
-                    pieces.iter().for_each(|piece| self.output_parser.hear(piece));
+                    pieces.iter().for_each(|piece| self.output_parser.feed(piece));
                     continue;
                 }
                 ClientStreamAction::Restart => {
@@ -250,7 +253,7 @@ impl Harness {
                     continue;
                 }
                 ClientStreamAction::Established(established) => {
-                    self.output_parser.hear(&std::mem::take(&mut self.waiting));
+                    self.output_parser.feed(&std::mem::take(&mut self.undelivered));
                     self.established = Some(established);
                     return;
                 }
@@ -261,7 +264,7 @@ impl Harness {
                     ClientStreamEvent::Secured(self.bindings.clone())
                 }
                 ClientStreamAction::LookUpAccount(account) => {
-                    self.asked.push(account.as_str().to_owned());
+                    self.looked_up.push(account.as_str().to_owned());
                     let upgraded = self.upgraded.clone().filter(|(known, _)| *known == account);
                     ClientStreamEvent::AccountLookedUp(match upgraded {
                         Some((_, credentials)) => SaslAccountLookup::Known(credentials),
@@ -283,8 +286,8 @@ impl Harness {
                         is_right.then_some(()).ok_or_else(refused),
                     )
                 }
-                ClientStreamAction::VerifyFastToken(asked) => {
-                    ClientStreamEvent::FastTokenVerified(redeem(&asked))
+                ClientStreamAction::VerifyFastToken(login) => {
+                    ClientStreamEvent::FastTokenVerified(verify_token(&login))
                 }
                 ClientStreamAction::CreateFastToken(..) => {
                     ClientStreamEvent::FastTokenCreated("<token xmlns='urn:xmpp:fast:0'/>".into())
@@ -299,28 +302,29 @@ impl Harness {
                 ClientStreamAction::Register(registration) => {
                     ClientStreamEvent::Registered(self.register(&registration))
                 }
-                ClientStreamAction::Bind(account, wanted) => {
-                    ClientStreamEvent::Bound(self.bind(&account, wanted))
+                ClientStreamAction::Bind(account, requested) => {
+                    ClientStreamEvent::Bound(self.bind(&account, requested))
                 }
                 ClientStreamAction::EnableFeatures(features) => {
-                    let words = features
+                    let element = features
                         .stream_management
-                        .map(|counts| ack::enabled(counts.then_some(("new", 300))));
+                        .map(|is_resumable| ack::enabled(is_resumable.then_some(("new", 300))));
                     self.features = Some(features);
-                    ClientStreamEvent::FeaturesEnabled(words.unwrap_or_default())
+                    ClientStreamEvent::FeaturesEnabled(element.unwrap_or_default())
                 }
                 ClientStreamAction::Resume(account, previous) => {
-                    let is_known = previous == ClientResumeRequest { id: KEPT.into(), h: 7 };
+                    let is_known =
+                        previous == ClientResumeRequest { id: RESUMABLE_ID.into(), h: 7 };
                     let jid = account.with_resource("before").expect("a resource");
-                    let words = ack::resumed(KEPT, 3);
+                    let element = ack::resumed(RESUMABLE_ID, 3);
                     ClientStreamEvent::Resumed(
-                        is_known.then_some(ResumedClientStream { jid, resumed_element: words }),
+                        is_known.then_some(ResumedClientStream { jid, resumed_element: element }),
                     )
                 }
             };
             let mut more = Vec::new();
-            self.machine.handle(answer, &mut self.random, &mut more);
-            wishes.extend(more);
+            self.machine.handle(event, &mut self.random, &mut more);
+            actions.extend(more);
         }
     }
 
@@ -340,65 +344,68 @@ impl Harness {
         Ok(())
     }
 
-    fn bind(&mut self, account: &BareJid, wanted: Option<String>) -> Result<FullJid, StanzaError> {
-        if wanted.as_deref() == Some(TAKEN) {
+    fn bind(
+        &mut self,
+        account: &BareJid,
+        requested: Option<String>,
+    ) -> Result<FullJid, StanzaError> {
+        if requested.as_deref() == Some(TAKEN_RESOURCE) {
             return Err(StanzaCondition::Conflict.into());
         }
         // the resource is taken by another session of the same device, so another one is requested
-        if wanted.as_ref().is_some_and(|one| one.starts_with("taken/")) && !self.was_refused {
+        if requested.as_ref().is_some_and(|one| one.starts_with("taken/")) && !self.was_refused {
             self.was_refused = true;
             return Err(StanzaCondition::Conflict.into());
         }
-        self.made += 1;
-        self.waiting = self.sent.clone();
-        let resource = wanted.unwrap_or_else(|| format!("made-{}", self.made));
+        self.bind_count += 1;
+        self.undelivered = self.incoming.clone();
+        let resource = requested.unwrap_or_else(|| format!("made-{}", self.bind_count));
         account.with_resource(&resource).map_err(|_| StanzaCondition::BadRequest.into())
     }
 }
 
 impl OutputParser {
-    /// What the server sends must be a valid stream itself.
-    fn hear(&mut self, bytes: &[u8]) {
+    /// Parses output of the server, which must be a valid stream itself.
+    fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
         let framer = self.framer.get_or_insert_with(|| Framer::new(Limits::client()));
-        while let Some(frame) = framer.next(&mut self.buffer).expect("the server speaks XML") {
-            self.heard.push(match frame {
-                Frame::Close => Heard::End,
-                Frame::Element(raw) => Heard::Element(raw),
-                Frame::Open(_) => Heard::Header(attribute(bytes, "id")),
+        while let Some(frame) = framer.next(&mut self.buffer).expect("well-formed output") {
+            self.frames.push(match frame {
+                Frame::Close => OutputFrame::End,
+                Frame::Element(raw) => OutputFrame::Element(raw),
+                Frame::Open(_) => OutputFrame::Header(attribute(bytes, "id")),
             });
         }
-        assert!(self.buffer.is_empty(), "the server says whole things");
+        assert!(self.buffer.is_empty(), "the server writes complete elements");
     }
 
     fn restart(&mut self) {
         self.framer = None;
     }
 
-    fn words(&self) -> String {
-        let words = self.heard.iter().map(|heard| match heard {
-            Heard::Header(_) => "header".to_owned(),
-            Heard::End => "end".to_owned(),
-            Heard::Element(raw) => element(raw),
+    fn summary(&self) -> String {
+        let parts = self.frames.iter().map(|frame| match frame {
+            OutputFrame::Header(_) => "header".to_owned(),
+            OutputFrame::End => "end".to_owned(),
+            OutputFrame::Element(raw) => summarize(raw),
         });
-        words.collect::<Vec<_>>().join(", ")
+        parts.collect::<Vec<_>>().join(", ")
     }
 }
 
-/// The name of an element, and more about it: for a stanza its type and condition, otherwise the
-/// first child.
-fn element(raw: &Raw) -> String {
-    let mut words = vec![raw.name().to_owned()];
-    words.extend(raw.attribute("type").map(|word| word.into_owned()));
+/// Summarises an element: its name, its type, and its error condition or else its first child.
+fn summarize(raw: &Raw) -> String {
+    let mut parts = vec![raw.name().to_owned()];
+    parts.extend(raw.attribute("type").map(|kind| kind.into_owned()));
     let child = raw.child(CLIENT).map(|(name, _)| name.to_owned());
     if child.as_deref() == Some("error") {
-        let read = Element::parse_all(&raw.content(), CLIENT).expect("XML");
-        let condition = read.iter().flat_map(Element::elements).next();
-        words.extend(condition.map(|condition| condition.name.clone()));
+        let children = Element::parse_all(&raw.content(), CLIENT).expect("XML");
+        let condition = children.iter().flat_map(Element::elements).next();
+        parts.extend(condition.map(|condition| condition.name.clone()));
     } else {
-        words.extend(child);
+        parts.extend(child);
     }
-    words.join(" ")
+    parts.join(" ")
 }
 
 fn attribute(bytes: &[u8], name: &str) -> String {

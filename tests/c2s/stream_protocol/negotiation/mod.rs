@@ -1,6 +1,6 @@
 //! Stream negotiation without sockets: what a client sends, and what the server must answer.
 //!
-//! `framer` tests malformed XML, program `c2s` real sockets and TLS.
+//! `framer` tests malformed XML; `streams` and `tls` test real sockets and TLS.
 
 mod authentication;
 mod binding;
@@ -23,13 +23,13 @@ const FEATURES: &str = "header, features starttls";
 
 /// Checks each row on a stream of its own: what the client sends, and what the server answers.
 #[track_caller]
-fn rows(start: impl Fn() -> Harness, rows: &[(&str, &str)]) {
-    for (said, answer) in rows {
+fn check_rows(start: impl Fn() -> Harness, rows: &[(&str, &str)]) {
+    for (input, answer) in rows {
         let mut harness = start();
-        assert_eq!(harness.say(said), *answer, "{said}");
+        assert_eq!(harness.send(input), *answer, "{input}");
         let is_end = answer.ends_with("end");
-        assert_eq!(harness.is_over, is_end, "{said}");
-        assert!(harness.established.is_none(), "{said}");
+        assert_eq!(harness.is_over, is_end, "{input}");
+        assert!(harness.established.is_none(), "{input}");
     }
 }
 
@@ -40,39 +40,39 @@ fn romeo() -> Scram {
 /// A stream on which Romeo has authenticated, up to the second features.
 fn authenticated() -> Harness {
     let mut harness = Harness::secured();
-    assert_eq!(romeo().harness(&mut harness), "challenge, success");
-    assert_eq!(harness.say(HEADER), "header, features bind");
+    assert_eq!(romeo().run(&mut harness), "challenge, success");
+    assert_eq!(harness.send(HEADER), "header, features bind");
     harness
 }
 
 /// A stream without TLS on a server that allows this.
-fn trusting() -> Harness {
+fn tls_optional() -> Harness {
     let mut harness = Harness::new(
         ClientStreamSettings { require_tls: false, ..settings() },
         ClientChannel::Plain,
         bindings(),
     );
-    assert_eq!(harness.say(HEADER), FEATURES);
+    assert_eq!(harness.send(HEADER), FEATURES);
     harness
 }
 
 fn opened() -> Harness {
     let mut harness = Harness::fresh();
-    assert_eq!(harness.say(HEADER), FEATURES);
+    assert_eq!(harness.send(HEADER), FEATURES);
     harness
 }
 
 #[track_caller]
-fn opening(change: (&str, &str), answer: &str) {
-    assert!(HEADER.contains(change.0), "{} is there to be changed", change.0);
+fn check_header(change: (&str, &str), answer: &str) {
+    assert!(HEADER.contains(change.0), "the header does not contain {}", change.0);
     let header = HEADER.replace(change.0, change.1);
-    rows(Harness::fresh, &[(&header, answer)]);
+    check_rows(Harness::fresh, &[(&header, answer)]);
 }
 
 #[test]
 fn invalid_headers_are_refused() {
     let refused = |change, condition: &str| {
-        opening(change, &format!("header, error {condition}, end"));
+        check_header(change, &format!("header, error {condition}, end"));
     };
     refused(("<stream:stream", "<stream:flow"), "invalid-xml");
     refused(("<stream:stream", "<stream"), "invalid-namespace");
@@ -98,13 +98,13 @@ fn invalid_headers_are_refused() {
 
 #[test]
 fn valid_header_is_offered_tls() {
-    opening(("version='1.0'", "version='1.0'"), FEATURES);
-    opening(("version='1.0'", "version='1.10'"), FEATURES);
-    opening(("to='example.org'", "to='EXAMPLE.net'"), FEATURES);
-    opening(("version", "from='romeo@example.org' version"), FEATURES);
+    check_header(("version='1.0'", "version='1.0'"), FEATURES);
+    check_header(("version='1.0'", "version='1.10'"), FEATURES);
+    check_header(("to='example.org'", "to='EXAMPLE.net'"), FEATURES);
+    check_header(("version", "from='romeo@example.org' version"), FEATURES);
     let longest = format!("xml:lang='{}' version", "x".repeat(35));
-    opening(("version", &longest), FEATURES);
-    opening(("<stream:stream", "<?xml version='1.0'?><stream:stream"), FEATURES);
+    check_header(("version", &longest), FEATURES);
+    check_header(("<stream:stream", "<?xml version='1.0'?><stream:stream"), FEATURES);
 }
 
 #[test]
@@ -124,58 +124,58 @@ fn only_tls_and_sasl_before_authentication() {
         ),
         ("</stream:stream>", ""),
     ];
-    for start in [opened, trusting, Harness::secured] {
-        for (said, answer) in table {
+    for start in [opened, tls_optional, Harness::secured] {
+        for (input, answer) in table {
             let mut harness = start();
-            assert_eq!(harness.say(said), answer, "{said}");
-            assert_eq!(harness.is_over, answer == refused || answer.is_empty(), "{said}");
+            assert_eq!(harness.send(input), answer, "{input}");
+            assert_eq!(harness.is_over, answer == refused || answer.is_empty(), "{input}");
         }
     }
     let mut during = Harness::secured();
-    assert_eq!(during.say(romeo().first()), "challenge");
-    assert_eq!(during.say("<presence/>"), refused);
+    assert_eq!(during.send(romeo().first()), "challenge");
+    assert_eq!(during.send("<presence/>"), refused);
 }
 
 #[test]
 fn tls_starts_once_and_resets_the_stream() {
     let mut harness = opened();
-    let smuggled = format!("{START_TLS}{HEADER}<presence/>");
-    assert_eq!(harness.say(smuggled), "proceed");
-    assert_eq!(harness.say(HEADER), "header, features mechanisms");
-    assert_eq!(harness.say(START_TLS), "failure, end");
+    let injected = format!("{START_TLS}{HEADER}<presence/>");
+    assert_eq!(harness.send(injected), "proceed");
+    assert_eq!(harness.send(HEADER), "header, features mechanisms");
+    assert_eq!(harness.send(START_TLS), "failure, end");
     assert!(harness.is_over);
 }
 
 #[test]
 fn domain_stays_the_same_after_tls() {
     let mut harness = opened();
-    assert_eq!(harness.say(START_TLS), "proceed");
+    assert_eq!(harness.send(START_TLS), "proceed");
     let other = HEADER.replace("example.org", "example.net");
-    assert_eq!(harness.say(other), "header, error host-unknown, end");
+    assert_eq!(harness.send(other), "header, error host-unknown, end");
     // later headers need not name the domain
     let without = HEADER.replace(" to='example.org'", "");
     let mut harness = opened();
-    assert_eq!(harness.say(START_TLS), "proceed");
-    assert_eq!(harness.say(&without), "header, features mechanisms");
-    assert_eq!(romeo().harness(&mut harness), "challenge, success");
-    assert_eq!(harness.say(&without), "header, features bind");
+    assert_eq!(harness.send(START_TLS), "proceed");
+    assert_eq!(harness.send(&without), "header, features mechanisms");
+    assert_eq!(romeo().run(&mut harness), "challenge, success");
+    assert_eq!(harness.send(&without), "header, features bind");
 }
 
 #[test]
 fn features_depend_on_the_channel() {
-    let only = |bindings: ChannelBindings| {
+    let features_with = |bindings: ChannelBindings| {
         let mut harness =
             Harness::new(settings(), ClientChannel::Tls(bindings), ChannelBindings::default());
-        harness.say(HEADER);
+        harness.send(HEADER);
         harness.text()
     };
-    let bound = only(bindings());
-    for word in ["SCRAM-SHA-256-PLUS", "PLAIN", "'tls-exporter'", "'tls-server-end-point'"] {
-        assert!(bound.contains(word), "{word} in {bound}");
+    let bound = features_with(bindings());
+    for part in ["SCRAM-SHA-256-PLUS", "PLAIN", "'tls-exporter'", "'tls-server-end-point'"] {
+        assert!(bound.contains(part), "{part} in {bound}");
     }
-    let unbound = only(ChannelBindings::default());
+    let unbound = features_with(ChannelBindings::default());
     assert!(!unbound.contains("-PLUS") && !unbound.contains("channel-binding"), "{unbound}");
-    let plain = trusting().text();
+    let plain = tls_optional().text();
     assert!(plain.contains("SCRAM-SHA-256<") && !plain.contains("PLAIN"), "{plain}");
 }
 
@@ -184,15 +184,15 @@ fn each_header_has_its_own_id() {
     let mut ids = BTreeSet::new();
     let mut harness = Harness::fresh();
     let mut open = |harness: &mut Harness| {
-        harness.say(HEADER);
+        harness.send(HEADER);
         let id = harness.id().unwrap_or_default().to_owned();
         assert_eq!(id.len(), 32, "{id}");
-        assert!(ids.insert(id), "new");
+        assert!(ids.insert(id), "the id is new");
     };
     open(&mut harness);
-    harness.say(START_TLS);
+    harness.send(START_TLS);
     open(&mut harness);
-    harness.say(plain("", "romeo", "pencil"));
+    harness.send(plain("", "romeo", "pencil"));
     open(&mut harness);
     assert_eq!(ids.len(), 3);
 }

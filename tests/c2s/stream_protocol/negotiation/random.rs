@@ -18,7 +18,7 @@ enum Piece {
     StartTls,
     Bind,
     Scram(Scram),
-    /// The answer to the last challenge, by the client that has begun last.
+    /// The response to the last challenge, for the SCRAM exchange that began last.
     Proof,
     Plain(&'static str, &'static str, &'static str),
     Text(String),
@@ -27,7 +27,7 @@ enum Piece {
 
 /// An attempt to authenticate, mostly an invalid one.
 fn attempts() -> impl Strategy<Value = Piece> {
-    let who = prop_oneof![
+    let credentials = prop_oneof![
         4 => Just(("romeo", "pencil")),
         1 => Just(("juliet", "balcony")),
         1 => Just(("tybalt", "rapier")),
@@ -43,17 +43,19 @@ fn attempts() -> impl Strategy<Value = Piece> {
         1 => Just(("p=tls-server-end-point", vec![2; 32])),
     ];
     let hash = prop_oneof![Just(HashFunction::Sha1), Just(HashFunction::Sha256)];
-    let how = prop_oneof![1 => Just(None), 2 => (hash, channel).prop_map(Some)];
-    (who, how, prop::bool::weighted(0.2)).prop_map(|((name, password), how, is_other)| match how {
-        None if is_other => Piece::Plain("juliet@example.org", name, password),
-        None => Piece::Plain("", name, password),
-        Some((hash, (flag, bound))) => Piece::Scram(Scram {
-            authorization: if is_other { "a=juliet@example.org" } else { "" },
-            bound,
-            flag,
-            ..Scram::new(hash, name, password)
-        }),
-    })
+    let method = prop_oneof![1 => Just(None), 2 => (hash, channel).prop_map(Some)];
+    (credentials, method, prop::bool::weighted(0.2)).prop_map(
+        |((name, password), method, is_other)| match method {
+            None if is_other => Piece::Plain("juliet@example.org", name, password),
+            None => Piece::Plain("", name, password),
+            Some((hash, (flag, bound))) => Piece::Scram(Scram {
+                authorization: if is_other { "a=juliet@example.org" } else { "" },
+                bound,
+                flag,
+                ..Scram::new(hash, name, password)
+            }),
+        },
+    )
 }
 
 fn pieces() -> impl Strategy<Value = Piece> {
@@ -87,63 +89,63 @@ fn pieces() -> impl Strategy<Value = Piece> {
     ]
 }
 
-/// The steps of a successful login, which the test disturbs.
-fn way_in(attempt: Piece) -> Vec<Piece> {
+/// The steps of a successful login, which the tests modify.
+fn login_steps(attempt: Piece) -> Vec<Piece> {
     let proof = matches!(attempt, Piece::Scram(_)).then_some(Piece::Proof);
-    let way = [Piece::Open, Piece::StartTls, Piece::Open, attempt];
-    way.into_iter().chain(proof).chain([Piece::Open, Piece::Bind]).collect()
+    let steps = [Piece::Open, Piece::StartTls, Piece::Open, attempt];
+    steps.into_iter().chain(proof).chain([Piece::Open, Piece::Bind]).collect()
 }
 
 /// Sends the pieces. If that logs in, checks that the client has sent the password of the account,
 /// and returns the address of the session.
-fn disturbed(pieces: &[Piece]) -> Option<String> {
+fn run_and_check(pieces: &[Piece]) -> Option<String> {
     const SECRETS: [(&str, &str); 2] = [("romeo", "pencil"), ("juliet", "balcony")];
     let mut harness = Harness::fresh();
-    let mut began: Option<&Scram> = None;
+    let mut last_scram: Option<&Scram> = None;
     let mut challenge = String::new();
     let mut proved = BTreeSet::new();
     for piece in pieces {
-        let said = match piece {
-            Piece::Open => harness.say(HEADER),
-            Piece::StartTls => harness.say(START_TLS),
-            Piece::Bind => harness.say(bind("")),
-            Piece::Text(text) => harness.say(text),
-            Piece::Bytes(bytes) => harness.say(bytes),
+        let answer = match piece {
+            Piece::Open => harness.send(HEADER),
+            Piece::StartTls => harness.send(START_TLS),
+            Piece::Bind => harness.send(bind("")),
+            Piece::Text(text) => harness.send(text),
+            Piece::Bytes(bytes) => harness.send(bytes),
             Piece::Scram(scram) => {
-                began = Some(scram);
-                harness.say(scram.first())
+                last_scram = Some(scram);
+                harness.send(scram.first())
             }
-            Piece::Plain(wished, name, secret) => {
-                if wished.is_empty() || wished.starts_with(name) {
+            Piece::Plain(authzid, name, secret) => {
+                if authzid.is_empty() || authzid.starts_with(name) {
                     proved.insert((*name, *secret));
                 }
-                harness.say(plain(wished, name, secret))
+                harness.send(plain(authzid, name, secret))
             }
             Piece::Proof => {
-                let Some(scram) = began else { continue };
+                let Some(scram) = last_scram else { continue };
                 if scram.authorization.is_empty() || scram.name == "juliet" {
                     proved.insert((scram.name, scram.password));
                 }
-                harness.say(scram.last(&challenge).0)
+                harness.send(scram.last(&challenge).0)
             }
         };
-        if said == "challenge" {
+        if answer == "challenge" {
             challenge = harness.message();
         }
     }
     let jid = harness.established?.jid.as_str().to_owned();
     let name = jid.split('@').next().unwrap_or_default();
     let secret = SECRETS.into_iter().find(|(known, _)| *known == name);
-    let secret = secret.unwrap_or_else(|| panic!("{jid} may not be in"));
-    assert!(proved.contains(&secret), "{jid} is in without a proof");
+    let secret = secret.unwrap_or_else(|| panic!("{jid} must not be logged in"));
+    assert!(proved.contains(&secret), "{jid} is logged in without a proof");
     Some(jid)
 }
 
 #[test]
 fn valid_exchange_logs_in() {
     let jid = Some("romeo@example.org/made-1".to_owned());
-    assert_eq!(disturbed(&way_in(Piece::Scram(romeo()))), jid);
-    assert_eq!(disturbed(&way_in(Piece::Plain("", "romeo", "pencil"))), jid);
+    assert_eq!(run_and_check(&login_steps(Piece::Scram(romeo()))), jid);
+    assert_eq!(run_and_check(&login_steps(Piece::Plain("", "romeo", "pencil"))), jid);
 }
 
 proptest! {
@@ -154,22 +156,22 @@ proptest! {
         attempt in attempts(),
         edits in prop::collection::vec((any::<prop::sample::Index>(), 0..3u8, pieces()), 0..4),
     ) {
-        let mut said = way_in(attempt);
-        for (at, how, piece) in edits {
-            let at = at.index(said.len());
-            match how {
-                0 => said.insert(at, piece),
-                1 => said[at] = piece,
-                _ if said.len() > 1 => { said.remove(at); }
+        let mut steps = login_steps(attempt);
+        for (at, edit, piece) in edits {
+            let at = at.index(steps.len());
+            match edit {
+                0 => steps.insert(at, piece),
+                1 => steps[at] = piece,
+                _ if steps.len() > 1 => { steps.remove(at); }
                 _ => {}
             }
         }
-        disturbed(&said);
+        run_and_check(&steps);
     }
 
     #[test]
-    fn random_exchanges_log_in_only_with_a_proof(chance in prop::collection::vec(pieces(), 0..16)) {
-        let way = [Piece::Open, Piece::StartTls, Piece::Open];
-        disturbed(&way.into_iter().chain(chance).collect::<Vec<_>>());
+    fn random_exchanges_log_in_only_with_a_proof(random_steps in prop::collection::vec(pieces(), 0..16)) {
+        let steps = [Piece::Open, Piece::StartTls, Piece::Open];
+        run_and_check(&steps.into_iter().chain(random_steps).collect::<Vec<_>>());
     }
 }

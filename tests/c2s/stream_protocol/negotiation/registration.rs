@@ -4,18 +4,18 @@ use jabiru::c2s::negotiation::{ClientChannel, ClientStreamSettings};
 use jabiru::features::register::request::{InvitationRequirement, RegistrationRules};
 
 use super::harness::{HEADER, Harness, bindings, settings};
-use super::{plain, rows};
+use super::{check_rows, plain};
 
 const GET: &str = "<iq type='get' id='1'><query xmlns='jabber:iq:register'/></iq>";
 
-fn open() -> ClientStreamSettings {
+fn open_registration() -> ClientStreamSettings {
     let reserved = vec!["admin".to_owned()];
     let registration = Some(RegistrationRules { reserved, password_characters_min: 8 });
     ClientStreamSettings { registration, ..settings() }
 }
 
 fn secured() -> Harness {
-    Harness::secured_with(open(), bindings())
+    Harness::secured_with(open_registration(), bindings())
 }
 
 fn set(content: &str) -> String {
@@ -31,29 +31,29 @@ fn registration_is_offered_where_it_is_possible() {
     let offers =
         |harness: &Harness| harness.text().contains("http://jabber.org/features/iq-register");
     assert!(offers(&secured()));
-    assert!(!offers(&Harness::secured()), "it is off");
-    let mut plain = Harness::new(open(), ClientChannel::Plain, bindings());
-    plain.say(HEADER);
+    assert!(!offers(&Harness::secured()), "registration is disabled");
+    let mut plain = Harness::new(open_registration(), ClientChannel::Plain, bindings());
+    plain.send(HEADER);
     assert!(!offers(&plain), "TLS comes first");
-    assert_eq!(plain.say(GET), "error not-authorized, end");
-    let settings = ClientStreamSettings { require_tls: false, ..open() };
-    let mut trusting = Harness::new(settings, ClientChannel::Plain, bindings());
-    trusting.say(HEADER);
-    assert!(offers(&trusting));
-    assert_eq!(trusting.say(GET), "iq result query");
+    assert_eq!(plain.send(GET), "error not-authorized, end");
+    let settings = ClientStreamSettings { require_tls: false, ..open_registration() };
+    let mut tls_optional = Harness::new(settings, ClientChannel::Plain, bindings());
+    tls_optional.send(HEADER);
+    assert!(offers(&tls_optional));
+    assert_eq!(tls_optional.send(GET), "iq result query");
 }
 
 #[test]
 fn registered_account_logs_in_on_the_same_stream() {
     let mut harness = secured();
-    assert_eq!(harness.say(GET), "iq result query");
+    assert_eq!(harness.send(GET), "iq result query");
     for field in ["<instructions>", "<username/>", "<password/>"] {
         assert!(harness.text().contains(field), "{field} in {}", harness.text());
     }
-    assert_eq!(harness.say(account("Nurse", "angelica1")), "iq result");
-    assert_eq!(harness.registered, ["nurse@example.org"], "in its normal form");
-    assert_eq!(harness.say(account("nurse", "angelica1")), "iq error conflict");
-    assert_eq!(harness.say(plain("", "romeo", "pencil")), "success");
+    assert_eq!(harness.send(account("Nurse", "angelica1")), "iq result");
+    assert_eq!(harness.registered, ["nurse@example.org"], "the name is normalised");
+    assert_eq!(harness.send(account("nurse", "angelica1")), "iq error conflict");
+    assert_eq!(harness.send(plain("", "romeo", "pencil")), "success");
 }
 
 /// Some clients use the plain fields and others the data form (§4). Each gets the answer in its
@@ -61,14 +61,14 @@ fn registered_account_logs_in_on_the_same_stream() {
 #[test]
 fn registration_by_data_form() {
     let mut harness = secured();
-    assert_eq!(harness.say(GET), "iq result query");
+    assert_eq!(harness.send(GET), "iq result query");
     for part in ["<x xmlns='jabber:x:data' type='form'>", "var='username'", "var='password'"] {
         assert!(harness.text().contains(part), "{part} in {}", harness.text());
     }
     let field = |name, value| format!("<field var='{name}'><value>{value}</value></field>");
     let fields = [field("username", "Nurse"), field("password", "angelica1")].concat();
     let form = set(&format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>"));
-    assert_eq!(harness.say(form), "iq result");
+    assert_eq!(harness.send(form), "iq result");
     assert_eq!(harness.registered, ["nurse@example.org"]);
 }
 
@@ -93,11 +93,11 @@ fn invalid_requests_keep_the_stream_open() {
         (set("<remove/><username>nurse</username>"), "bad-request"),
         ("<iq type='set' id='2'><x xmlns='jabber:iq:register'/></iq>".into(), "bad-request"),
     ];
-    for (said, condition) in cases {
+    for (input, condition) in cases {
         let mut harness = secured();
-        assert_eq!(harness.say(&said), format!("iq error {condition}"), "{said}");
-        assert!(harness.registered.is_empty(), "{said}");
-        assert_eq!(harness.say(GET), "iq result query", "after {said}");
+        assert_eq!(harness.send(&input), format!("iq error {condition}"), "{input}");
+        assert!(harness.registered.is_empty(), "{input}");
+        assert_eq!(harness.send(GET), "iq result query", "after {input}");
     }
 }
 
@@ -105,7 +105,7 @@ fn invalid_requests_keep_the_stream_open() {
 fn other_requests_are_refused_before_authentication() {
     let refused = "error not-authorized, end";
     let elsewhere = GET.replace("id=", "to='example.net' id=");
-    rows(
+    check_rows(
         secured,
         &[
             ("<iq type='get' id='1'><query xmlns='jabber:iq:roster'/></iq>", refused),
@@ -116,13 +116,13 @@ fn other_requests_are_refused_before_authentication() {
             (&elsewhere, refused),
         ],
     );
-    rows(Harness::secured, &[(GET, refused)]);
+    check_rows(Harness::secured, &[(GET, refused)]);
 }
 
 const INVITED: &str = "<preauth xmlns='urn:xmpp:pars:0' token='for-nurse'/>";
 
 fn invited(invitations: InvitationRequirement) -> Harness {
-    Harness::secured_with(ClientStreamSettings { invitations, ..open() }, bindings())
+    Harness::secured_with(ClientStreamSettings { invitations, ..open_registration() }, bindings())
 }
 
 fn preauth(payload: &str) -> String {
@@ -137,12 +137,12 @@ fn invitation_is_redeemed_before_registration() {
     for feature in ["urn:xmpp:invite", "urn:xmpp:ibr-token:0"] {
         assert!(harness.text().contains(&format!("<register xmlns='{feature}'/>")), "{feature}");
     }
-    assert_eq!(harness.say(preauth(INVITED)), "iq result");
-    assert_eq!(harness.say(GET), "iq result query");
+    assert_eq!(harness.send(preauth(INVITED)), "iq result");
+    assert_eq!(harness.send(GET), "iq result query");
     assert!(harness.text().contains("<username>nurse</username>"), "{}", harness.text());
     assert!(!harness.text().contains("var='invitation'"), "{}", harness.text());
     let set = account("nurse", "angelica1").replace("id=", "from='nurse@example.org' id=");
-    assert_eq!(harness.say(set), "iq result");
+    assert_eq!(harness.send(set), "iq result");
     assert_eq!(harness.registered, ["nurse@example.org by for-nurse"]);
 }
 
@@ -150,7 +150,7 @@ fn invitation_is_redeemed_before_registration() {
 #[test]
 fn invitation_in_the_registration_form() {
     let mut harness = invited(InvitationRequirement::Required);
-    harness.say(GET);
+    harness.send(GET);
     assert!(harness.text().contains("var='invitation'"), "{}", harness.text());
     let form = |code: &str| {
         let field = |name, value| format!("<field var='{name}'><value>{value}</value></field>");
@@ -158,36 +158,44 @@ fn invitation_in_the_registration_form() {
         let fields = fields + &field("invitation", code);
         set(&format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>"))
     };
-    assert_eq!(harness.say(form(" ")), "iq error not-allowed");
-    assert_eq!(harness.say(form("typed")), "iq result");
-    assert_eq!(harness.registered, ["admin@example.org by typed?"], "the caller knows who may");
+    assert_eq!(harness.send(form(" ")), "iq error not-allowed");
+    assert_eq!(harness.send(form("typed")), "iq result");
+    assert_eq!(
+        harness.registered,
+        ["admin@example.org by typed?"],
+        "the code is passed on unchecked"
+    );
 }
 
 #[test]
 fn registration_without_an_invitation() {
     let mut required = invited(InvitationRequirement::Required);
     assert_eq!(
-        required.say(preauth(&INVITED.replace("nurse", "nobody"))),
+        required.send(preauth(&INVITED.replace("nurse", "nobody"))),
         "iq error item-not-found"
     );
-    assert_eq!(required.say(account("romeo", "angelica1")), "iq error not-allowed");
+    assert_eq!(required.send(account("romeo", "angelica1")), "iq error not-allowed");
     let mut optional = invited(InvitationRequirement::Optional);
-    assert_eq!(optional.say(account("nurse", "angelica1")), "iq result");
-    assert_eq!(optional.say(account("admin", "angelica1")), "iq error not-acceptable");
-    assert_eq!(optional.say(preauth(&INVITED.replace("token", "code"))), "iq error bad-request");
-    assert_eq!(secured().say(preauth(INVITED)), "error not-authorized, end", "there are none");
+    assert_eq!(optional.send(account("nurse", "angelica1")), "iq result");
+    assert_eq!(optional.send(account("admin", "angelica1")), "iq error not-acceptable");
+    assert_eq!(optional.send(preauth(&INVITED.replace("token", "code"))), "iq error bad-request");
+    assert_eq!(
+        secured().send(preauth(INVITED)),
+        "error not-authorized, end",
+        "invitations are disabled"
+    );
     let mut guessing = invited(InvitationRequirement::Required);
     for _ in 0..10 {
-        guessing.say(preauth(&INVITED.replace("nurse", "nobody")));
+        guessing.send(preauth(&INVITED.replace("nurse", "nobody")));
     }
-    assert_eq!(guessing.say(preauth(INVITED)), "error policy-violation, end");
+    assert_eq!(guessing.send(preauth(INVITED)), "error policy-violation, end");
 }
 
 #[test]
 fn too_many_registrations_end_the_stream() {
     let mut harness = secured();
     for _ in 0..10 {
-        assert_eq!(harness.say(account("romeo", "angelica1")), "iq error conflict");
+        assert_eq!(harness.send(account("romeo", "angelica1")), "iq error conflict");
     }
-    assert_eq!(harness.say(account("romeo", "angelica1")), "error policy-violation, end");
+    assert_eq!(harness.send(account("romeo", "angelica1")), "error policy-violation, end");
 }

@@ -1,7 +1,7 @@
 //! Archives of the older build, which are in durable tables, stay complete while its nodes are
 //! replaced, and while one is replaced by an older node again.
 
-use crate::faults::alone;
+use crate::faults::lock_tests;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
@@ -12,24 +12,24 @@ const USERS: usize = 6;
 fn archived(node: &Node, user: &str) -> Vec<usize> {
     let mut raw = Raw::direct(node);
     raw.bind(user, user, "reader");
-    let (mut all, mut place) = (Vec::new(), String::new());
+    let (mut all, mut after) = (Vec::new(), String::new());
     loop {
-        let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><max>40</max>{place}</set>");
+        let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><max>40</max>{after}</set>");
         let query = format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>");
-        raw.say(format!("<iq type='set' id='a'>{query}</iq>").as_bytes());
-        let page = raw.hear("</iq>");
+        raw.send(format!("<iq type='set' id='a'>{query}</iq>").as_bytes());
+        let page = raw.read_until("</iq>");
         let numbers = page.split("<body>m").skip(1).filter_map(|rest| rest.split('<').next());
         all.extend(numbers.map(|number| number.parse::<usize>().expect("a number")));
         let last = page.split("<last>").nth(1).and_then(|rest| rest.split('<').next());
         match last.filter(|_| !page.contains("complete='true'")) {
-            Some(last) => place = format!("<after>{last}</after>"),
+            Some(last) => after = format!("<after>{last}</after>"),
             None => return all,
         }
     }
 }
 
 /// Each user sends ten more messages at a node.
-fn talk(node: &Node, from: usize) {
+fn send_messages(node: &Node, from: usize) {
     for user in 0..USERS {
         let name = format!("u{user}");
         let mut raw = Raw::direct(node);
@@ -37,17 +37,17 @@ fn talk(node: &Node, from: usize) {
         for number in from..from + 10 {
             let to = format!("u{}@{DOMAIN}", (user + 1) % USERS);
             let body = format!("<body>m{number}</body>");
-            raw.say(format!("<message type='chat' to='{to}'>{body}</message>").as_bytes());
+            raw.send(format!("<message type='chat' to='{to}'>{body}</message>").as_bytes());
         }
-        raw.say(b"<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>");
-        raw.hear("id='p'");
+        raw.send(b"<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>");
+        raw.read_until("id='p'");
     }
 }
 
 /// Checks at each of these nodes that each archive has the first `count` messages that its user has
 /// sent, and as many received ones.
 #[track_caller]
-fn check(nodes: &Nodes, count: usize) {
+fn check_archives(nodes: &Nodes, count: usize) {
     let all: Vec<usize> = (0..count).flat_map(|number| [number, number]).collect();
     for (node, user) in nodes.list.iter().flat_map(|node| (0..USERS).map(move |user| (node, user)))
     {
@@ -60,39 +60,39 @@ fn check(nodes: &Nodes, count: usize) {
     }
 }
 
-fn replace(nodes: &mut Nodes, at: usize, how: fn(&mut Node)) {
+fn replace(nodes: &mut Nodes, at: usize, set_build: fn(&mut Node)) {
     let node = &mut nodes.list[at];
     node.stop();
-    how(node);
+    set_build(node);
     node.start();
     nodes.wait_until_all_agree();
 }
 
 #[test]
 fn archives_survive_a_rolling_upgrade_and_an_older_node() {
-    let _alone = alone();
+    let _guard = lock_tests();
     let mut nodes = Nodes::prepare(3, "[archive]\nenabled = true");
-    nodes.list.iter_mut().for_each(super::set_back);
+    nodes.list.iter_mut().for_each(super::use_older_build);
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
     for user in 0..USERS {
         nodes.account(&format!("u{user}"), &format!("u{user}"));
     }
-    talk(&nodes.list[0], 0);
-    check(&nodes, 10);
+    send_messages(&nodes.list[0], 0);
+    check_archives(&nodes, 10);
     for (at, from) in [(1, 10), (0, 20), (2, 30)] {
-        replace(&mut nodes, at, super::bring_forward);
-        talk(&nodes.list[at], from);
-        check(&nodes, from + 10);
+        replace(&mut nodes, at, super::use_this_build);
+        send_messages(&nodes.list[at], from);
+        check_archives(&nodes, from + 10);
     }
-    talk(&nodes.list[0], 40);
-    check(&nodes, 50);
+    send_messages(&nodes.list[0], 40);
+    check_archives(&nodes, 50);
     let has_log = |node: &Node| node.metric("jabiru_archive_bytes") > 0.0;
     wait_for("the log of archives is used", || nodes.list.iter().all(has_log));
     // the older node lacks the messages that were archived before it returned, but no later ones
-    replace(&mut nodes, 1, super::set_back);
-    talk(&nodes.list[1], 50);
-    talk(&nodes.list[0], 60);
-    replace(&mut nodes, 1, super::bring_forward);
-    check(&nodes, 70);
+    replace(&mut nodes, 1, super::use_older_build);
+    send_messages(&nodes.list[1], 50);
+    send_messages(&nodes.list[0], 60);
+    replace(&mut nodes, 1, super::use_this_build);
+    check_archives(&nodes, 70);
 }

@@ -18,62 +18,62 @@ use jabiru::cluster::protocol::Protocol;
 use jabiru::sasl::credentials::{Credentials, Iterations};
 use jabiru::sasl::hash::HashFunction;
 
-use self::belongings::Belongings;
+use self::belongings::AccountData;
 use crate::faults::load::{Endpoint, Load, Phase};
-use crate::faults::{alone, invariants};
+use crate::faults::{invariants, lock_tests};
 use crate::support::raw::Raw;
 use crate::support::wire::{Wire, trust};
-use crate::support::{self, DOMAIN, Node, Nodes, SOON};
+use crate::support::{self, DOMAIN, Node, Nodes, STEP_TIME_MAX};
 
 /// Number of users that chat. Each is a contact of one other.
 const USERS: usize = 12;
 
 /// Number of users that connect only at the end, to fetch their stored messages.
-const SLEEPERS: usize = 3;
+const OFFLINE_USERS: usize = 3;
 
 /// How long the users chat between two replacements.
-const CHAT: Duration = Duration::from_millis(1_500);
+const CHAT_TIME: Duration = Duration::from_millis(1_500);
 
-const COOKIE: &str = "cookie_file = \"../cookie\"";
-const OLDEST: &str = "cookie_file = \"../cookie\"\nprotocol_max = 1";
+const DEFAULT_CONFIG: &str = "cookie_file = \"../cookie\"";
+const OLDEST_PROTOCOL_CONFIG: &str = "cookie_file = \"../cookie\"\nprotocol_max = 1";
 
 /// Lets a stopped node use the older build.
-fn set_back(node: &mut Node) {
+fn use_older_build(node: &mut Node) {
     match std::env::var("JABIRU_BEFORE") {
-        Ok(program) => node.place.program = program,
-        Err(_) => node.configure(COOKIE, OLDEST),
+        Ok(program) => node.placement.program = program,
+        Err(_) => node.configure(DEFAULT_CONFIG, OLDEST_PROTOCOL_CONFIG),
     }
 }
 
 /// Lets a stopped node use this build.
-fn bring_forward(node: &mut Node) {
+fn use_this_build(node: &mut Node) {
     match std::env::var("JABIRU_BEFORE") {
-        Ok(_) => support::JABIRU.clone_into(&mut node.place.program),
-        Err(_) => node.configure(OLDEST, COOKIE),
+        Ok(_) => support::JABIRU.clone_into(&mut node.placement.program),
+        Err(_) => node.configure(OLDEST_PROTOCOL_CONFIG, DEFAULT_CONFIG),
     }
 }
 
 /// Stops a node, and starts it with another build. Its clients use other nodes meanwhile.
-async fn replace(nodes: &mut Nodes, load: &Load, at: usize, how: fn(&mut Node)) {
+async fn replace(nodes: &mut Nodes, load: &Load, at: usize, set_build: fn(&mut Node)) {
     load.set_endpoint(at, false);
     let node = &mut nodes.list[at];
     node.stop();
-    how(node);
+    set_build(node);
     node.start();
     nodes.wait_until_all_agree();
     load.set_endpoint(at, true);
-    tokio::time::sleep(CHAT).await;
+    tokio::time::sleep(CHAT_TIME).await;
 }
 
-async fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
+async fn wait(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < SOON, "waited in vain: {what}");
+    while !condition() {
+        assert!(begin.elapsed() < STEP_TIME_MAX, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Whether all nodes have the same sessions, and so many.
+/// Whether all nodes have the same `count` sessions.
 fn all_agree_on_sessions(nodes: &Nodes, count: usize) -> bool {
     let sessions = |node: &Node| {
         let mut sessions = node.sessions();
@@ -86,17 +86,17 @@ fn all_agree_on_sessions(nodes: &Nodes, count: usize) -> bool {
 
 #[test]
 fn rolling_upgrade_while_users_chat() {
-    let _alone = alone();
+    let _guard = lock_tests();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(upgrade_one_by_one());
 }
 
 async fn upgrade_one_by_one() {
     let mut nodes = Nodes::prepare(3, "");
-    nodes.list.iter_mut().for_each(set_back);
+    nodes.list.iter_mut().for_each(use_older_build);
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
-    let users = USERS + SLEEPERS;
+    let users = USERS + OFFLINE_USERS;
     let names: Vec<String> = (0..users).map(|user| format!("u{user}")).collect();
     for (at, name) in names.iter().enumerate() {
         nodes.list[at % 3].jabiru(&["user", "add", &format!("{name}@{DOMAIN}")], name);
@@ -105,56 +105,56 @@ async fn upgrade_one_by_one() {
         let [one, other] = [pair, pair + 1].map(|user| format!("u{user}@{DOMAIN}"));
         nodes.list[0].jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
     }
-    let belongings = Belongings::leave(&nodes.list[0], &names[0]);
+    let account_data = AccountData::store(&nodes.list[0], &names[0]);
     let endpoint = |node: &Node| {
-        let address = SocketAddr::new(node.place.host, node.ports.direct);
+        let address = SocketAddr::new(node.placement.host, node.ports.direct);
         Endpoint { address, is_open: true }
     };
     let mut load = Load::new(users, nodes.list.iter().map(endpoint).collect());
-    (0..USERS).for_each(|user| load.enter(user));
-    wait("all users are there", || load.present() == USERS).await;
-    load.set_phase(Phase::Talking);
-    tokio::time::sleep(CHAT).await;
+    (0..USERS).for_each(|user| load.connect(user));
+    wait("all users are online", || load.online_count() == USERS).await;
+    load.set_phase(Phase::Sending);
+    tokio::time::sleep(CHAT_TIME).await;
 
     for at in [1, 0, 2] {
-        replace(&mut nodes, &load, at, bring_forward).await;
+        replace(&mut nodes, &load, at, use_this_build).await;
     }
-    all_speak(&nodes, Protocol::NEWEST);
-    replace(&mut nodes, &load, 1, set_back).await;
-    replace(&mut nodes, &load, 1, bring_forward).await;
+    check_protocol(&nodes, Protocol::NEWEST);
+    replace(&mut nodes, &load, 1, use_older_build).await;
+    replace(&mut nodes, &load, 1, use_this_build).await;
 
-    load.set_phase(Phase::Listening);
-    wait("all users are there again", || load.present() == USERS).await;
+    load.set_phase(Phase::Receiving);
+    wait("all users have reconnected", || load.online_count() == USERS).await;
     nodes.wait_until_all_agree();
-    (USERS..users).for_each(|user| load.enter(user));
-    wait("all are there", || load.present() == users).await;
+    (USERS..users).for_each(|user| load.connect(user));
+    wait("the offline users are online too", || load.online_count() == users).await;
     wait("tables are equal", || all_agree_on_sessions(&nodes, users)).await;
     let contacts: Vec<(usize, usize)> = (0..USERS).map(|user| (user, user ^ 1)).collect();
-    let is_whole = || {
+    let is_complete = || {
         let history = load.history();
-        let lost = invariants::vanished(&history);
-        lost.is_empty() && invariants::wrongly_seen(&history, &contacts).is_empty()
+        let lost = invariants::lost_messages(&history);
+        lost.is_empty() && invariants::stale_presences(&history, &contacts).is_empty()
     };
     let begin = Instant::now();
-    while !is_whole() && begin.elapsed() < SOON {
+    while !is_complete() && begin.elapsed() < STEP_TIME_MAX {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let wrong = {
+    let violations = {
         let history = load.history();
-        let (sent, heard) = (history.sent.len(), history.heard.len());
-        let stored = history.heard.iter().filter(|heard| heard.was_stored).count();
-        eprintln!("    {sent} messages, {heard} heard, {stored} of them stored in between");
-        assert!(stored > 0, "nothing was stored for those who came late");
+        let (sent, received) = (history.sent.len(), history.received.len());
+        let stored = history.received.iter().filter(|received| received.was_stored).count();
+        eprintln!("    {sent} messages, {received} received, {stored} of them stored in between");
+        assert!(stored > 0, "nothing was stored for the offline users");
         [
-            invariants::vanished(&history),
-            invariants::repeated(&history),
-            invariants::wrongly_seen(&history, &contacts),
-            invariants::disordered(&history),
-            invariants::gone_twice(&history),
+            invariants::lost_messages(&history),
+            invariants::duplicate_messages(&history),
+            invariants::stale_presences(&history, &contacts),
+            invariants::reordered_messages(&history),
+            invariants::duplicate_unavailable_presences(&history),
         ]
         .concat()
     };
-    assert!(wrong.is_empty(), "{} wrongs:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     load.end().await;
 
     nodes.wait_until_all_agree();
@@ -163,8 +163,8 @@ async fn upgrade_one_by_one() {
         let mut accounts = names.iter().map(|name| format!("{name}@{DOMAIN}")).collect::<Vec<_>>();
         accounts.sort();
         assert_eq!(node.accounts(), accounts, "{}", node.name);
-        belongings.are_at(node);
-        let address = SocketAddr::new(node.place.host, node.ports.direct);
+        account_data.check_at(node);
+        let address = SocketAddr::new(node.placement.host, node.ports.direct);
         for name in &names {
             let login = Wire::open(&trust, address, name, "again").await;
             assert!(login.is_ok(), "{name} at {}: {:?}", node.name, login.err());
@@ -175,59 +175,59 @@ async fn upgrade_one_by_one() {
 /// The only node that still has the token is of a build without login tokens.
 #[test]
 fn login_token_survives_on_an_older_node() {
-    let _alone = alone();
+    let _guard = lock_tests();
     let mut nodes = Nodes::prepare(3, "");
-    set_back(&mut nodes.list[0]);
+    use_older_build(&mut nodes.list[0]);
     nodes.list[..2].iter_mut().for_each(Node::start);
     nodes.wait_until_those_agree(&[0, 1]);
     nodes.account("romeo", "r0m30");
     let device = "<user-agent id='phone'/>";
-    let wish = "<request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>";
+    let token_request = "<request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>";
     let mut romeo = Raw::direct(&nodes.list[1]);
-    romeo.say_all(("PLAIN", b"\0romeo\0r0m30"), &format!("{device}{wish}"));
-    let heard = romeo.hear("</success>");
-    let (_, token) = heard.split_once(" token='").expect("a token");
-    let token = token.split('\'').next().expect("its end");
+    romeo.send_sasl2(("PLAIN", b"\0romeo\0r0m30"), &format!("{device}{token_request}"));
+    let received = romeo.read_until("</success>");
+    let (_, token) = received.split_once(" token='").expect("a token");
+    let token = token.split('\'').next().expect("the end of the token");
     drop(romeo);
     nodes.list[1].kill();
     nodes.list[2].start();
     nodes.wait_until_those_agree(&[0, 2]);
     let mut romeo = Raw::direct(&nodes.list[2]);
-    romeo.redeem("romeo", token, &format!("{device}<fast xmlns='urn:xmpp:fast:0'/>"));
-    romeo.hear("<authorization-identifier>romeo@localhost<");
+    romeo.send_fast_token("romeo", token, &format!("{device}<fast xmlns='urn:xmpp:fast:0'/>"));
+    romeo.read_until("<authorization-identifier>romeo@localhost<");
 }
 
 /// Data of operators and users that the older build does not know survives on its node, also while
 /// no other node runs.
 #[test]
 fn newer_settings_survive_on_an_older_node() {
-    let _alone = alone();
+    let _guard = lock_tests();
     let mut nodes = Nodes::prepare(3, "");
-    set_back(&mut nodes.list[0]);
+    use_older_build(&mut nodes.list[0]);
     nodes.list[..2].iter_mut().for_each(Node::start);
     nodes.wait_until_those_agree(&[0, 1]);
     for user in ["romeo", "juliet", "tybalt"] {
         nodes.account(user, user);
     }
     let node = &nodes.list[1];
-    for words in [
+    for args in [
         &["invite", "--domain", DOMAIN, "--contact", "romeo@localhost"][..],
         &["group", "add", "Staff", "romeo@localhost", "juliet@localhost"],
         &["api", "token", "add", "billing", "--scope", "accounts:read"],
         &["block", "spam.example"],
     ] {
-        node.jabiru(words, "");
+        node.jabiru(args, "");
     }
     let blocked = node.jabiru(&["block", "192.0.2.7", "--for", "1d"], "");
     let older = format!("nodes with an older version do not apply this: {}\n", nodes.list[0].name);
     assert!(blocked.ends_with(&older), "{blocked}");
     let mut juliet = Raw::direct(node);
     juliet.bind("juliet", "juliet", "home");
-    juliet.say(
+    juliet.send(
         b"<iq type='set' id='b'><block xmlns='urn:xmpp:blocking'><item jid='x@spam.example'>\
           <report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'/></item></block></iq>",
     );
-    juliet.hear("id='b'");
+    juliet.read_until("id='b'");
     let lists = |node: &Node| {
         let lists: [&[&str]; 5] = [
             &["invite", "list", "--json"],
@@ -236,7 +236,7 @@ fn newer_settings_survive_on_an_older_node() {
             &["block", "--json"],
             &["reports", "--json"],
         ];
-        lists.map(|words| node.jabiru(words, ""))
+        lists.map(|args| node.jabiru(args, ""))
     };
     let before = lists(node);
     for (list, part) in before.iter().zip(["romeo", "juliet", "billing", "192.0.2.7", "x@spam"]) {
@@ -253,8 +253,8 @@ fn newer_settings_survive_on_an_older_node() {
     assert_eq!(lists(&nodes.list[2]), before);
     let mut romeo = Raw::direct(&nodes.list[2]);
     romeo.bind("romeo", "romeo", "home");
-    romeo.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-    let roster = romeo.hear("</query>");
+    romeo.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    let roster = romeo.read_until("</query>");
     assert!(roster.contains("juliet@localhost"), "{roster}");
 }
 
@@ -267,7 +267,7 @@ fn write_export(folder: &Path, name: &str, users: &str) -> String {
     let host = format!("<host jid='{DOMAIN}'>{users}</host>");
     let text = format!("<server-data xmlns='urn:xmpp:pie:0'>{host}</server-data>");
     std::fs::write(&path, text).expect("writable");
-    path.to_str().expect("text").to_owned()
+    path.to_str().expect("a UTF-8 path").to_owned()
 }
 
 /// An account whose former server had keys for SCRAM-SHA-1 only.
@@ -287,12 +287,12 @@ fn user_with_sha1_keys(name: &str, password: &str) -> String {
 }
 
 /// Accounts that are imported at a new node log in at an older one, and commands at the new nodes
-/// reach them there. An account that could not log in there is left out until that node is replaced.
+/// reach them there. An account that could not log in there is refused until that node is replaced.
 #[test]
 fn imported_accounts_are_used_on_an_older_node() {
-    let _alone = alone();
+    let _guard = lock_tests();
     let mut nodes = Nodes::prepare(3, "");
-    set_back(&mut nodes.list[0]);
+    use_older_build(&mut nodes.list[0]);
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
     let user = |number: usize| {
@@ -304,14 +304,14 @@ fn imported_accounts_are_used_on_an_older_node() {
         )
     };
     let folder = tempfile::tempdir().expect("a folder");
-    let whole = write_export(folder.path(), "whole", &(0..IMPORTED).map(user).collect::<String>());
+    let export = write_export(folder.path(), "whole", &(0..IMPORTED).map(user).collect::<String>());
     let sha1 = write_export(folder.path(), "sha1", &user_with_sha1_keys("hashed", "secret"));
-    let summary = nodes.list[1].jabiru(&["import", &whole], "");
+    let summary = nodes.list[1].jabiru(&["import", &export], "");
     assert_eq!(summary, format!("{IMPORTED} accounts taken over\n"));
     let socket = format!("--socket={}", nodes.list[1].socket());
     let refused = support::run(&["import", &socket, &sha1], "");
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && why.contains("runs an older version"), "{why}");
+    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && error.contains("runs an older version"), "{error}");
 
     for number in 0..IMPORTED {
         let (name, node) = (format!("u{number}"), &nodes.list[1 + number % 2]);
@@ -321,16 +321,16 @@ fn imported_accounts_are_used_on_an_older_node() {
         node.jabiru(&["ctl", "change_password", &name, DOMAIN, "new"], "");
         let mut client = Raw::direct(&nodes.list[0]);
         client.bind(&name, "new", "home");
-        client.say(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-        let roster = client.hear("</query>");
+        client.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+        let roster = client.read_until("</query>");
         assert!(["friend@", "late@"].iter().all(|part| roster.contains(part)), "{roster}");
-        client.say(b"<presence/>");
-        let heard = client.hear("waiting</body>");
-        assert!(heard.contains("waiting</body>"), "the stream has ended: {heard}");
+        client.send(b"<presence/>");
+        let received = client.read_until("waiting</body>");
+        assert!(received.contains("waiting</body>"), "the stream has ended: {received}");
     }
 
     nodes.list[0].stop();
-    bring_forward(&mut nodes.list[0]);
+    use_this_build(&mut nodes.list[0]);
     nodes.list[0].start();
     nodes.wait_until_all_agree();
     assert_eq!(nodes.list[1].jabiru(&["import", &sha1], ""), "1 account taken over\n");
@@ -339,9 +339,9 @@ fn imported_accounts_are_used_on_an_older_node() {
 
 /// Checks that all nodes speak this version of the protocol with each other.
 #[track_caller]
-fn all_speak(nodes: &Nodes, protocol: Protocol) {
+fn check_protocol(nodes: &Nodes, protocol: Protocol) {
     for node in &nodes.list {
-        let status = node.status().expect("it runs");
+        let status = node.status().expect("a status");
         for other in status["nodes"].as_array().expect("nodes") {
             let own = other["node"] == *node.name;
             let wanted = (!own).then_some(u64::from(protocol.number()));
