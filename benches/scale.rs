@@ -105,10 +105,12 @@ fn row(owner: u64, number: u64, priority: Option<i8>) -> EphemeralRow {
     EphemeralRow::Session(SessionRow { jid, priority, flags: 0, bound: number })
 }
 
-/// Runs a node with this many sessions in its own process, until it is killed.
+/// Runs a node with this many sessions in its own process, until it is killed. If `seed` is empty,
+/// the node has no seeds.
 fn run_owner(rows: u64, seed: &str, cookie: &str) {
     let keyring = Keyring::new(cookie).expect("a cookie");
-    let member = start_member("owner", vec![seed.to_owned()], &keyring, Span::millis(100));
+    let seeds = if seed.is_empty() { Vec::new() } else { vec![seed.to_owned()] };
+    let member = start_member("owner", seeds, &keyring, Span::millis(100));
     for number in 1..=rows {
         member.cluster.put_row(number, row(0, number, Some(0)));
     }
@@ -142,7 +144,7 @@ fn resident_bytes() -> u64 {
 fn measure_snapshot() {
     let cookie = Cookie::generate().expect("random bytes");
     let keyring = Keyring::of(&cookie);
-    let (mut child, seed) = spawn_owner(SNAPSHOT_SESSIONS, "192.0.2.1:9", &cookie);
+    let (mut child, seed) = spawn_owner(SNAPSHOT_SESSIONS, "", &cookie);
     let before = resident_bytes();
     let begin = Instant::now();
     let joiner = start_member("joiner", vec![seed], &keyring, Span::millis(100));
