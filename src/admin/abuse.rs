@@ -81,8 +81,8 @@ pub async fn block(
     Ok(target)
 }
 
-/// Removes the block of `target`: a server, an account on another server, or an address or network
-/// of clients. Returns `false` if the target was not blocked.
+/// Unblocks `target`: a server, an account on another server, or the IP address or network of
+/// clients. Returns `false` if the target was not blocked.
 ///
 /// # Errors
 ///

@@ -20,13 +20,14 @@ use crate::util::unix_time::now_millis;
 /// Interval between two samples of this node's counters of stanzas and logins.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The sessions on each node are counted once in this many sample intervals.
+/// Interval between two counts of the sessions on each node, as a multiple of `SAMPLE_INTERVAL`.
 const SESSION_COUNT_EVERY: u32 = 2;
 
 /// Maximum number of samples in memory. They span one minute: 13 samples have 12 intervals.
 const SAMPLES_MAX: usize = 13;
 
-/// Samples of this node's counters, and the number of sessions on each node over the last day.
+/// History of activity. It holds this node's counters of stanzas and logins for the last minute,
+/// and each node's number of sessions for the last day.
 #[derive(Debug, Default)]
 pub struct ActivityHistory {
     samples: Mutex<VecDeque<Sample>>,

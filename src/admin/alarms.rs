@@ -53,12 +53,12 @@ impl Alarm {
 }
 
 /// Collects all alarms of the cluster. Critical alarms come first, and alarms of equal urgency are
-/// sorted oldest first. The alarms come from these sources:
-/// - `faults` are the alarms that were found by comparing the nodes' reports.
-/// - `gone` are the nodes that belong to the cluster but are not connected.
-/// - `certificates` are the faults of TLS certificates.
-/// - `ordered` are the certificates that the cluster orders by ACME.
-/// - `reports` are the nodes' reports about their own state.
+/// sorted oldest first. The sources are:
+/// - `faults`: alarms that were found by comparing the nodes' reports.
+/// - `gone`: nodes that belong to the cluster but are not connected.
+/// - `certificates`: problems with TLS certificates.
+/// - `ordered`: the state of each ACME certificate. A failed order causes an alarm.
+/// - `reports`: each node's report about its own state.
 pub(super) fn all<'a>(
     faults: Vec<Alarm>,
     gone: &[GoneNode],
@@ -99,8 +99,8 @@ pub(super) fn certificate_alarm(fault: &ClusterCertificateFault) -> Alarm {
     Alarm { is_critical: fault.fault.has_ended, ..alarm }
 }
 
-/// Alarm for a certificate whose last order by ACME failed. It has no separate advice, because the
-/// text of the error already says what to do.
+/// Alarm for a certificate whose last ACME order failed. The alarm has no separate advice, because
+/// the text of the error already says what to do.
 fn acme_alarm(certificate: &AcmeCertificateInfo) -> Alarm {
     Alarm { is_critical: certificate.ends.is_none(), ..Alarm::new("", certificate.describe(), "") }
 }
@@ -124,7 +124,8 @@ fn resource_alarms(node: &str, machine: &MachineResources) -> Vec<Alarm> {
     alarms.into_iter().flatten().collect()
 }
 
-/// Logs each alarm of this machine once, when it begins.
+/// Logs alarms about this node's disk space, memory and file descriptors. Each alarm is logged
+/// once, when it begins.
 #[derive(Debug, Default)]
 pub(super) struct MachineAlarmLog {
     /// The active alarms that have already been logged, so that none is logged twice. Each is

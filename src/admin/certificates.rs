@@ -21,9 +21,11 @@ use crate::util::unix_time::since_1970;
 use crate::xmpp::date::utc;
 use crate::xmpp::jid::Domain;
 
-/// A certificate that expires within this time is reported as a fault. Automatic renewal normally
-/// happens a month before expiry, so by then it has failed. For a certificate from ACME, the time
-/// is at most a quarter of the certificate's lifetime.
+/// Remaining validity below which a certificate is reported as a fault. For a certificate from
+/// ACME, the threshold is at most a quarter of the certificate's lifetime.
+///
+/// Automatic renewal normally happens a month before expiry. With so little time left, the renewal
+/// must have failed.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// Interval at which a node checks its certificates.
@@ -56,9 +58,9 @@ pub struct CertificateWatch {
     domains: Vec<Domain>,
     /// Trusted certificate authorities of this system; read at the first use.
     roots: OnceLock<Roots>,
-    /// The certificate files that got an expiry metric at the last call of `update_metrics`. If one
-    /// of them is no longer in use at the next call, its metric is set to NaN, so that a stale
-    /// value does not trigger an alert.
+    /// The certificate files whose expiry time `update_metrics` last exported as a metric. When a
+    /// file is no longer in use, its metric is set to NaN, so that a stale value does not trigger
+    /// an alert.
     files_in_metric: Mutex<BTreeSet<String>>,
 }
 
@@ -146,16 +148,16 @@ impl CertificateWatch {
         faults
     }
 
-    /// Whether `chain` leads to no root that this system trusts. The usual cause is a missing
-    /// intermediate certificate.
+    /// Whether verification of `chain` fails to reach a root certificate that this system trusts.
+    /// The usual cause is a missing intermediate certificate.
     ///
     /// A chain is checked only if its last certificate has a URL for downloading its issuer's
     /// certificate, as those from public authorities usually do. For other chains the result is
     /// `false`.
     ///
-    /// `at` is the time for which the chain is verified. Pass a time within the certificate's
-    /// validity period, rather than the current time. Otherwise, an expired certificate would fail
-    /// verification for an unrelated reason.
+    /// `at` is the time for which the chain is verified. Pass a time within the leaf certificate's
+    /// validity period, rather than the current time. Otherwise, an expired leaf certificate would
+    /// fail verification for an unrelated reason.
     fn lacks_intermediate(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
         let Some(Ok((_, last))) = chain.last().map(|last| parse_x509_certificate(last)) else {
             return false;
@@ -287,7 +289,7 @@ pub(super) fn merge_faults(
     nodes.into_iter().map(merged).collect()
 }
 
-/// Fault of a certificate, and the nodes that have it.
+/// Fault of a certificate, and the nodes that report this fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterCertificateFault {
     /// Names of the nodes that have the fault.

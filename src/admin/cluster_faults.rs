@@ -105,8 +105,8 @@ pub(super) fn stuck_delivery_alarms(
 }
 
 /// Returns notes for operators about conditions that do not count as faults of the cluster.
-/// Examples are a change of the cookie that is in progress, and problems of a single node, such as
-/// a nearly full disk.
+/// Examples are an unfinished change of the cluster's cookie, and problems of a single node, such
+/// as a nearly full disk.
 pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String> {
     let reports = || received.iter().map(|received| &received.report).chain([own]);
     let current_cookie = |report: &NodeReport| report.cookies.first().cloned().unwrap_or_default();

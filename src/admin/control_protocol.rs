@@ -91,7 +91,7 @@ pub enum ControlRequest {
         /// The account's bare JID.
         account: String,
     },
-    /// Check whether an account can log in with a password.
+    /// Check whether an account can log in with the given password.
     UserCheck {
         /// The account's bare JID.
         account: String,
@@ -218,7 +218,7 @@ pub enum ControlRequest {
     },
     /// Join the cluster of another node.
     Join {
-        /// Address of a node of the other cluster, such as `name:4369`.
+        /// Address of a node in the cluster to join, such as `name:4369`.
         seed: String,
     },
     /// Start a new cluster, with this node as its first member.
@@ -357,10 +357,11 @@ pub enum ControlResponse {
     },
     /// Client sessions of all nodes.
     Sessions {
-        /// At most as many sessions as the command's `limit`, sorted by full JID.
+        /// The sessions that match the command, sorted by full JID. The command's `limit` is the
+        /// maximum length of the list.
         sessions: Vec<SessionInfo>,
-        /// Total number of sessions that match the command, including those that its `limit` left
-        /// out.
+        /// Total number of sessions that match the command, including those beyond the command's
+        /// `limit`.
         count: usize,
     },
     /// Connected components.
@@ -417,7 +418,8 @@ pub enum ControlResponse {
         /// The `<vCard/>` element.
         vcard: String,
     },
-    /// A page of the data of an account or a chat room.
+    /// One page of the export of an account or a chat room. An export is split into pages, which
+    /// the caller requests one after the other.
     Exported {
         /// Elements as XEP-0227 defines them.
         elements: Vec<String>,
@@ -594,14 +596,14 @@ pub enum GroupRequest {
     Add {
         /// The name of the group.
         group: String,
-        /// The settings of the group. By default, rosters show the group under the name `group`,
-        /// and its members see only each other.
+        /// The settings of the group. By default, rosters show the group's name as its label, and
+        /// the members see only each other.
         rules: GroupSettings,
         /// The initial members. Each is an account (`user@domain` or `Name <user@domain>`), or a
         /// domain, which stands for all its accounts.
         members: Vec<String>,
     },
-    /// Change the name that rosters show for a group, or whom its members see in their rosters.
+    /// Change a group's settings: its label in rosters, and which groups its members see.
     Set {
         /// The name of the group.
         group: String,
@@ -613,7 +615,7 @@ pub enum GroupRequest {
         /// The name of the group.
         group: String,
     },
-    /// Add members to a group, or change their names.
+    /// Add members to a group, or change the names that rosters show for existing members.
     Join {
         /// The name of the group.
         group: String,
@@ -641,7 +643,7 @@ pub enum InvitationsRequest {
         domain: Option<String>,
         /// Username of the new account. If it is `None`, the invited person chooses the username.
         account: Option<String>,
-        /// Account that becomes a contact of the new one.
+        /// Existing account that becomes a contact of the invited person.
         contact: Option<String>,
         /// Whether several accounts can be created with the invitation. Must be `false` if the
         /// invitation is for a specific username.
@@ -670,7 +672,8 @@ pub enum InvitationsRequest {
     },
 }
 
-/// A new invitation. Its links cannot be shown again.
+/// A new invitation. Only this response contains the invitation's links; they cannot be retrieved
+/// later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NewInvitation {
     /// The id of the invitation.
@@ -694,8 +697,8 @@ pub struct InvitationInfo {
     /// Username of the new account; null if the invited person chooses it, or if the invitation
     /// cannot be used to create an account.
     pub account: Option<String>,
-    /// The inviting account. It is null if an operator created the invitation without naming a
-    /// contact.
+    /// The inviting account. If an operator created the invitation, this is the account that the
+    /// operator gave as `contact`, or null if none was given.
     pub inviter: Option<String>,
     /// Whether the invitation can be used to create an account. If not, it only makes the invited
     /// person a contact of the inviter.
@@ -804,8 +807,8 @@ pub struct S2sStreamInfo {
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
     /// Whether the other server's certificate is valid for the remote domain. `None` if the stream
-    /// is not open, or if its `direction` is `from`. In the second case, `proof` says how the other
-    /// server authenticated.
+    /// is not open. Also `None` for a one-way incoming stream (`direction` is `from`), where
+    /// `proof` says how the other server authenticated.
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -813,7 +816,8 @@ pub struct S2sStreamInfo {
     pub address: Option<String>,
     /// Seconds for which the stream has been in its present state; 0 if it could not be opened.
     pub since: u64,
-    /// Number of stanzas that were received on the stream, or queued for sending on it.
+    /// Total number of stanzas on the stream so far, in both directions. An outgoing stanza counts
+    /// as soon as it is queued.
     pub stanzas: u64,
     /// Bytes that wait to be sent.
     pub queue: usize,
@@ -845,7 +849,7 @@ pub struct ServerBlockInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum AbuseRequest {
-    /// Block a server, an account on another server, or an address.
+    /// Block a server, an account on another server, or the IP address or network of clients.
     Block {
         /// A domain, an account on another server, an IP address or a network.
         target: String,
@@ -873,12 +877,13 @@ pub enum AbuseRequest {
     },
 }
 
-/// A block that was set by a command or through the API.
+/// A blocked server, account, IP address or network. The block was set by a command or through the
+/// API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BlockInfo {
     /// What is blocked: a domain, an account, an IP address or a network.
     pub target: String,
-    /// Kind of the blocked target: `server`, `account` or `address`.
+    /// Kind of the blocked target: `server`, `account`, or `address` for an IP address or network.
     pub kind: String,
     /// When the target was blocked, as an XEP-0082 timestamp.
     pub since: String,
@@ -916,7 +921,8 @@ pub struct ReportedMessage {
     pub id: String,
 }
 
-/// A component instance. It is listed once for each of its domains.
+/// An instance of an external component: one of the component's connections to the cluster. An
+/// instance is listed once for each of its domains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentInstanceInfo {
     /// The domain for which the instance gets stanzas.
@@ -927,8 +933,11 @@ pub struct ComponentInstanceInfo {
     pub node: String,
     /// Title of the instance in service discovery; may be empty.
     pub title: String,
-    /// The state of the instance: `serving`, `draining` or `standing by`. An instance stands by if
-    /// its domain uses buckets (see `buckets`), and other instances own all of them.
+    /// The state of the instance:
+    /// - `serving`: the instance gets its share of the domain's stanzas.
+    /// - `draining`: the instance gets only stanzas that no other instance can take.
+    /// - `standing by`: the domain's senders or recipients are divided into groups ("buckets"), and
+    ///   all buckets are assigned to other instances.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,
@@ -943,18 +952,20 @@ pub struct ComponentInstanceInfo {
     pub busy: Option<ComponentInstanceDetails>,
 }
 
-/// Details of an instance that are known only at the node to which the instance is connected.
+/// Details of one connection of an external component (an "instance"). Only the node that has the
+/// connection knows them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ComponentInstanceDetails {
-    /// Identifies the instance on its node. An instance with several domains has one number for
-    /// each domain.
+    /// Number that identifies the pair of instance and domain on the instance's node. An instance
+    /// with several domains is listed once for each, with different numbers.
     pub number: InstanceNumber,
     /// Address from which the instance has connected.
     pub address: String,
-    /// Number of stanzas queued for the instance since it connected.
+    /// Total number of stanzas that this server has routed to the instance since the instance
+    /// connected.
     pub got: u64,
-    /// Number of stanzas received from the instance since it connected.
+    /// Total number of stanzas that the instance has sent to this server since connecting.
     pub sent: u64,
     /// Bytes queued for the instance.
     pub waiting_bytes: usize,
@@ -992,14 +1003,15 @@ pub struct OfflineMessageInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExportCursor {
-    /// The page begins at the offline message with this key. If the key is empty, the page begins
-    /// at the first offline message.
+    /// Continue with the offline messages, starting at this key. An empty key means the first
+    /// offline message.
     Offline(Vec<u8>),
-    /// The page holds the published items of the next PEP node. The string is the name of the PEP
-    /// node that was exported last, or empty if none has been exported yet.
+    /// Continue with the published items of the PEP node that follows the named one. An empty name
+    /// means the first PEP node.
     Published(String),
-    /// The page holds the next archived messages. The bytes are the key of the message that was
-    /// exported last, followed by a zero byte. They are empty if none has been exported yet.
+    /// Continue with the archived messages, starting at this key. An empty key means the first
+    /// archived message. Any other value is the key of the last exported message, followed by a
+    /// zero byte.
     Archive(Vec<u8>),
 }
 

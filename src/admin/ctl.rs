@@ -608,8 +608,8 @@ async fn sessions_of(admin: &Admin, user: &str, host: &str) -> Vec<SessionInfo> 
     listed::list(admin, &filter, PAGE_ACCOUNTS_MAX).await.map(|listed| listed.0).unwrap_or_default()
 }
 
-/// Converts the response of a `jabiru` command into the output of an `ejabberdctl` command. On
-/// success the output is empty, because scripts for `ejabberdctl` expect none.
+/// Converts the response of a `jabiru` command to an empty output or an error. It is used for those
+/// `ejabberdctl` commands that print nothing on success.
 fn empty_result(response: ControlResponse) -> CtlResult {
     match response {
         ControlResponse::Failed { message } => Err(error_text(message)),
@@ -660,7 +660,7 @@ fn account_address(user: &str, host: &str) -> String {
     format!("{user}@{host}")
 }
 
-/// Returns the address of an account or contact, which need not exist.
+/// Builds a bare JID from `user` and `host`. Does not check that the account exists.
 fn parse_address(user: &str, host: &str) -> Result<BareJid, String> {
     accounts::parse_account(&account_address(user, host)).map_err(error_text)
 }

@@ -45,7 +45,7 @@ pub async fn export(admin: &Admin, account: &str, from: Option<ExportCursor>) ->
 }
 
 /// Lists one page of the persistent chat rooms, sorted by address. The page begins at the address
-/// `from`, which is empty for the first page. Closed rooms are left out.
+/// `from`, which is empty for the first page. Destroyed rooms are left out.
 pub fn list_rooms(admin: &Admin, from: &str) -> ControlResponse {
     match admin.durable.scan(Table::Rooms, from.as_bytes(), PAGE_MESSAGES_MAX) {
         Ok((rows, next)) => {

@@ -25,7 +25,7 @@ const WARN_AFTER: Duration = Duration::from_secs(5);
 pub struct GoneNode {
     /// The name of the node.
     pub node: String,
-    /// The last address at which other nodes could connect to the node.
+    /// The node's last known address for cluster connections.
     pub address: String,
     /// The last software version of the node.
     pub version: String,

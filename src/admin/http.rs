@@ -103,8 +103,9 @@ impl ProcessHealth {
         let _ = self.admin.set(admin);
     }
 
-    /// Returns the node's `Admin` once the node has started. Until then, the error says why there
-    /// is none: `starting` or `removed`.
+    /// Returns the node's `Admin` once the node has started. Until then, the error is `starting`.
+    /// The error is `removed` if the node cannot start because it was removed from the cluster
+    /// earlier.
     fn admin(&self) -> Result<&Arc<Admin>, String> {
         let is_removed = self.is_removed.load(Ordering::Relaxed);
         let why = if is_removed { "removed" } else { "starting" };

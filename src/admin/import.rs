@@ -61,9 +61,9 @@ static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node of the cluster that still runs the first release of Jabiru, if there is one. Most
-    /// logins at that node need SCRAM-SHA-256 keys. While it is in the cluster, the import
-    /// therefore refuses accounts that have only SCRAM-SHA-1 keys.
+    /// A node of the cluster that still runs the first version of the server, if there is one. An
+    /// account with only SCRAM-SHA-1 keys could fail to log in at that node. The import therefore
+    /// refuses those accounts while this field is set.
     older_node: Option<ClusterNode>,
 }
 
@@ -72,9 +72,9 @@ struct ImportSettings {
 /// is hashed, which would cost every node a separate commit per account.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Keeps the barrier closed while one account is not ready. Each account of the request has its
-    /// own `WriteBarrier`, and drops this receiver when it is ready to be written or is refused.
-    /// The barrier opens when the shared channel `accounts` has no receiver left.
+    /// Receiver of the channel `accounts`, held until this account is ready to be written or is
+    /// refused. Each account of the import holds one receiver. No account is written until all
+    /// receivers have been dropped.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -93,16 +93,16 @@ pub struct ImportPart {
     pub lacks_password: bool,
     /// Whether this part continues an account or chat room whose first part was sent earlier.
     pub is_continued: bool,
-    /// Number of archived messages in the earlier parts of the account.
+    /// Number of archived messages that the earlier parts of this account's import contained.
     pub archived: u64,
     /// Proof that this import may add data to the existing account. The ticket is copied from the
     /// result of an earlier part, and is `None` in the first part. It keeps imported data out of
     /// another person's account that happens to have the same name.
     #[serde(default)]
     pub ticket: Option<String>,
-    /// Keeps the account's messages in order across parts, even if their timestamps are equal. It
-    /// holds the times of the last messages imported so far. Copy it from the result of the
-    /// previous part. In the first part, use the default value.
+    /// Timestamps of the last archived message and the last offline message that were imported so
+    /// far. They keep messages with equal timestamps in order across parts. Copy the value from the
+    /// result of the previous part. In the first part, use the default value.
     #[serde(default)]
     pub last_times: LastTimes,
 }
@@ -137,11 +137,13 @@ pub struct ImportResult {
 pub enum ImportOutcome {
     /// The account or chat room was created.
     Made,
-    /// The account or chat room already existed, and any missing data was added. An existing
-    /// account must have the imported password, unless an external service checks its passwords. An
-    /// existing room must share an owner with the imported one. Otherwise the outcome is `Refused`.
+    /// The account or chat room already existed, and any missing data was added. The outcome is
+    /// `Refused` instead, unless these conditions hold:
+    /// - An existing account already has the same password as the imported one, or an external
+    ///   service checks its passwords.
+    /// - An existing room shares an owner with the imported one.
     ///
-    /// A room that was closed on this server also gets this outcome, but it stays closed.
+    /// A room that was destroyed on this server also gets the outcome `Known`, but is not restored.
     Known,
     /// The part was not the first one of the account or chat room, and its data was added.
     Continued,
@@ -154,13 +156,15 @@ pub enum ImportOutcome {
 }
 
 impl WriteBarrier {
-    /// Creates one account's handle on the barrier. The handles of all accounts of a request share
-    /// the channel `accounts`.
+    /// Creates the barrier handle for one account. The handle delays the writing of all other
+    /// accounts until this account is ready too. The handles signal their readiness through the
+    /// shared channel `accounts`.
     fn new(accounts: &Arc<watch::Sender<()>>) -> Self {
         Self { accounts: Arc::clone(accounts), unready: Some(accounts.subscribe()) }
     }
 
-    /// Waits until all accounts of the request are ready or refused.
+    /// Marks this account's data as ready to be written. Then waits until every other account in
+    /// the same call of `import` is also ready, or has been refused.
     async fn wait(&mut self) {
         self.unready = None;
         self.accounts.closed().await;
@@ -331,8 +335,8 @@ async fn try_import_part(
 }
 
 /// Decides the outcome of importing a chat room. Returns `Made` if the room is new. Returns `Known`
-/// if the room already exists, or if it was closed on this server; a closed room stays closed. If
-/// the room is refused, the error says why.
+/// if the room already exists, or if it was destroyed on this server; a destroyed room is not
+/// restored. If the room is refused, the error says why.
 fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<ImportOutcome, String> {
     let text = |error: StoreError| error.to_string();
     match stored_room(admin, jid).map_err(text)? {
@@ -350,7 +354,7 @@ fn stored_room(admin: &Admin, jid: &BareJid) -> Result<Option<StoredRoom>, Store
     Ok(row.and_then(|row| closed_room::persistent_room(without_field_times(&row))))
 }
 
-/// Whether a persistent room with this address was closed on this server.
+/// Whether a persistent room with this address was closed (destroyed) on this server.
 fn is_closed_room(admin: &Admin, jid: &BareJid) -> Result<bool, StoreError> {
     let had_room = admin.durable.has_row_or_tombstone(Table::Rooms, jid.as_str().as_bytes())?;
     Ok(had_room && stored_room(admin, jid)?.is_none())

@@ -34,15 +34,15 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
-/// Tolerance for archived messages whose timestamps are out of order, in microseconds. It is needed
-/// because other servers export timestamps in whole seconds.
+/// Tolerance for archived messages whose timestamps are out of order, in microseconds. Other
+/// servers export timestamps in whole seconds, so only the file shows the exact order.
 ///
-/// If a message is older than the previous one in the file by at most this much, it is still stored
-/// after that message. If it is older by more, it is stored at its own time.
+/// A message may be slightly older than the previous one in the file. Within this tolerance, the
+/// archive keeps the order of the file. Beyond it, the message is placed by its own timestamp.
 const SAME_TIME_MICROS: u64 = 1_000_000;
 
-/// Timestamps of the last imported messages of an account, in microseconds since 1970. A field is 0
-/// if no message of its kind was imported.
+/// Timestamps of the archived message and the offline message that were imported last for an
+/// account, in microseconds since 1970. A field is 0 until the first such message is imported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastTimes {
@@ -52,7 +52,8 @@ pub struct LastTimes {
     pub offline: u64,
 }
 
-/// Collects the converted data of one account or chat room until it is written.
+/// Converts one part of the data of an account or chat room, and collects the rows until they are
+/// written.
 pub(super) struct ImportConverter<'a> {
     admin: &'a Admin,
     account: &'a BareJid,
@@ -92,7 +93,7 @@ fn parse_micros(text: &str) -> Option<u64> {
 impl<'a> ImportConverter<'a> {
     /// Creates the converter for one part of the data of `account`. `archived` is the number of
     /// archived messages in the earlier parts. `last_times` holds the timestamps of the last
-    /// messages in those parts.
+    /// archived message and the last offline message imported so far.
     pub(super) fn new(
         admin: &'a Admin,
         account: &'a BareJid,
@@ -146,7 +147,7 @@ impl<'a> ImportConverter<'a> {
     ///
     /// # Errors
     ///
-    /// Why the element, or a part of it, is left out.
+    /// The element, or some of its content, cannot be imported. The error says why.
     pub(super) fn convert(&mut self, element: &Element) -> ConversionResult {
         let each = |this: &mut Self, convert_child: fn(&mut Self, &Element) -> ConversionResult| {
             element.elements().map(|child| convert_child(this, child)).fold(Ok(()), Result::and)

@@ -32,9 +32,9 @@ const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long another node may take to answer a request to start or end its drain.
 const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long `answer_drain_request` waits for a drain with a deadline, in case the drain fails at
-/// once. After this time it answers that the drain has begun, and the drain continues in the
-/// background.
+/// How long `answer_drain_request` delays its answer if the drain has a deadline. The delay lets it
+/// report an immediate failure. After the delay, the answer says that the drain has begun, and the
+/// drain continues in the background.
 const DRAIN_BEGUN_AFTER: Duration = Duration::from_millis(100);
 
 /// Longest allowed deadline of a drain, in seconds: one week.
@@ -50,7 +50,7 @@ pub(super) struct DrainCommand {
     pub(super) deadline: Option<u64>,
 }
 
-/// Why a node does not start or end its drain.
+/// Why a request to start or end a node's drain has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DrainError {
     /// No node of this name runs.
@@ -208,7 +208,7 @@ impl Admin {
     }
 }
 
-/// Stops this process. Returns the result shortly before the process ends.
+/// Stops this process. Returns the response to the command shortly before the process ends.
 pub(super) async fn stop(admin: &Admin) -> ControlResponse {
     info!("the operator stops this node");
     let mut results = admin.process_stop.result.subscribe();

@@ -29,12 +29,12 @@ pub struct LoginReport {
     pub failed: Vec<FailedLoginSummary>,
 }
 
-/// Failed logins of an account at one node, from one address and for one reason.
+/// Failed logins of an account at one node, from one IP address and for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FailedLoginSummary {
     /// Name of the node at which the logins failed.
     pub node: String,
-    /// Address of the client that tried to log in.
+    /// IP address of the client that tried to log in.
     pub address: String,
     /// Why the logins failed, as the keyword used in the log.
     pub reason: String,

@@ -60,8 +60,8 @@ pub struct MachineMonitor {
 }
 
 impl MachineMonitor {
-    /// Creates a monitor that has not measured anything yet. `data_dir` is a folder on the disk
-    /// that is measured.
+    /// Creates a monitor that has not measured anything yet. The monitor will measure the disk that
+    /// contains `data_dir`.
     pub fn new(data_dir: PathBuf) -> Self {
         Self { data_dir, ..Self::default() }
     }

@@ -354,9 +354,10 @@ pub struct MergedEvent {
     pub is_loss: bool,
 }
 
-/// How long after a node's start [`merge_events`] ignores the "joined" events that the node
-/// records, in milliseconds. These events are misleading: a starting node records every other node
-/// as "joined", even one that has long been running. This is an unmeasured default.
+/// Length of a node's start-up period, in milliseconds. [`merge_events`] ignores the "joined"
+/// events that the node recorded in this period. These events are misleading: a starting node
+/// records every other node as "joined", even one that has long been running. This is an unmeasured
+/// default.
 const START_MILLIS_MAX: u64 = 10_000;
 
 /// Merges the records that several nodes have made of the same event. Short stalls (periods in
@@ -450,9 +451,9 @@ impl Admin {
         });
     }
 
-    /// Handles the request of a leaving node to copy its data, so that none is lost. Answers as
-    /// soon as this node has all durable rows and archived messages of the leaving node. Gives no
-    /// answer if that takes longer than `ROWS_TIME_MAX`.
+    /// Fetches the data of a leaving node at that node's request, so that no data is lost. Answers
+    /// as soon as this node has all durable rows and archived messages of the leaving node. Gives
+    /// no answer if that takes longer than `ROWS_TIME_MAX`.
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {

@@ -143,7 +143,7 @@ pub struct Admin {
     pub incoming_s2s: Arc<IncomingStreamTable>,
     /// Checks this node's certificates.
     pub certificates: Arc<CertificateWatch>,
-    /// Starts and ends the drain of this node, during which it sends new clients to other nodes.
+    /// Starts and ends the drain of this node. A draining node sends new clients to other nodes.
     pub draining: Arc<NodeDrain>,
     /// External components of all nodes.
     pub components: Arc<Components>,
@@ -164,8 +164,8 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Replaces the hashes of the settings that must be equal on all nodes, after a reload of the
-    /// configuration.
+    /// Replaces the hashes of this node's settings after a reload of the configuration. Only
+    /// settings that must be equal on all nodes have a hash.
     pub fn set_settings_hashes(&self, settings: BTreeMap<String, u64>) {
         *self.settings_hashes.write().unwrap_or_else(PoisonError::into_inner) = settings;
     }

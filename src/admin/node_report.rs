@@ -45,11 +45,12 @@ pub struct NodeReport {
     /// Number of external component instances connected to this node. An instance that serves
     /// several domains is counted once per domain.
     pub routes: u64,
-    /// Number of changes that this node has made to its own ephemeral rows. It shows replication
-    /// lag: another node is behind if its `replicas` has a lower number for this node.
+    /// Number of changes that this node has made to its own ephemeral rows. Other nodes report in
+    /// their field `replicas` how many of these changes they have received. The difference is the
+    /// replication lag.
     pub rows_version: u64,
-    /// How current this node's copies of the other nodes' ephemeral rows are. Each entry is a
-    /// node's id, and the latest `rows_version` received from it.
+    /// For each other node, the version (`rows_version`) of that node's ephemeral rows that this
+    /// node has received.
     pub replicas: Vec<(NodeId, u64)>,
     /// All nodes that this node sees, including itself.
     pub members: Vec<NodeId>,
@@ -57,8 +58,8 @@ pub struct NodeReport {
     pub durable_rows: u64,
     /// Digest of all durable rows; equal on nodes with the same data.
     pub durable_digest: u64,
-    /// For each other node, the number of this node's writes of durable rows that it acknowledged
-    /// late or never. Counting begins when this node starts.
+    /// For each other node, the number of durable writes that the other node acknowledged late or
+    /// never. Only writes by this node count, since this node's start.
     pub durable_late: Vec<(NodeId, u64)>,
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.
@@ -229,8 +230,8 @@ fn detours(peers: &[PeerView]) -> Vec<(String, String)> {
     peers.iter().filter_map(detour).collect()
 }
 
-/// Finds the nodes that do not acknowledge this node's messages: the value of
-/// [`NodeReport::blocked`].
+/// Finds the nodes that do not acknowledge this node's messages. Returns each node's id, and the
+/// number of seconds for which delivery to that node has been stuck.
 fn stuck_deliveries(peers: &[PeerView]) -> Vec<(NodeId, u64)> {
     peers.iter().filter_map(|peer| Some((peer.node.id, peer.blocked_for?.as_secs()))).collect()
 }

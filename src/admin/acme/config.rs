@@ -42,14 +42,14 @@ pub struct Config {
     pub retry_interval: Span,
 }
 
-/// How the authority checks that a name belongs to this cluster.
+/// How the authority checks that a domain name belongs to this cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ChallengeKind {
-    /// By an HTTP request to port 80 of the name (RFC 8555 §8.3).
+    /// The authority sends an HTTP request to port 80 of the domain (RFC 8555 §8.3).
     #[serde(rename = "http-01")]
     Http,
-    /// By a TLS connection to port 443 of the name (RFC 8737).
+    /// The authority opens a TLS connection to port 443 of the domain (RFC 8737).
     #[serde(rename = "tls-alpn-01")]
     Tls,
 }

@@ -59,7 +59,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// This is an unmeasured default.
 const WRITE_PAUSE: Duration = Duration::from_secs(60);
 
-/// The folder with the ordered certificates; `None` if ACME is off.
+/// The folder for the certificates that are obtained by ACME; `None` if ACME is off.
 pub fn folder(config: &Config, data_dir: &Path) -> Option<PathBuf> {
     config.enabled.then(|| data_dir.join(FOLDER))
 }
@@ -102,7 +102,8 @@ pub fn check(config: &Config) -> Result<(), String> {
 /// Reads the state of all certificates from the files in the data directory. Use this function when
 /// the node is not running.
 ///
-/// `domains` is a fallback: it is used only if `config.domains` is empty.
+/// The certificates are those for the names in `config.domains`. If that list is empty, they are
+/// those for `domains`, the names at which clients and other servers reach this server.
 pub fn installed_certificates(
     config: &Config,
     domains: &[Domain],

@@ -108,7 +108,7 @@ impl From<Error> for AcmeOrderError {
     }
 }
 
-/// Makes a text from the authority safe for logs and terminals, and limits its length.
+/// Sanitises the authority's `text` for logs and terminals, and limits its length.
 fn without_control_characters(text: &str) -> String {
     text.chars()
         .map(|character| if character.is_control() { ' ' } else { character })

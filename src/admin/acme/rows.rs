@@ -22,14 +22,14 @@ use crate::store::{DurableTables, Table, key_of};
 /// which is the node that orders the certificates.
 pub(super) const OWNER: &str = "ACME";
 
-/// Marks a row that holds a certificate. The row's key consists of [`OWNER`], this text and the
-/// certificate's domain.
+/// Middle part of the key of a row that holds a certificate. The key consists of [`OWNER`], this
+/// text and the certificate's domain.
 const CERTIFICATE: &str = "certificate ";
-/// Marks a row that holds an [`OrderAttempt`]. The row's key consists of [`OWNER`], this text and
-/// the certificate's domain.
+/// Middle part of the key of a row that holds an [`OrderAttempt`]. The key consists of [`OWNER`],
+/// this text and the certificate's domain.
 const ATTEMPT: &str = "attempt ";
-/// Marks the row that holds the cluster's ACME account. The row's key consists of [`OWNER`], this
-/// text and the URL of the authority's directory.
+/// Middle part of the key of the row that holds the cluster's ACME account. The key consists of
+/// [`OWNER`], this text and the URL of the authority's directory.
 #[cfg(feature = "acme")]
 const ACCOUNT: &str = "account ";
 

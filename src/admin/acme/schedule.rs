@@ -34,9 +34,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// Time limit for an order. This is an unmeasured default.
 const ORDER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How long the backup node leaves an urgent order to the home node before it places the order
-/// itself. This is a fallback for a home node that runs a version without ACME support, and so
-/// never places orders.
+/// How long the backup node waits before it places an urgent order itself. An order is urgent, for
+/// example, if the certificate is missing or close to expiry.
+///
+/// The backup node is needed if the home node runs a version of the server without ACME support,
+/// and so never places orders.
 const HOME_NODE_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// How long the cluster membership must be stable before a node orders certificates. The wait is
@@ -266,13 +268,13 @@ impl Acme {
         );
     }
 
-    /// Orders a certificate, and tries again with fewer names if the authority refuses some of
-    /// them.
+    /// Orders a certificate. If the authority refuses some of the names, places a second order for
+    /// the remaining names.
     ///
-    /// There is no second order if the current certificate is more useful than one without the
-    /// refused names (see [`LeafCertificate::is_better_than_partial`]).
+    /// There is no second order if keeping the current certificate is better (see
+    /// [`LeafCertificate::is_better_than_partial`]).
     ///
-    /// Returns the new certificate and the error. Both are present if the second order succeeds:
+    /// Returns a new certificate, an error, or both. Both are present if the second order succeeds:
     /// the error then lists the refused names.
     async fn order_without_refused_names(
         &self,
@@ -451,14 +453,14 @@ impl LeafCertificate {
         self.not_after.saturating_sub(self.lifetime() / 6)
     }
 
-    /// Whether to keep this certificate rather than order a partial one. `names` are the wanted
-    /// names. A partial certificate covers only `rest`, those that the authority has not refused.
+    /// Whether to keep this certificate after the authority has refused some of the wanted `names`.
+    /// The alternative is to order a partial certificate for the remaining names, `rest`.
     ///
     /// This certificate is kept in two cases:
     /// - It covers a refused name, is not revoked, and has not reached [`Self::latest_renewal`].
     ///   Waiting is worthwhile, because the authority may accept that name again later.
-    /// - The order was placed only to add missing names, and the partial certificate would add none
-    ///   of them.
+    /// - The `reason` for the renewal is that names are missing, but this certificate already
+    ///   covers all of `rest`.
     fn is_better_than_partial(
         &self,
         names: &BTreeSet<String>,

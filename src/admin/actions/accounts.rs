@@ -240,13 +240,13 @@ pub async fn count(modules: &Modules, filter: AccountFilter) -> Result<usize, Ac
     counted.await
 }
 
-/// Passes each account that matches `filter` to the callback `take`. Starts at the address `from`,
+/// Passes each account that matches `filter` to the callback `take`. Starts at the bare JID `from`,
 /// and reads the store on a blocking thread.
 ///
-/// `take` returns `None` to continue, or `Some(result)` to end the scan with that result. It is
-/// called in two ways:
-/// - `take(Some(account), false)` for each account.
-/// - `take(None, true)` after the last account. This call must return `Some`.
+/// The second argument of `take` says whether the scan has reached its end. The calls are:
+/// - `take(Some(account), false)` for each account. The callback returns `Some(result)` to stop the
+///   scan early with that result, and `None` to continue.
+/// - `take(None, true)` after the last account. The callback must then return `Some(result)`.
 async fn scan<T: Send + 'static>(
     modules: &Modules,
     filter: AccountFilter,
@@ -357,9 +357,10 @@ async fn store_password(
     send_command(modules, account, command(credentials)).await
 }
 
-/// Converts an external authentication service's answer to the result of an account action.
+/// Converts the result of a request to an external authentication service, such as a password
+/// change, to the result of an account action.
 ///
-/// A success is reported as confirmed by all nodes, because they all use the same service.
+/// A success counts as "confirmed by all nodes", because all nodes use the same service.
 fn forwarded_result(
     modules: &Modules,
     account: BareJid,

@@ -21,9 +21,10 @@ pub struct GroupInfo {
     pub group: String,
     /// The name that rosters show for the group.
     pub label: String,
-    /// The groups whose members appear in the rosters of this group's members.
+    /// The groups that this group sees. This group's members have the members of those groups in
+    /// their rosters.
     pub sees: BTreeSet<String>,
-    /// Number of members. A domain counts as one member, however many accounts it has.
+    /// Number of members. A member can be a whole domain, which counts as one.
     pub count: usize,
     /// Where the group is defined: one or more of `configuration`, `command` and `directory`.
     #[serde(default)]
@@ -37,7 +38,8 @@ pub struct GroupMembers {
     pub group: String,
     /// The name that rosters show for the group.
     pub label: String,
-    /// The groups whose members appear in the rosters of this group's members.
+    /// The groups that this group sees. This group's members have the members of those groups in
+    /// their rosters.
     pub sees: BTreeSet<String>,
     /// The members of the group.
     pub members: Vec<GroupMemberInfo>,
@@ -58,10 +60,14 @@ pub struct GroupMemberInfo {
 /// New properties of a shared group. `None` leaves a property unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSettings {
-    /// The name that rosters show for the group. If it is empty, rosters show the group's own name.
+    /// The label that rosters show for the group. With an empty string, rosters show the group's
+    /// name. `None` keeps the current label.
     pub label: Option<String>,
-    /// The groups whose members appear in the rosters of this group's members. If the set is empty,
-    /// the members of this group see only each other.
+    /// The groups that this group sees. This group's members have the members of those groups in
+    /// their rosters.
+    ///
+    /// To let its members see each other, the group must list itself. An empty set restores the
+    /// default: the group sees only itself. `None` keeps the current setting.
     pub sees: Option<BTreeSet<String>>,
 }
 
@@ -282,8 +288,8 @@ fn shared_groups(modules: &Modules) -> &SharedGroups {
 /// Applies `change` to the group definitions that come from operators' commands, and stores the
 /// result.
 ///
-/// A group from the configuration or from LDAP can have such a definition too. It holds what
-/// commands have added to the group, such as members.
+/// A group from the configuration or from LDAP can also have a definition from commands. That
+/// definition holds what commands have added to the group, such as members.
 async fn change_commanded(
     modules: &Modules,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,

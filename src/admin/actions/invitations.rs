@@ -13,13 +13,13 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// account.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperatorInvitation {
-    /// The domain of the new account. The default is the domain in `account`, or else the domain of
-    /// `contact`, or else the server's only domain.
+    /// The domain of the new account. If it is `None`, the first available of these is used: the
+    /// domain of `account`, the domain of `contact`, the server's only domain.
     pub domain: Option<String>,
     /// The username of the new account, with or without the domain. If it is `None`, the invited
     /// person chooses the username.
     pub account: Option<String>,
-    /// An account that becomes a contact of the new one.
+    /// An existing account that becomes a contact of the invited person.
     pub contact: Option<String>,
     /// Whether several accounts can be created with the invitation. Must be `false` if the
     /// invitation is for a specific username.
@@ -94,8 +94,8 @@ pub async fn create(
     Ok(Invites::of(modules).create(options).await?)
 }
 
-/// Whether an administrator has this username, on any domain. Applications may not create
-/// invitations for such a username.
+/// Whether an administrator has this username, on any domain. Clients of the HTTP API may not
+/// create invitations for an administrator's username.
 fn is_administrator(modules: &Modules, name: &str) -> bool {
     let is_its = |admin: &BareJid| {
         let domain = Domain::parse(admin.domain()).ok();

@@ -35,13 +35,11 @@ const BATCH_MAX: usize = 100;
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// Marks a position in [`PurgeResult::next`] as belonging to the second phase of an archive purge.
+/// Prefix of the position ([`PurgeResult::next`]) during the second phase of an archive purge. No
+/// address of an account or room begins with this character.
 ///
-/// [`purge_messages`] first searches the durable table `Table::Archive`. In the second phase it
-/// searches the messages that are stored elsewhere, in the archive log.
-///
-/// The mark is a prefix of the position. No address of an account or room begins with this
-/// character.
+/// In the first phase, [`purge_messages`] searches the durable table `Table::Archive`. In the
+/// second phase, it searches the messages that are stored elsewhere, in the archive log.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.
@@ -81,7 +79,7 @@ pub struct PurgeResult {
     /// The deleted accounts, or the accounts and rooms whose messages were deleted. The same
     /// address can appear in several responses, if deleting its messages takes several requests.
     pub owners: Vec<String>,
-    /// Number of deleted messages; always 0 if accounts were deleted.
+    /// Number of deleted messages; always 0 for a purge of accounts.
     pub messages: u64,
     /// The position at which to continue: pass it as `from` in the next request. It is null if the
     /// purge is complete.

@@ -39,8 +39,8 @@ const LISTED_MAX: usize = 1_000;
 /// Name of the form value that holds the position at which the next call of a purge command
 /// continues (`PurgeOptions::from`). [`purge_outcome`] sets this value.
 const NEXT_FROM: &str = "next-from";
-/// Name of the form value that holds the part at which the next call of `purge-messages` continues,
-/// as an index into the list from [`purge_parts`].
+/// Name of the form value that says at which part the next call of `purge-messages` continues. The
+/// value is an index into the list from [`purge_parts`].
 const NEXT_PART: &str = "next-part";
 /// Name of the form value that counts the accounts or messages that a command has deleted so far,
 /// in all its calls.

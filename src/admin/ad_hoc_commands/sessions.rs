@@ -1,5 +1,5 @@
-//! Commands that wait until the user has filled in their form ("sessions" in XEP-0050 §3.3). Each
-//! is stored only on the node to which the user is connected.
+//! Ad-hoc commands that wait for the user to submit a form ("sessions" in XEP-0050 §3.3). Each
+//! waiting command is stored only on the node to which the user is connected.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -24,12 +24,11 @@ const PER_ACCOUNT_MAX: usize = 10;
 /// Time limit for filling in a form. This is an unmeasured default.
 const FILL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Age at which a waiting command is forgotten. The command is kept beyond [`FILL_TIME_MAX`], so
-/// that a form that is submitted too late gets the error `session-expired` rather than
-/// `bad-sessionid`.
+/// Age at which a waiting command is forgotten. It is longer than [`FILL_TIME_MAX`], so that a late
+/// form gets the error `session-expired` rather than `bad-sessionid`.
 const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// The commands on this node that wait for their forms.
+/// The commands on this node that wait for a user to submit a form.
 #[derive(Debug, Default)]
 pub struct AdHocSessions {
     waiting: Mutex<HashMap<String, AdHocSession>>,
@@ -48,7 +47,8 @@ struct AdHocSession {
 /// Why a command cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdHocSessionError {
-    /// No waiting command matches the given id, user and service discovery node.
+    /// No waiting command matches the given session id, user and command name (the attribute `node`
+    /// in XEP-0050).
     Unknown,
     /// The user has not submitted the form in time.
     Expired,
@@ -59,7 +59,7 @@ pub enum AdHocSessionError {
 pub struct TooManyAdHocSessions;
 
 impl AdHocSessions {
-    /// Adds a command that waits for its form, and returns its random id.
+    /// Stores a command until the user submits the form. Returns a random session id.
     ///
     /// # Errors
     ///
@@ -120,8 +120,11 @@ impl AdHocSessions {
         }
     }
 
-    /// Stores the form values for the next run of the partly finished command `id`. Also restarts
-    /// the time limit within which the user must choose to continue.
+    /// Stores the form values with which the unfinished command `id` will continue. Also restarts
+    /// the time limit for the user's answer.
+    ///
+    /// A long command, such as a purge, works in steps. After each step, it asks the user whether
+    /// to continue.
     pub fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(session) = waiting.get_mut(id) {

@@ -58,8 +58,9 @@ struct GroupChanges {
     /// Null leaves the setting unchanged.
     #[serde(default)]
     label: Option<String>,
-    /// The groups whose members appear in the rosters of this group's members. If the list is
-    /// empty, the members of this group see only each other. Null leaves the setting unchanged.
+    /// The groups that this group sees. This group's members have the members of those groups in
+    /// their rosters. To let its members see each other, the group must list itself. An empty list
+    /// restores the default: the group sees only itself. Null leaves the setting unchanged.
     #[serde(default)]
     sees: Option<BTreeSet<String>>,
 }

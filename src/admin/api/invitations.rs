@@ -48,7 +48,7 @@ struct InvitationOptions {
     domain: Option<String>,
     /// The username of the new account. If it is null, the invited person chooses the username.
     account: Option<String>,
-    /// An account that becomes a contact of the new one.
+    /// An existing account that becomes a contact of the invited person.
     contact: Option<String>,
     /// Whether several accounts can be created with the invitation. Must be false if the invitation
     /// is for a specific username.

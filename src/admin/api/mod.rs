@@ -74,7 +74,9 @@ const PAGE_SCOPES: [Scope; 5] = [
     Scope::ClusterWrite,
 ];
 
-/// Maximum number of API requests per second from status pages, for each token or client address.
+/// Maximum number of API requests per second from status pages. Requests with a valid token are
+/// counted per token, all others per IP address.
+///
 /// This is an unmeasured default. A page normally sends one or two requests per second.
 const PAGE_REQUESTS_PER_SECOND_MAX: u32 = 100;
 
@@ -83,8 +85,8 @@ struct ApiMiddlewareState {
     admin: Arc<Admin>,
     scopes: RequiredScopes,
     rate_limiter: ApiRateLimiter,
-    /// Says who needs a token, if this middleware serves the status page. `None` if it serves
-    /// applications, which always need a token.
+    /// The setting for who may use the status page. `None` if this middleware serves applications
+    /// rather than the status page; applications always need a token.
     page_access: Option<PageAccess>,
 }
 

@@ -1,4 +1,4 @@
-//! OpenAPI 3.1 description of the API, generated from the handlers. The scope that each request
+//! OpenAPI 3.1 description of the API, generated from the handlers. The scope that each operation
 //! needs is read from this description, so that the description and the checks always agree.
 
 use std::collections::HashMap;
@@ -55,8 +55,8 @@ pub(super) fn base_document() -> utoipa::openapi::OpenApi {
     head
 }
 
-/// Completes the description after all paths were added: adds the error responses that all requests
-/// have in common. Returns the description as JSON, and the scope that each request needs.
+/// Adds the common error responses to each operation of the API. Call it after all paths were
+/// added. Returns the description as JSON, and the scope that each operation needs.
 pub(super) fn complete(document: &utoipa::openapi::OpenApi) -> (Value, RequiredScopes) {
     let mut document = serde_json::to_value(document).unwrap_or_default();
     let mut scopes = RequiredScopes::new();

@@ -42,10 +42,11 @@ struct OldAccounts {
 #[serde(deny_unknown_fields)]
 struct OldMessages {
     messages: StoredMessageKind,
-    /// Messages that were stored at least this many days ago.
+    /// Minimum age of the messages to delete, in days.
     #[schema(minimum = 0, maximum = 36500)]
     days: u32,
-    /// Only messages of accounts and chat rooms of this domain.
+    /// Limits the purge to the accounts and chat rooms whose address has exactly this domain.
+    /// Subdomains are not included.
     #[serde(default)]
     domain: Option<String>,
     /// Only count what would be deleted.

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use crate::units::Span;
 
-/// Size of a burst, as a time: a client may send at once all the requests that its rate limit
-/// allows in this time.
+/// Allowance for bursts: a client may send this many seconds' worth of requests at once.
 const BURST: Span = Span::seconds(2);
 
 /// Maximum number of clients that the rate limiter tracks. At this limit, idle clients are removed
@@ -48,8 +47,8 @@ impl ApiRateLimiter {
     ///
     /// # Errors
     ///
-    /// The request exceeds the rate limit, or there are too many other clients. The error is the
-    /// time that the client must wait before it tries again.
+    /// The request exceeds the rate limit, or the table of clients is full (`CLIENTS_MAX`). The
+    /// error is the time that the client must wait before it tries again.
     pub(super) fn count_request(&self, client: ApiClientKey, now: Instant) -> Result<(), Duration> {
         if self.rate.is_unlimited() {
             return Ok(());

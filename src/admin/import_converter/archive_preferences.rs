@@ -48,7 +48,8 @@ pub(in crate::admin) fn row_to_element(row: &[u8]) -> Option<Element> {
 ///
 /// # Errors
 ///
-/// Why the preferences, or one of the addresses in them, are left out.
+/// - The element has no valid default policy. No row is added.
+/// - An address in the element is invalid. The row is still added, without that address.
 pub(super) fn convert(
     account: &BareJid,
     prefs: &Element,
