@@ -28,8 +28,8 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::{ChildName, Stanza};
 
-/// Searches for the namespace of carbons. Built once, because each message is searched several
-/// times.
+/// A substring finder for the carbons namespace in a message's XML. Built once, because each
+/// message is searched several times.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(CARBONS));
 
 /// Sends copies of messages to the other sessions of an account.
@@ -217,8 +217,8 @@ fn is_eligible(message: &Stanza, side: CopySide<'_>) -> bool {
     }
 }
 
-/// Whether a message with this element belongs to a conversation, so that copies of the message are
-/// sent.
+/// Whether `element`, a child of a message, marks the message as part of a conversation. Such
+/// messages get carbon copies.
 fn is_conversation(element: &Element) -> bool {
     element.is("body", CLIENT)
         || [RECEIPTS, CHAT_MARKERS, CHAT_STATES, CONFERENCE].contains(&element.ns.as_str())

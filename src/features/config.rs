@@ -27,7 +27,8 @@ impl Setting for bool {}
 
 impl Setting for Vec<String> {}
 
-/// A value that can be compared with a range of numbers.
+/// A configured count or size. It converts to a number, which is checked against the permitted
+/// range.
 pub trait Amount: Copy {
     /// The value as a number; sizes are in bytes.
     fn amount(self) -> u64;

@@ -11,7 +11,7 @@ use crate::xmpp::namespaces::{DATA, SERVER_INFO};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ContactUris {
-    /// URIs for reports of abuse by users of this server.
+    /// URIs for reporting abusive users of this server.
     pub abuse: Vec<String>,
     /// URIs of the administrators.
     pub admin: Vec<String>,

@@ -99,8 +99,9 @@ pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
     forms.into_iter().fold(info, Element::child)
 }
 
-/// The disco#info answer for a subdomain that an extension serves. It omits the server's own
-/// identity, because some clients read only the first identity of an answer.
+/// The disco#info answer for a subdomain that an extension serves. Some clients read only the first
+/// identity of an answer. The server's own identity would hide the subdomain's from them, so it is
+/// omitted.
 fn subdomain_info(extensions: &[Box<dyn Extension>]) -> Element {
     let mut info = Element::new("query", DISCO_INFO);
     for about in extensions.iter().map(|extension| extension.about()) {
@@ -123,8 +124,9 @@ fn form_type(form: &Element) -> Option<&Element> {
 
 /// Adds the features of components to the disco#info answer `info` (XEP-0355 §7.2).
 ///
-/// A component that handles a delegated namespace has two lists of features. `prefix` selects one:
-/// `h` for answers about the server, or `a` for answers about an account.
+/// A component that handles a delegated namespace has features for the server and for accounts.
+/// Each feature is stored as a line that begins with `h` (the server) or `a` (accounts). Only the
+/// lines that begin with `prefix` are added.
 ///
 /// The server's capabilities hash omits these features, so that it does not depend on which
 /// components are connected.

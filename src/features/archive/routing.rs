@@ -40,18 +40,21 @@ use crate::xmpp::stanza::Stanza;
 /// the number of messages in flight to one archive when a node is lost.
 const ARCHIVE_RETRIES_MAX: usize = 10_000;
 
-/// After an account's home node has changed, a new message waits at most this long for earlier
-/// messages to reach the former home node. Then it is sent to the new home node anyway. This is an
-/// unmeasured default, chosen to be far longer than it takes to detect a lost node and resend its
-/// messages.
+/// Maximum time that a message is held back after its account's home node has changed. The wait
+/// keeps the order, because earlier messages may still be on their way to the former home node. At
+/// the limit, the message is sent to the new home node anyway.
+///
+/// This is an unmeasured default, chosen to be far longer than it takes to detect a lost node and
+/// resend its messages.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Resent messages for one account's archive, which may already contain them.
+/// A list of messages that were sent again to one account's archive. The archive may already
+/// contain them.
 type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
 
 impl ArchiveParty {
-    /// Returns the account in whose archive the message belongs, and the other party of the
-    /// conversation. Returns `None` if the message has no sender or no recipient.
+    /// Returns the account that `self` selects (the sender or the recipient of `stanza`), and the
+    /// address of the other party. Returns `None` if the stanza has no sender or no recipient.
     fn account_and_contact(self, stanza: &Stanza) -> Option<(BareJid, Jid)> {
         let (from, to) = (stanza.from.as_ref()?, stanza.to.as_ref()?);
         Some(match self {
@@ -61,8 +64,8 @@ impl ArchiveParty {
     }
 }
 
-/// Routes messages to the archives of accounts. It tracks the messages in flight to home nodes, and
-/// the resent messages that this node has received.
+/// Routes messages to the archives of accounts. It tracks the messages that are on their way to
+/// home nodes, and queues the resent messages that this node has received.
 #[derive(Debug)]
 pub(super) struct ArchiveRouter {
     this: Weak<Self>,
@@ -73,13 +76,14 @@ pub(super) struct ArchiveRouter {
     /// home node. If that node has died, they are held back until the earlier ones have been resent
     /// to the new home node.
     transfers: Arc<FlowOrder<BareJid, NodeId>>,
-    /// Messages that were sent to an archive again and may be in it already, by account.
+    /// For each account, the resent messages that this node has received. They wait here until this
+    /// node checks whether they are already archived.
     retries: DashMap<Box<str>, ArchiveRetries>,
 }
 
 impl ArchiveRouting for ArchiveRouter {
-    /// A message is archived for its sender only if its type is `chat` or `normal` and it is not
-    /// addressed to the sender's own account.
+    /// Sends a message to its sender's archive. Returns `false`, and does nothing, unless the type
+    /// is `chat` or `normal` and the recipient is not the sender's own account.
     fn archive_for_sender(&self, router: &Router, stanza: &Stanza, context: &RouteContext) -> bool {
         let is_to_oneself = ArchiveParty::Sender
             .account_and_contact(stanza)
@@ -179,8 +183,8 @@ impl ArchiveRouter {
         })
     }
 
-    /// Sends a message to the home node of the account in whose archive it belongs, after all
-    /// earlier messages for this archive.
+    /// Sends a message for archiving to the home node of `party` (the sender or the recipient). The
+    /// message does not overtake earlier messages for the same archive.
     fn send_to_archive_in_order(
         &self,
         router: &Router,
@@ -245,8 +249,9 @@ impl ArchiveRouter {
 
     /// Handles a message that cannot be archived because a queue is full. The outcome depends on
     /// whose archive it is (`party`):
-    /// - The recipient's: the message is not delivered, and its sender gets an error.
-    /// - Anyone else's: the message is still delivered, and is only missing from that archive.
+    /// - `Recipient`: the message is not delivered, and its sender gets an error.
+    /// - `Sender`, or `RoomReader` (an occupant of a chat room): that archive lacks the message,
+    ///   but delivery is not affected.
     fn refuse_archive(
         &self,
         router: &Router,
@@ -353,8 +358,8 @@ impl ArchiveRouter {
         }
     }
 
-    /// Archives a message and delivers it. If the message is already in this archive, `known` is
-    /// its id there, and the message is not added again.
+    /// Adds a message to the archive of `party` (the sender or the recipient), and delivers it. If
+    /// that archive already has the message, `known` is its id there, and it is not added again.
     fn archive_and_deliver(
         &self,
         router: &Router,

@@ -78,7 +78,7 @@ impl AccountBlockList {
     }
 }
 
-/// Whether an address is the account itself, or its server.
+/// Whether `other` is an address of `account`, or the domain of `account`.
 pub(super) fn is_self_or_server(account: &str, other: &Jid) -> bool {
     let domain = account.split_once('@').map_or(account, |(_, domain)| domain);
     other.bare_str() == account || other.as_str() == domain
@@ -134,7 +134,7 @@ impl AccountBlockLists {
     }
 }
 
-/// The addresses in `list` after `addresses` were blocked or unblocked, sorted.
+/// Returns a sorted copy of `list` with `addresses` added or removed, as `operation` says.
 fn changed(list: &[Box<str>], addresses: &[Jid], operation: BlockListChange) -> Vec<Box<str>> {
     let mut list: BTreeSet<Box<str>> = list.iter().cloned().collect();
     for address in addresses {

@@ -223,8 +223,8 @@ impl Blocking {
     }
 }
 
-/// Whether a message comes from a chat room itself, or is a private message of an occupant
-/// (XEP-0045 §7.5).
+/// Whether a message has come through a chat room. This is true both for messages from the room
+/// itself and for private messages of occupants (XEP-0045 §7.5).
 fn is_of_room(message: &Stanza) -> bool {
     let elements = message.elements().unwrap_or_default();
     elements.iter().any(|element| element.is("x", MUC_USER))
@@ -274,12 +274,14 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
     interested.filter_map(push).collect()
 }
 
-/// Returns the contacts that the block list `more` blocks, but the block list `less` does not.
+/// Returns the contacts that are blocked by the longer list (`more`) but not by the shorter list
+/// (`less`).
 ///
 /// The two lists differ by the addresses in `changed`. When addresses are blocked, `more` is the
 /// new list. When they are unblocked, `more` is the old list.
 ///
-/// Each contact is paired with the affected address: its bare JID or one of its full JIDs.
+/// Each contact comes with its bare JID. If only some of its full JIDs are affected, the contact is
+/// returned once with each of them instead.
 fn newly_covered(
     modules: &Modules,
     account: &BareJid,

@@ -47,14 +47,15 @@ impl ArchiveStore {
         Ok((results.collect(), next))
     }
 
-    /// Stores imported messages, given as `rows`, in the log. Returns the rows that were not
-    /// stored, which the caller must write to the durable tables. Implements
-    /// `MessageArchive::store_imported`.
+    /// Stores imported messages, given as `rows`, in the log. `account` is the account or chat room
+    /// that owns the archive. Returns the rows that were not stored, which the caller must write to
+    /// the durable tables. Implements `MessageArchive::store_imported`.
     ///
-    /// All rows are returned if the log is not in use. A message is also returned if an earlier
-    /// deletion could hide it in the log. This affects:
-    /// - messages that are older than the closing of a former chat room of the same name;
-    /// - all messages of an account that was removed and created again.
+    /// All rows are returned if the log is not in use. A deletion in the log is final, and also
+    /// hides messages that are imported later with the deleted ids. So these messages are returned
+    /// too:
+    /// - all messages of an account that was removed and created again;
+    /// - for a chat room that was closed and created again, the messages from before it was closed.
     ///
     /// Repeating an import does not change the log, and does not restore messages that were deleted
     /// from it.

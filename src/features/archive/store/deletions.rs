@@ -24,18 +24,18 @@ use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 
-/// The bytes that identify a row as a mark. In the key, they stand between the owner and the id.
+/// The bytes that identify a row as a mark. A mark's key consists of the owner, this prefix and the
+/// id. A message's key consists only of the owner and the id.
 ///
-/// A message's key has a timestamp in this place, which is always smaller. Marks therefore sort
-/// after all messages of their owner.
+/// An id begins with a timestamp, and every timestamp is smaller than this prefix. Marks therefore
+/// sort after all messages of their owner.
 ///
-/// These bytes also make a mark's key longer than a message's key. That keeps older server
-/// versions, which know no marks, from returning a mark as a message. They do still read a mark's
-/// value when they remove old messages: see `mark_value`.
+/// Older server versions know no marks. They do not return a mark as a message, because its key is
+/// too long. But they read a mark's value when they remove old messages: see `mark_value`.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
-/// Number of rows that are read at a time to find the latest mark. The search runs backwards from
-/// the owner's last row. Usually that row is the mark, or there is no mark.
+/// Number of rows that are read at a time to find the latest mark. A small number is enough,
+/// because the search runs backwards and a mark is usually its owner's last row.
 const READ_ROWS: usize = 2;
 
 /// The deletion marks of all archives.
@@ -44,10 +44,12 @@ pub(super) struct DeletionMarks {
     durable: Arc<DurableTables>,
     /// How long messages are kept, in microseconds.
     kept: u64,
-    /// In-memory copy of the marks: the first id to keep, by owner. It has the marks found by the
-    /// last scan of the table, and those that this node has written since. The scan also adds
-    /// removed accounts whose messages were deleted from the log, each with the time of its removal
-    /// as the id.
+    /// In-memory copy of the marks: for each owner, the first id to keep. It has the marks found by
+    /// the last scan of the table, and those that this node has written since.
+    ///
+    /// A removed account gets an entry too, once its messages are deleted from the log, so that
+    /// they are not deleted again. Ids begin with a timestamp, and the id in that entry is the time
+    /// of the removal.
     known: RwLock<HashMap<Box<str>, RecordId>>,
 }
 
@@ -60,10 +62,10 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// The value looks like a message with the sequence number 0, so that older server versions do not
-/// remove too many messages. Those versions know no marks, and take the last row of an archive for
-/// its newest message even if that row is a mark. To trim the archive, they remove the messages
-/// numbered far below that row. No number is below 0, so they remove only expired messages.
+/// The value looks like a message with the sequence number 0. This protects messages from older
+/// server versions, which mistake a mark for the newest message of its archive. Those versions trim
+/// an archive by removing the messages whose numbers are far below the newest number. No number is
+/// below 0, so trimming removes nothing.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
@@ -80,9 +82,9 @@ impl DeletionMarks {
         Self { durable, kept, known: RwLock::default() }
     }
 
-    /// Returns the smallest id that is kept in the log for this archive. Normally this is the id in
-    /// the archive's mark. If the account was removed and has not been created again, the result
-    /// also excludes all messages from before the removal.
+    /// Returns the id of the first message to keep in the log for `owner`. Normally this is the id
+    /// in the owner's mark. For an account that was removed and not created again, the id's
+    /// timestamp is at least the time of the removal.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -92,7 +94,8 @@ impl DeletionMarks {
         Ok(self.find(owner)?.max(RecordId::first_at(removed)))
     }
 
-    /// Returns the id in this archive's mark, or [`RecordId::MIN`] if there is no mark.
+    /// Returns the id of the first message to keep, according to the mark of `owner`. Returns
+    /// [`RecordId::MIN`] if there is no mark.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -100,9 +103,8 @@ impl DeletionMarks {
         Ok(self.latest(owner)?.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// Returns the id before which messages were deleted because the chat room was closed. Returns
-    /// [`RecordId::MIN`] if the archive has no mark, or its latest mark was written for another
-    /// reason.
+    /// Returns the id in the latest mark of `room`, if that mark was written because the room was
+    /// closed. Otherwise returns [`RecordId::MIN`].
     ///
     /// # Errors
     /// [`StoreError`].
@@ -111,7 +113,8 @@ impl DeletionMarks {
         Ok(mark.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// Returns the id and the value of this archive's latest mark, or `None` if there is no mark.
+    /// Reads the latest mark of `owner`, if there is one. Returns the id of the first message to
+    /// keep, and the row's value, which says whether a chat room was closed.
     fn latest(&self, owner: &str) -> Result<Option<(RecordId, Bytes)>, StoreError> {
         let mut before: Option<Vec<u8>> = None;
         loop {
@@ -158,8 +161,8 @@ impl DeletionMarks {
         Ok(())
     }
 
-    /// Removes the mark of an archive if the deleted messages have expired. Must be called at the
-    /// archive's home node (the node that makes all changes of the archive).
+    /// Removes an archive's mark if all messages that it hides have expired. Must be called on the
+    /// archive's home node, the node that makes all changes to the archive.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -172,8 +175,8 @@ impl DeletionMarks {
         Ok(())
     }
 
-    /// Whether all messages of this archive before the id `first_kept` are already deleted. Checks
-    /// only the in-memory copy of the marks.
+    /// Whether all messages of `owner` before the id `first_kept` are already deleted. Checks only
+    /// the in-memory copy of the marks.
     pub(super) fn is_known(&self, owner: &str, first_kept: RecordId) -> bool {
         self.last_known(owner) >= first_kept
     }

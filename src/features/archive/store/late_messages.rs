@@ -46,7 +46,7 @@ use crate::xmpp::jid::BareJid;
 /// Maximum number of messages that are moved together.
 const MOVED_MAX: usize = 64;
 
-/// Maximum number of messages that are removed in one change.
+/// Maximum number of messages that are removed in one write to the durable table or the log.
 const REMOVED_MAX: usize = 256;
 
 /// Number of messages that are read at once.
@@ -59,9 +59,9 @@ const WAITING_MAX: usize = 2_000_000;
 /// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// The position after which this node can detect late messages in this archive.
-    /// `ArchiveStore::is_ordering_node` uses it to decide whether this node moves the messages. It
-    /// is the smallest value that `Tail::followed_since` had when one of these ids was queued.
+    /// The time since which this node has watched the archive for late messages, as a position.
+    /// This node does not know in which order earlier messages arrived. The value helps to decide
+    /// whether this node moves the messages (`ArchiveStore::is_ordering_node`).
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
     /// Messages that are not late, but are duplicates of messages that this node has archived.
@@ -81,7 +81,7 @@ struct WaitingIds {
     count: usize,
 }
 
-/// The changes that put the messages of one archive in order.
+/// The planned changes to one archive: which late messages to move, and which duplicates to remove.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct OrderPlan {
     /// Messages that get new ids at the end of the archive.
@@ -111,7 +111,8 @@ impl LateMessages {
         self.has_entries.notify_one();
     }
 
-    /// Waits for late messages, and takes all of them.
+    /// Waits until the queue has entries, then empties it. Returns the queued ids, grouped by the
+    /// owner of the archive.
     async fn take(&self) -> BTreeMap<Box<str>, LateIds> {
         loop {
             let waiting = std::mem::take(&mut *lock(&self.waiting));
@@ -154,8 +155,8 @@ impl ArchiveStore {
         }
     }
 
-    /// Looks for late messages among the records that other nodes have sent for the log; runs until
-    /// the log is closed.
+    /// Looks for late messages among the log records received from other nodes. Runs until the log
+    /// is closed.
     pub(super) async fn watch_received(
         self: Arc<Self>,
         mut received: mpsc::Receiver<ReceivedRecords>,
@@ -168,8 +169,10 @@ impl ArchiveStore {
     }
 
     /// Checks a message that another node has archived. If it is late, or duplicates a message that
-    /// this node has archived, it is queued for [`Self::order_late_messages`]. Usually there is
-    /// nothing to do, because this node has not recently been the account's home node.
+    /// this node has archived, it is queued for [`Self::order_late_messages`].
+    ///
+    /// Usually the call does nothing, because only the account's current or recent home node has
+    /// the state that the check needs.
     fn note_replicated(&self, owner: &str, id: ArchiveId) {
         let Some(tail) = self.tails.get(owner).map(|tail| Arc::clone(&tail)) else { return };
         let mut tail = lock(&tail);
@@ -373,11 +376,13 @@ impl ArchiveStore {
 
     /// Whether this node is responsible for moving an account's late messages.
     ///
-    /// The account's home node is always responsible. But a newly started home node cannot tell
-    /// which messages are late, so the previous home node is then responsible too.
+    /// This node is responsible in two cases:
+    /// - It is the account's home node.
+    /// - It is the previous home node, and the current one started after the time `followed_since`.
+    ///   A newly started node cannot tell which messages are late.
     ///
-    /// `followed_since` is the time since which this node can detect late messages in the archive.
-    /// The home node counts as newly started if it started later than that.
+    /// `followed_since` is the time since which this node has watched the archive for late
+    /// messages.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

@@ -83,8 +83,8 @@ const RECENT_MICROS: u64 = 600_000_000;
 /// for pending writes to finish.
 const OWN_IDS_MAX: usize = 1_024;
 
-/// Capacity of the cache of [`OwnerSettings`], enough for 50,000 accounts or rooms: the cache
-/// counts each key and each value as one item. A full cache takes a few MB (not measured).
+/// Capacity of the cache of [`OwnerSettings`], in items. Each account or room takes two items, a
+/// key and a value, so 50,000 of them fit. A full cache takes a few MB (not measured).
 const CACHED_SETTINGS_MAX: usize = 100_000;
 
 /// Average size allowed per archived message, in bytes. An archive's size limit is this number
@@ -94,11 +94,11 @@ const CACHED_SETTINGS_MAX: usize = 100_000;
 const MESSAGE_BYTES: usize = 16 << 10;
 
 /// Maximum time that a query waits for the archive's latest messages to be written to disk. All
-/// later requests of the account wait behind the query. This is an unmeasured default, twice the
-/// time after which a slow write marks a disk as failing.
+/// later requests of the account wait behind the query. This is an unmeasured default, twice as
+/// long as a write may take before the disk counts as failing.
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Name of the folder in the data directory that contains the files of the log.
+/// Name of the log's folder, inside the data directory.
 const LOG_FOLDER: &str = "archives";
 
 /// The archives of all accounts and rooms.
@@ -110,9 +110,10 @@ pub struct ArchiveStore {
     log: Option<Arc<ReplicatedLog>>,
     /// The error from opening the log. `None` if the log is open or archives are turned off.
     log_error: Option<StoreError>,
-    /// Whether this node has log files on its disk although the log is not open.
+    /// Whether this node has log files on its disk but does not use them, because archives are
+    /// turned off or opening the log failed.
     ///
-    /// These files may hold messages of a chat room. When such a room is closed, its messages must
+    /// The files may hold messages of any chat room. So when a room is closed, its messages must
     /// still be marked as deleted (see `deletions`). Otherwise they would reappear the next time
     /// the log is opened.
     has_closed_log: bool,
@@ -151,26 +152,27 @@ struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// Detects late messages: a message that arrives from another node can be late only if its
-    /// position is not after this one (see `late_messages`). It is the latest position that clients
-    /// may already have received, whether this node or another home node has assigned it.
+    /// The latest position that clients may already have received, whether this node or another
+    /// home node has assigned it. A message from another node is in order if its position is
+    /// greater. Otherwise clients may have missed that message (see `late_messages`).
     last_assigned: u64,
-    /// The ids that this node has recently assigned in this archive. Another node may write one of
-    /// these messages to disk on this node's behalf and then replicate it back. The list lets this
-    /// node recognise such a message as its own.
+    /// The ids of the messages that this node has recently added to this archive. Another node may
+    /// write one of these messages to disk on this node's behalf and then replicate it back. The
+    /// list lets this node recognise such a message as its own.
     own_ids: VecDeque<ArchiveId>,
-    /// The sequence number of the latest message. Sequence numbers count the messages of one
-    /// archive. An account's message gets its number only when it is written.
+    /// The latest sequence number assigned in this archive. Sequence numbers count the messages of
+    /// one archive. A room's message gets its number together with its position. An account's
+    /// message gets its number later, just before it is written to disk.
     last_number: u64,
-    /// Whether `last_position` and `last_number` include the messages in the log. If not, they only
-    /// include the durable table, and [`ArchiveStore::read_log_end`] must be called before new
-    /// messages are written.
+    /// Whether the log's last message has been read into `last_position` and `last_number`. If not,
+    /// both fields reflect only the durable table, and [`ArchiveStore::read_log_end`] must be
+    /// called before new messages are written.
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// Lets readers wait until this archive's queued messages are on disk. It is the number that
-    /// `ArchiveWriteQueue::enqueue` returned for the archive's latest message, or 0 if none was
-    /// queued.
+    /// The number of messages that this node had queued for all archives, up to and including this
+    /// archive's latest message. It is 0 if none was queued for this archive. Readers of the
+    /// archive wait until that many messages are on disk.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
@@ -178,8 +180,9 @@ pub struct Tail {
     /// Where this archive's messages begin in the durable table. `None` if that has not been read
     /// yet.
     table_start: Option<TableStart>,
-    /// The position after which this node can detect late messages. A message is late if it arrives
-    /// after newer messages that clients may already have received (see `late_messages`).
+    /// The lower bound for detecting late messages: only messages with a greater position are
+    /// checked. A message is late if it arrives after newer messages that clients may already have
+    /// received (see `late_messages`).
     ///
     /// It is `None` while this node is still catching up with the other nodes. Afterwards it is set
     /// once, to the position that the archive's last message has at that time.
@@ -190,28 +193,29 @@ pub struct Tail {
 /// skipping over the rows of removed messages can be slow.
 #[derive(Debug, Clone, Copy)]
 struct TableStart {
-    /// The archive has no message before this position in the durable table.
+    /// A lower bound for the positions of the archive's messages in the durable table.
     position: u64,
-    /// Detects that `position` may be out of date: any write to the table may add older messages,
-    /// for example from a backup. It holds the table's `DurableTables::write_count` from just
-    /// before `position` was determined.
+    /// The number of writes to the table (`DurableTables::write_count`) just before `position` was
+    /// determined. If the number has changed since, `position` may be out of date: any write may
+    /// add older messages, for example from a backup.
     write_count: u64,
 }
 
-/// Whether a message that another node has stored is in the right place in its archive.
+/// The result of checking a message that was replicated from another node: in order, late, or a
+/// duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReplicatedPlace {
-    /// The message is in the right place, so nothing needs to be done.
+    /// The message is neither out of order nor a duplicate, so nothing needs to be done.
     Right,
-    /// The message precedes others that clients may have received already, so it is moved to the
-    /// end of the archive.
+    /// The message has arrived out of order: clients may already have received messages with
+    /// greater positions. It is therefore moved to the end of the archive.
     Late,
-    /// This node has archived the same message at a different position, because the message was
-    /// resent after the former home node was lost.
+    /// The replicated message is a duplicate: this node has archived it too, at a different
+    /// position. This happens if a message is resent after its home node was lost.
     Copy,
 }
 
-/// A conversation from the point of view of one party.
+/// The two addresses of a conversation: the owner of an archive, and the other party.
 #[derive(Debug, Clone, Copy)]
 pub struct ArchivedConversation<'a> {
     /// The owner of the archive.
@@ -288,19 +292,21 @@ impl ArchiveStore {
         None
     }
 
-    /// Begins to fetch all messages of another node: see `MessageArchive::start_catch_up`.
+    /// Starts to copy the archived messages from the log of `node`, which is about to leave the
+    /// cluster. Implements `MessageArchive::start_catch_up`.
     pub fn start_catch_up(&self, node: NodeId) {
         if let Some(log) = &self.log {
             log.start_catch_up(node);
         }
     }
 
-    /// Whether this node has all messages of another one: see `MessageArchive::has_caught_up_with`.
+    /// Whether this node has all archived messages that `node` had when `start_catch_up` was
+    /// called. Implements `MessageArchive::has_caught_up_with`.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.log.as_ref().is_none_or(|log| log.has_caught_up_with(node))
     }
 
-    /// The error of the log if it fails or could not be opened; `None` if it works.
+    /// Returns the error that prevents this node from opening or writing the log, if there is one.
     pub fn store_error(&self) -> Option<StoreError> {
         self.log_error.clone().or_else(|| self.log.as_ref()?.store_error())
     }
@@ -310,9 +316,9 @@ impl ArchiveStore {
         self.config.enabled
     }
 
-    /// Runs `act` with the archive's tail locked. Call this only on a node that assigns or stores
-    /// positions in the archive, usually the home node. `act` must not call `with_tail` again, or
-    /// it will deadlock.
+    /// Runs `act` with the archive's tail locked. Call this only on a node that adds messages to
+    /// the archive, usually the home node. `act` must not call `with_tail` again, or it will
+    /// deadlock.
     pub fn with_tail<T>(&self, account: &BareJid, act: impl FnOnce(&mut Tail) -> T) -> T {
         let tail = self.tail(account);
         let mut tail = lock(&tail);
@@ -384,18 +390,19 @@ impl ArchiveStore {
         self.config.messages_max.saturating_mul(MESSAGE_BYTES)
     }
 
-    /// The number of messages that wait to be written to disks.
+    /// The number of messages that wait to be written to disk.
     pub fn waiting_count(&self) -> usize {
         self.write_queue.waiting_count()
     }
 
-    /// Waits until all messages queued so far are on disks.
+    /// Waits until the log or the durable table has confirmed the write of every message queued so
+    /// far.
     pub async fn flush(&self) {
         self.write_queue.flush().await;
     }
 
     /// Waits until this node can read the whole archive. The steps are:
-    /// - wait, with a time limit, for the durable rows of the other nodes;
+    /// - wait, with a time limit, until this node has fetched the durable rows that it lacks;
     /// - wait, for at most `STORED_TIME_MAX`, until the archive's queued messages are on disk;
     /// - fetch the messages that only other nodes have in their logs.
     pub async fn wait_until_complete(&self, owner: &BareJid) {
@@ -430,9 +437,9 @@ impl ArchiveStore {
         }
     }
 
-    /// Returns the earliest position that a new message may get. This is the current time, or the
-    /// microsecond after the newest message in the log if that is later. `now_millis` is the
-    /// current time in milliseconds since 1970.
+    /// Returns a lower bound for the position of a new message: normally the current time. If this
+    /// node's log has a later message in any archive, the result is one microsecond after the
+    /// newest one. `now_millis` is the current time in milliseconds since 1970.
     fn new_position(&self, now_millis: u64) -> u64 {
         let last = self.log.as_ref().map_or(0, |log| log.last_micros());
         now_millis.saturating_mul(1_000).max(last + 1)
@@ -461,9 +468,9 @@ impl ArchiveStore {
         Ok(row.and_then(|row| postcard::from_bytes(&row).ok()))
     }
 
-    /// Returns the cached settings of an account or a room. The result is a list because the cache
-    /// stores lists, but it has just one entry. If the preferences cannot be read, the returned
-    /// settings archive all messages.
+    /// Returns the cached settings of an account or a room: its archiving preferences and its
+    /// incarnation. The result is a list because the cache stores lists, but it has just one entry.
+    /// If the preferences cannot be read, the policy "always archive" takes their place.
     ///
     /// The settings are read again when:
     /// - the account or its preferences change;
@@ -503,7 +510,7 @@ impl ArchiveStore {
         self.durable.change([preferences.to_change(account)]).await
     }
 
-    /// Whether the messages of a conversation are archived under the account's `preferences`. If
+    /// Whether the account's `preferences` allow archiving the messages of `conversation`. If
     /// `preferences` is `None`, the configured default applies.
     fn is_archived(
         &self,
@@ -567,7 +574,7 @@ impl Tail {
         }
     }
 
-    /// Assigns the next number to a message.
+    /// Assigns and returns the archive's next sequence number. These numbers count its messages.
     fn assign_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -580,8 +587,9 @@ impl Tail {
         self.last_number = self.last_number.max(position.number);
     }
 
-    /// Remembers a message whose position this node has assigned, so that this node recognises the
-    /// message as its own if another node sends it back.
+    /// Remembers the id of a message that this node has added to the archive. Another node may
+    /// write the message to disk on this node's behalf and then replicate it back. This node must
+    /// then recognise the message as its own.
     fn remember_own_id(&mut self, id: ArchiveId) {
         let is_old = |first: &ArchiveId| first.micros.saturating_add(RECENT_MICROS) < id.micros;
         while self.own_ids.len() >= OWN_IDS_MAX || self.own_ids.front().is_some_and(is_old) {
@@ -590,8 +598,9 @@ impl Tail {
         self.own_ids.push_back(id);
     }
 
-    /// Updates the tail for a message that has arrived from another node. Returns whether that
-    /// message is in the right place, is late, or is a duplicate.
+    /// Updates the tail for a message that has arrived from another node. Returns whether the
+    /// message is in order, late, or a duplicate. A message is late if clients may already have
+    /// received messages with greater positions.
     fn note_replicated(&mut self, id: ArchiveId) -> ReplicatedPlace {
         self.last_position = self.last_position.max(id.micros);
         if self.own_ids.contains(&id) {

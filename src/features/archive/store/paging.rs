@@ -17,9 +17,11 @@ const READ_MAX: usize = 64;
 
 /// Reads the messages of one archive, in the order of their ids.
 pub trait ArchiveEntries {
-    /// Returns the messages that follow `after`, or the first ones of the archive if `after` is
-    /// `None`. The list may be shorter or longer than `limit`; only an empty list means that no
-    /// more messages follow.
+    /// Returns the next messages after the id `after`, oldest first. If `after` is `None`, starts
+    /// at the beginning of the archive.
+    ///
+    /// `limit` is only a hint: the list may be shorter or longer. Only an empty list means that
+    /// there are no later messages.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -29,9 +31,11 @@ pub trait ArchiveEntries {
         limit: usize,
     ) -> Result<Vec<ArchiveEntry>, StoreError>;
 
-    /// Returns the messages that precede `before`, or the last ones of the archive if `before` is
-    /// `None`, the newest first. The list may be shorter or longer than `limit`; only an empty list
-    /// means that no more messages precede.
+    /// Returns the next messages before the id `before`, newest first. If `before` is `None`,
+    /// starts at the end of the archive.
+    ///
+    /// `limit` is only a hint: the list may be shorter or longer. Only an empty list means that
+    /// there are no earlier messages.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -214,9 +218,9 @@ fn read_matching(
     }
 }
 
-/// Counts the messages in a range from the sequence numbers (`ArchiveRecord::number`) of its first
-/// and last message, without reading the messages in between. The result may be wrong after a
-/// network split, because both sides have then assigned the same numbers.
+/// Counts the messages in a range without reading all of them. The count is computed from the
+/// sequence numbers (`ArchiveRecord::number`) of the first and the last message. It may be wrong
+/// after a network split, because both sides have then assigned the same numbers.
 fn count_by_numbers(rows: &impl ArchiveEntries, range: ArchiveIdRange) -> Result<u64, StoreError> {
     let first =
         rows.after(range.after, 1)?.into_iter().next().filter(|entry| range.contains(entry.id));

@@ -20,7 +20,8 @@ pub struct ArchivePreferences {
 }
 
 impl ArchivePreferences {
-    /// Creates preferences with empty lists, so that `default` applies to all addresses.
+    /// Creates preferences in which `default` applies to all addresses: `always` and `never` are
+    /// empty.
     pub fn of(default: ArchivePolicy) -> Self {
         Self { default, always: Vec::new(), never: Vec::new() }
     }

@@ -28,11 +28,11 @@ use crate::store::{DurableTables, Table};
 use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
-/// Minimum number of rows read at once. Removed rows count towards the size of a read but are not
-/// returned, so a read of a single row could come back empty.
+/// Minimum number of rows per read of the durable table. The tombstones of removed rows count as
+/// rows but are not returned, so a read of a single row could come back empty.
 const READ_ROWS_MIN: usize = 8;
 
-/// The number of rows read at once if many are needed.
+/// Number of rows or log records per read when a large part of an archive is scanned.
 const READ_ROWS: usize = 256;
 
 /// How far back an archive is searched for an earlier copy of a resent message, in microseconds.
@@ -43,7 +43,7 @@ const DUPLICATE_AGE_MICROS_MAX: u64 = 600_000_000;
 pub(super) struct ArchiveReader<'a> {
     durable: &'a DurableTables,
     account: &'a str,
-    /// The time at which reading of the durable table starts, in microseconds since 1970. Earlier
+    /// The smallest position to read from the durable table, in microseconds since 1970. Earlier
     /// messages were removed, have expired, or are not needed by the caller.
     start_position: u64,
     /// The reader for messages in the log. If it is `None`, only the durable table is read.
@@ -57,11 +57,12 @@ struct LogReader<'a> {
     /// Distinguishes the account whose archive is read from former ones of the same name: see
     /// [`LoggedMessage::belongs_to`].
     incarnation: Option<AccountIncarnation>,
-    /// Messages before this id were deleted or have expired.
+    /// The smallest id that is still kept. Earlier messages were deleted or have expired.
     first_kept: RecordId,
 }
 
-/// Some messages from the log or from the durable table, in the order of reading.
+/// A batch of messages from one source, either the log or the durable table. The batch is sorted by
+/// id: ascending for a forward read, descending for a backward read.
 struct EntryList {
     entries: Vec<ArchiveEntry>,
     /// The id of the last entry, if more messages may follow that were not read. `None` if the list
@@ -75,9 +76,10 @@ enum EntryOrder {
     Descending,
 }
 
-/// Inserts a message's id into `ids`, unless `ids` already has a later copy of the same message.
-/// The latest copy is preferred because it is the one that stays in the archive (see
-/// `late_messages`).
+/// Records `id` in `ids`, unless `ids` already has a greater id for the same message.
+///
+/// A resent message can be archived twice, with different ids. Only the copy with the greatest id
+/// stays in the archive (see `late_messages`).
 fn keep_latest(ids: &mut HashMap<DedupId, ArchiveId>, id: ArchiveId) {
     let latest = ids.entry(id.dedup_id).or_insert(id);
     *latest = id.max(*latest);
@@ -125,8 +127,8 @@ impl ArchiveStore {
         self.reader(account, 0)?.first_and_last()
     }
 
-    /// Returns the archive ids of an account's recent messages, by deduplication id. The caller
-    /// uses them to recognise resent messages. Implements `MessageArchive::recent_ids`.
+    /// Returns a map from deduplication id to archive id for an account's recent messages. The
+    /// caller uses it to recognise resent messages. Implements `MessageArchive::recent_ids`.
     pub async fn recent_ids(self: Arc<Self>, account: &BareJid) -> HashMap<DedupId, ArchiveId> {
         if self.with_tail(account, |tail| tail.own_ids.len() >= OWN_IDS_MAX) {
             // more messages may wait to be written than the tail remembers
@@ -226,8 +228,9 @@ impl ArchiveStore {
         })
     }
 
-    /// Updates an archive's tail with the position and the sequence number of its last message, so
-    /// that new messages continue from there. Must be called before new messages are written.
+    /// Reads the last message of an archive, and records the message's position and sequence number
+    /// in the tail. Sequence numbers count the messages of one archive. Must be called before new
+    /// messages are written, so that they continue from there.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -329,8 +332,8 @@ impl ArchiveReader<'_> {
     }
 
     /// Reads messages from the durable table backwards, newest first. Starts before the id
-    /// `before`, or at the end of the archive if `before` is `None`. The list is empty only if
-    /// there are no such messages.
+    /// `before`, or at the end of the archive if `before` is `None`. Only an empty list means that
+    /// the table has no earlier messages of this archive.
     fn rows_before(
         &self,
         before: Option<ArchiveId>,
@@ -360,8 +363,9 @@ impl ArchiveReader<'_> {
 }
 
 impl LogReader<'_> {
-    /// Reads messages from the log in the given order, starting at the id `from`. The list is empty
-    /// only if there are no such messages.
+    /// Reads the next batch of messages from the log in the given order, starting at the id `from`.
+    /// The batch may be shorter than `limit` even if more messages follow. It is empty only at the
+    /// end of the messages.
     fn read(
         &self,
         mut from: RecordId,
@@ -408,9 +412,9 @@ impl EntryList {
         Self { entries, end }
     }
 
-    /// Merges two lists that are both sorted by `order`. If a list is incomplete, the result is cut
-    /// off after that list's last entry. Continuing past that point could skip messages that have
-    /// not been read yet.
+    /// Merges two lists that are both sorted by `order`. If more messages may follow a list on
+    /// disk, the result ends at that list's last entry. Continuing past that point could skip
+    /// messages that have not been read yet.
     fn merge(self, other: Self, order: EntryOrder) -> Vec<ArchiveEntry> {
         let (ends, mut entries) = ([self.end, other.end], self.entries);
         if !other.entries.is_empty() {

@@ -46,8 +46,9 @@ pub struct LoggedMessage {
     /// A number that identifies the account's incarnation (`AccountIncarnation::tag`). It is 0 for
     /// a chat room, and for an account of an older server version, which recorded no incarnations.
     pub incarnation: u32,
-    /// Whether the message was imported from another server. An imported message keeps its place in
-    /// the archive, even if another node sends it after newer ones.
+    /// Whether the message was imported from another server. A message that is replicated after
+    /// newer ones is normally moved to the end of its archive (see `late_messages`). An imported
+    /// message is never moved.
     pub is_imported: bool,
     /// The message, with its number and time.
     pub record: ArchiveRecord,
@@ -57,8 +58,9 @@ pub struct LoggedMessage {
 /// the field `incarnation`, which needs only 24 of the bits.
 const IMPORTED: u32 = 1 << 31;
 
-/// Maximum overhead of an encoded message in the log, in bytes, on top of its address and its
-/// stanza. It covers the incarnation tag, the sequence number, the time and two length prefixes.
+/// Maximum overhead of an encoded message in the log, in bytes, on top of the fields `with` and
+/// `message` of `ArchiveRecord`. It covers the number that identifies the incarnation, the sequence
+/// number, the time and two length prefixes.
 const ENCODING_BYTES: usize = 4 + 10 + 10 + 5 + 5;
 
 /// Converts the id of an archived message to the id of its record in the log.
@@ -100,8 +102,9 @@ impl LoggedMessage {
     /// Whether the message belongs to the current account, rather than to a removed account of the
     /// same name. `id` is the id of the message's record.
     ///
-    /// `account` is the incarnation of the current account. Rooms and accounts of older server
-    /// versions have no incarnation. For them, pass `None`, and the result is always `true`.
+    /// `account` is the incarnation of the current account. Pass `None` for a room, and for an
+    /// account that an older server version has created: neither has an incarnation. The result is
+    /// then always `true`.
     pub fn belongs_to(&self, account: Option<AccountIncarnation>, id: RecordId) -> bool {
         account.is_none_or(|account| {
             self.incarnation == account.tag()

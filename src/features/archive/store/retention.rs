@@ -38,8 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Page size for listing the archives in the log.
 const OWNERS_PAGE: usize = 1_024;
 
-/// Number of messages that are read at a time to compute the size of an archive. It is small
-/// because a single message can be half a mebibyte.
+/// Number of messages that are read at a time to compute the size of an archive. Messages can be
+/// large, half a mebibyte each, so only a few are read together.
 const LARGE_BATCH: usize = 16;
 
 /// How often the archives that were flagged as too large (`ArchiveStore::oversized`) are trimmed.
@@ -67,9 +67,10 @@ fn failed(error: JoinError) -> ChangeError {
 /// Returns the time of the oldest message to keep, in microseconds since 1970. Returns `None` if
 /// counting shows that the archive has fewer than `messages_max` messages.
 ///
-/// `number` is the expected sequence number of the oldest message to keep. A binary search looks
-/// for that number between the ids `first` and `last`. If the sequence numbers turn out to be
-/// unreliable, the function counts the messages instead.
+/// Each message has a sequence number, which counts the messages of its archive. `number` is the
+/// sequence number that the oldest message to keep should have. A binary search finds that message;
+/// `first` and `last` are the ids of the archive's oldest and newest message. If the numbers turn
+/// out to be out of order, as after an import, the function counts the messages instead.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -131,8 +132,8 @@ fn find_first_within(
 }
 
 impl ArchiveStore {
-    /// Removes messages that exceed the limits for age, number and size; runs until the process
-    /// ends.
+    /// Removes messages that exceed the limits for age, message count and size; runs until the
+    /// process ends.
     pub(super) async fn enforce_retention(self: Arc<Self>) {
         let mut next_round = Instant::now() + CHECK_INTERVAL;
         loop {
@@ -152,9 +153,9 @@ impl ArchiveStore {
         }
     }
 
-    /// Applies the limits for age, number and size to all archives whose home node is this node.
-    /// Also deletes the messages of removed accounts from the log, and loads all deletion marks
-    /// into memory.
+    /// Applies the limits for age, message count and size to all archives whose home node is this
+    /// node. Also deletes the messages of removed accounts from the log, and loads all deletion
+    /// marks into memory.
     async fn shorten_all(self: &Arc<Self>) -> Result<(), ChangeError> {
         let (mut from, mut marks) = (Vec::new(), self.removed_accounts()?);
         let removed: Vec<(Box<str>, RecordId)> =
@@ -195,8 +196,8 @@ impl ArchiveStore {
         }
     }
 
-    /// Applies the limits for age, number and size to the archives that have no rows in the durable
-    /// table.
+    /// Applies the limits for age, message count and size to the archives that are stored only in
+    /// the log.
     async fn shorten_logged(self: &Arc<Self>) -> Result<(), ChangeError> {
         let Some(log) = &self.log else { return Ok(()) };
         let mut after = Box::<str>::default();
@@ -239,15 +240,16 @@ impl ArchiveStore {
         }
     }
 
-    /// Deletes a removed account's messages from the log: those with ids below `removed_at`.
+    /// Deletes a removed account's messages from the log. Ids are ordered by time, and `removed_at`
+    /// is the id for the time of the removal. All messages with lower ids are deleted.
+    ///
+    /// The deletion is needed because the account's tombstone hides the messages only until the
+    /// tombstone expires. They would then reappear in backups, and be visible to an externally
+    /// managed account of the same name.
     ///
     /// Returns `true` if nothing is left to do. Returns `false`, and deletes nothing, if this node
     /// is not the account's home node. The caller must then try again later, because this node may
     /// become the home node.
-    ///
-    /// The account's tombstone hides these messages, but only until it expires. Messages left in
-    /// the log would then reappear in backups, and be visible to an externally managed account of
-    /// the same name.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,
@@ -323,9 +325,9 @@ impl ArchiveStore {
         Ok(first.is_some_and(|first| first.id < id))
     }
 
-    /// Finds the old messages that must be removed for an archive to stay within
-    /// `archive.messages_max` and [`Self::bytes_max`]. Returns the id from which messages are kept,
-    /// and the number of messages to remove. Returns `None` if the archive is within both limits.
+    /// Finds where to cut an archive that exceeds `archive.messages_max` or [`Self::bytes_max`].
+    /// Returns the smallest id to keep, and the number of messages to remove. Returns `None` if the
+    /// archive is within both limits.
     fn find_excess(&self, owner: &BareJid) -> Result<Option<(RecordId, usize)>, StoreError> {
         let reader = self.reader(owner, 0)?;
         let Some((first, last)) = reader.first_and_last()? else { return Ok(None) };

@@ -31,7 +31,7 @@ use crate::store::engine::StoreError;
 use crate::store::{Table, key_of};
 use crate::xmpp::jid::BareJid;
 
-/// Maximum number of messages that are removed in one change.
+/// Maximum number of messages that are removed in one write to the durable table.
 const BATCH_MAX: usize = 1_024;
 
 /// Runs `read`, which may block this thread because it reads from the disk. Meanwhile, the async
@@ -85,8 +85,8 @@ impl ArchiveStore {
         }
     }
 
-    /// Queues a room's message to be written to the archive. Releases `token`, the responsibility
-    /// for the message, once the message is on disk or cannot be archived. Implements
+    /// Queues a room's message to be written to the archive. The delivery token `token` ends as
+    /// `stored` once the message is on disk, or as `returned` if it cannot be archived. Implements
     /// `MessageArchive::archive_room_message`.
     pub fn archive_room_message(
         &self,
@@ -143,9 +143,9 @@ impl ArchiveStore {
         Ok(next.filter(|entry| entry.id == id).map(|entry| entry.record))
     }
 
-    /// Replaces the content of a message in a room's archive. The new content is written to the
-    /// durable table, and the old message is removed from the log, because the log never changes a
-    /// record.
+    /// Replaces the content of a message in a room's archive. Records of the log cannot be edited,
+    /// so the new content is written to the durable table. The old message is then removed from the
+    /// log.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -188,8 +188,8 @@ impl ArchiveStore {
         self.continue_numbers(room);
     }
 
-    /// Reads the room's last message from the log, so that the numbers of new messages continue
-    /// after it.
+    /// Reads the last message of a room's archive, so that new messages continue its sequence of
+    /// numbers.
     fn continue_numbers(&self, room: &BareJid) {
         if let Err(error) = read_in_place(|| self.read_log_end(room)) {
             warn!(%error, %room, "cannot read the end of a room's archive: counts may be wrong");

@@ -4,7 +4,7 @@
 //! disk).
 //!
 //! Delivery does not wait for the write. Each queued message has a delivery token, which represents
-//! the responsibility for the message and is released once the message is on disk.
+//! the responsibility for the message. The token ends once the message is on disk.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,8 +52,8 @@ pub(super) struct ArchiveWrite {
     /// The account or room that has the archive.
     pub(super) owner: BareJid,
     pub(super) id: ArchiveId,
-    /// The message. If its sequence number is 0, the number is assigned just before the message is
-    /// written.
+    /// The message. Its field `number` counts the messages of the archive. A room's message already
+    /// has its number. For an account's message, the field is 0 until just before the write.
     pub(super) record: ArchiveRecord,
     /// A number that distinguishes the account from earlier accounts of the same name
     /// (`AccountIncarnation::tag`).

@@ -26,8 +26,11 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
 /// Maximum number of batches that are being written at the same time. At this limit, new messages
-/// wait and are then written together. A higher limit would make batches smaller, so the requests
-/// between distant nodes would use more bandwidth on a slow network. This is an unmeasured default.
+/// wait and are then written together.
+///
+/// Each batch is sent to other nodes in requests of its own. A higher limit would mean more and
+/// smaller requests, whose overhead takes bandwidth on a slow network. This is an unmeasured
+/// default.
 const RUNNING_MAX: usize = 10;
 
 /// Minimum time between two batches. Without it, a load of a few thousand messages per second would
@@ -36,9 +39,10 @@ const RUNNING_MAX: usize = 10;
 /// This is an unmeasured default.
 const BATCH_INTERVAL: Duration = Duration::from_millis(8);
 
-/// Maximum size of one change of the durable table, in bytes. A larger message is written alone.
+/// Maximum total size of the messages in one write to the durable table, in bytes. A message that
+/// exceeds the limit is written alone.
 const BATCH_BYTES: usize = 128 << 10;
-/// Maximum number of messages in one change of the durable table.
+/// Maximum number of messages in one write to the durable table.
 const BATCH_MAX: usize = 256;
 
 /// The pause before a failed write is repeated.
@@ -52,8 +56,8 @@ const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 /// Messages in the order of archiving, by the owner of the archive.
 type WritesByOwner = HashMap<BareJid, Vec<ArchiveWrite>>;
 
-/// The rows of one write to the durable table, and the delivery tokens of their messages. A token
-/// represents the responsibility for a message, and is released when the write is confirmed.
+/// The rows of one write to the durable table, and the delivery tokens of their messages. The
+/// tokens end as `stored` when the write is confirmed.
 type RowBatch = (Vec<DurableChange>, Vec<DeliveryToken>);
 
 /// Messages that are being written.
@@ -108,8 +112,9 @@ impl ArchiveStore {
     /// For each batch, waits for its write to the log. Messages that the log did not accept are
     /// then written to the durable table.
     ///
-    /// The order matters for clients that fetch everything after the last message they have seen.
-    /// If a later message became readable first, they would never ask for the earlier one.
+    /// Batches must complete in order, because clients fetch everything after the last message they
+    /// have seen. If a later message became readable first, they would never ask for the earlier
+    /// one.
     async fn end_batches(&self, mut running: mpsc::Receiver<RunningBatch>) {
         while let Some(RunningBatch { logging, count, bytes }) = running.recv().await {
             if let Some(logging) = logging {
@@ -123,8 +128,8 @@ impl ArchiveStore {
     /// Writes messages to the durable table. Different archives are written concurrently.
     ///
     /// Call this only after all earlier messages are on disk. Otherwise another node could receive
-    /// these messages before an earlier one. It would take the earlier message for late, and move
-    /// it to the end of the archive (see `late_messages`).
+    /// these messages before an earlier one. That node would treat the earlier message as late, and
+    /// move it to the end of the archive (see `late_messages`).
     async fn write_all_rows(&self, owners: Vec<Vec<ArchiveWrite>>) {
         let mut tasks = JoinSet::new();
         for writes in owners {
@@ -153,11 +158,12 @@ impl ArchiveStore {
         }
     }
 
-    /// Assigns sequence numbers to new messages of one archive, and notes whether the archive may
-    /// be too large. Returns `true` if the numbers were assigned.
+    /// Assigns sequence numbers to new messages of one archive. Adds the archive to `oversized` if
+    /// it is possibly too large. Returns `true` if the numbers were assigned.
     ///
     /// The numbers continue from the archive's last message. If that message has not been read from
-    /// the log yet, the function does nothing and returns `false`, unless `is_forced` is set.
+    /// the log yet, the function does nothing and returns `false`. With `is_forced`, the numbers
+    /// continue from the last one that this node knows instead.
     fn assign_numbers(
         &self,
         owner: &BareJid,
@@ -187,8 +193,9 @@ impl ArchiveStore {
         is_oversized.is_some()
     }
 
-    /// Reads the sequence number of the last message in each of these archives, so that new
-    /// messages continue the numbering.
+    /// Reads the last message of each archive of `owners`, and records its sequence number in
+    /// memory. Sequence numbers count the messages of one archive, and new messages continue the
+    /// count.
     async fn read_log_ends(self: &Arc<Self>, owners: Vec<BareJid>) {
         if let Some(log) = self.log.as_ref().filter(|log| !log.was_caught_up()) {
             let mut completions = JoinSet::new();
@@ -227,8 +234,8 @@ fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
 }
 
 /// Sends messages to the log, and returns a future that waits until they are on disk. On success,
-/// the future yields an empty list. If the log does not accept the messages, the future yields
-/// them, grouped by archive.
+/// the future yields an empty list. If the write fails, the future yields all the messages, grouped
+/// by archive.
 fn write_to_log(
     log: &ReplicatedLog,
     owners: WritesByOwner,
@@ -253,8 +260,8 @@ fn write_to_log(
     }
 }
 
-/// Writes the messages of one owner to the durable table, one change after the other. Each change
-/// is repeated until it succeeds; writing a change twice has no further effect.
+/// Writes the messages of one archive to the durable table, one batch after the other. Each write
+/// is repeated until it succeeds; writing a batch twice has no further effect.
 async fn write_rows(durable: Arc<DurableTables>, writes: Vec<ArchiveWrite>) {
     for (changes, tokens) in row_batches(writes) {
         while let Err(error) = durable.change(changes.clone()).await {
@@ -265,7 +272,7 @@ async fn write_rows(durable: Arc<DurableTables>, writes: Vec<ArchiveWrite>) {
     }
 }
 
-/// Divides messages into batches, each for one change of the durable table.
+/// Divides messages into batches, each for one write to the durable table.
 fn row_batches(writes: Vec<ArchiveWrite>) -> Vec<RowBatch> {
     let (mut batches, mut bytes): (Vec<RowBatch>, usize) = (Vec::new(), 0);
     for write in writes {
