@@ -205,8 +205,8 @@ impl Router {
     /// delivered when the job finishes.
     ///
     /// If the job is aborted, for example by a panic, the delivery token in `context` is dropped,
-    /// so the stanza is handled again. If the token is empty and the stanza is a request, its
-    /// sender gets an error instead.
+    /// so the stanza is handled again. If `context` has no delivery token, the sender of a request
+    /// gets an error instead.
     pub(crate) fn run_in_account_queue<F>(
         &self,
         account: &str,

@@ -25,7 +25,7 @@ use crate::xmpp::stanza::Stanza;
 impl Router {
     /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.
     /// If the stanza is a message, its delivery token `token` travels on with it. For presence and
-    /// IQs, this function releases the token at once.
+    /// IQs, this function ends the token at once.
     pub fn route_from_client(&self, session: &BoundSession, stanza: Stanza, token: DeliveryToken) {
         let Some(to) = &stanza.to else { return self.route_unaddressed(session, stanza, token) };
         match self.local_router.filter_sent(&stanza) {
@@ -121,8 +121,8 @@ impl Router {
     }
 
     /// Decides whether to route a message again after its handling has failed. If `tries` is below
-    /// the limit, returns `context` for the next attempt. Otherwise sends an error to the message's
-    /// sender and returns `None`.
+    /// `TRIES_MAX`, returns `context` unchanged for the next attempt. Otherwise sends an error to
+    /// the message's sender and returns `None`.
     fn retry_or_return(
         &self,
         stanza: &Stanza,

@@ -21,17 +21,19 @@ const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 /// Counts the bytes from one stream that the other nodes may not have processed yet.
 #[derive(Debug, Default)]
 pub struct ClusterBackpressure {
-    /// Bytes read since this node last asked the other nodes for a confirmation.
+    /// Bytes read since this node last asked the other nodes to confirm their progress.
     bytes: usize,
-    /// Shows whether this node is waiting for a confirmation. The waiting task holds a clone of the
-    /// `Arc`, so a reference count of 1 means that the confirmation has arrived. `None` until the
-    /// first confirmation is requested.
+    /// Shows whether the other nodes have yet to confirm that they have processed the stream's
+    /// bytes. `None` until they are first asked.
+    ///
+    /// A task waits for the confirmation and holds a clone of the `Arc` until then. So a reference
+    /// count of 1 means that the confirmation has arrived.
     pending_confirmation: Option<Arc<()>>,
 }
 
 impl ClusterBackpressure {
-    /// Counts bytes that were read from the stream. After `UNCONFIRMED_BYTES_MAX` of them, asks the
-    /// other nodes for a confirmation.
+    /// Counts bytes that were read from the stream. After `UNCONFIRMED_BYTES_MAX` bytes, asks the
+    /// other nodes to confirm that they have processed these bytes.
     pub fn count(&mut self, bytes: usize, cluster: &Arc<Cluster>) {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes >= UNCONFIRMED_BYTES_MAX && self.is_confirmed() {

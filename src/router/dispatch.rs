@@ -67,16 +67,17 @@ pub struct RouteContext {
     /// The stanza may have been handled before, by a node that was lost or by a task that has
     /// failed.
     pub is_repeated: bool,
-    /// The deduplication id of a message that was sent to another node, or 0 if there is none.
+    /// The message's deduplication id, or 0 if no id has been set yet. The id is set at the latest
+    /// when the message is sent to another node. Always 0 for presence and IQs.
     pub dedup_id: DedupId,
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
-    /// Whether the stanza is a request from a client that has just changed its account's data. The
-    /// account's home node answers such a request, so that the answer reflects the change.
+    /// Whether the stanza is a request whose sender has just changed its own account. If so, the
+    /// request is passed to the account's home node, so that the answer reflects the change.
     pub follows_account_change: bool,
-    /// Whether the stanza has already been held back because no connection of its recipient, an
-    /// external component, could take it. A stanza is held back only once.
+    /// Whether the stanza has already waited for a connection to an external component. A stanza
+    /// for a component waits only once.
     pub has_waited: bool,
 }
 
@@ -265,11 +266,11 @@ impl Router {
         context.token.returned();
     }
 
-    /// Routes a stanza again after a failed delivery, unless another of its sessions gets it.
+    /// Routes a stanza again after a failed delivery, unless it was also sent to another session
+    /// that still exists. That session would get the stanza twice.
     ///
-    /// `session_refs` lists all sessions that the stanza was sent to, and `failed` says which of
-    /// them it did not reach. If one of the others still exists, the stanza is not routed again,
-    /// because that session would get it twice.
+    /// `session_refs` lists all sessions that the stanza was sent to. `failed` says which of them
+    /// the stanza did not reach.
     pub(super) fn handle_failed_delivery(
         &self,
         failed: FailedRecipient,

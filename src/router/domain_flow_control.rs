@@ -12,13 +12,15 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The sending domain whose slowdown applies to this stream: of all slowed domains, the one
-    /// that last sent a stanza on it. The field stays set after the slowdown has ended.
+    /// The sending domain whose slowdown applies to this stream. A stream can carry stanzas from
+    /// several slowed domains; the domain of the latest such stanza applies. The field stays set
+    /// after the slowdown has ended.
     slowed_domain: Option<Box<str>>,
 }
 
 impl DomainFlowControl {
-    /// Counts a stanza of this size from a sender in `domain`.
+    /// Counts a stanza of size `bytes` towards the limits for reading this stream. `domain` is the
+    /// sender's domain. If that domain is slowed, its slowdown then applies to this stream.
     pub fn count(&mut self, congestion: &Congestion, domain: &str, bytes: usize) {
         self.backpressure.count(bytes, &congestion.cluster);
         if congestion.throttled_domains.count_bytes(domain, bytes)

@@ -32,9 +32,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// the stanza and its context.
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)>;
 
-    /// Offers the service directed presence from a session of this node. A service that needs to
-    /// know the sending session routes the presence itself and returns `None`. Otherwise it returns
-    /// the stanza, which is then routed like any other.
+    /// Lets the service route directed presence that a session of this node has sent. A service
+    /// that needs to know the session routes the presence and returns `None`. Any other service
+    /// returns the stanza, which is then routed as usual.
     fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
         let _ = session;
         Some(presence)
@@ -81,7 +81,7 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = session;
     }
 
-    /// Adds the work that this node must finish before it stops.
+    /// Reports in `work` what this service must still finish before this node stops.
     fn add_unfinished_work(&self, work: &mut UnfinishedWork) {
         let _ = work;
     }
@@ -122,7 +122,7 @@ pub trait PrivilegedHooks {
     fn sessions_lost(&self, sessions: &[FullJid]);
 }
 
-/// An envelope that this node has sent, and that its receiver has not acknowledged.
+/// An envelope that came back to this node, because the receiving node refused it or was lost.
 #[derive(Debug)]
 pub struct ReturnedEnvelope {
     /// The node to which the envelope was sent.

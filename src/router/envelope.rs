@@ -28,35 +28,38 @@ pub enum EnvelopeCommand {
     /// has all sessions that get the stanza, on any node. If a write fails, the stanza is routed
     /// again only if none of the other listed sessions still exists.
     Sessions(SessionRefs),
-    /// The receiving node is the home node of the recipient's account. Look for a session once
-    /// more; if there is none, store the stanza or answer it.
+    /// Handle the stanza as the home node of the recipient's account. Answer a request to the
+    /// account. For other stanzas, look for a session once more. If there is none, store the stanza
+    /// offline, drop it, or send its sender an error.
     HomeNode {
-        /// When the stanza was first sent to a home node, in microseconds since 1970 on the sending
-        /// node's clock; 0 for stanzas that are not stored.
+        /// When the stanza was first sent to another node, in microseconds since 1970 on the
+        /// sending node's clock. The offline store orders messages by this time. 0 for stanzas that
+        /// the server itself handles, such as a request to the account.
         time: u64,
-        /// Another home node, which was lost, may have stored the stanza already.
+        /// Whether the stanza is sent again after a failure. A former home node may have stored the
+        /// stanza before that node was lost.
         is_repeated: bool,
     },
-    /// The stanza changes the sender's account. The receiving node is the home node of this
-    /// account, and makes the change.
+    /// Change the sender's account as the stanza requests. The receiving node is the account's home
+    /// node.
     SenderHomeNode,
     /// The stanza is presence: write it to the receiving node's available sessions of the listed
     /// accounts.
     Presence(Vec<Jid>),
-    /// The stanza is a presence probe: answer it with the presence of the receiving node's sessions
-    /// that have the listed addresses.
+    /// Answer the stanza, a presence probe, with the presence of the listed addresses. The
+    /// receiving node answers only for its own sessions.
     AnswerProbe(Vec<Jid>),
-    /// Send the presence of all the receiving node's sessions again, because the sending node had
-    /// lost its connection to the receiving node.
+    /// Resend the presence of all the receiving node's sessions to the node that sent this
+    /// envelope. That node had lost its connection to the receiving node.
     ResendPresence,
-    /// The sending node has stored messages for the given session, which is on the receiving node.
-    /// The session must fetch them.
+    /// Fetch offline messages for the given session, which is on the receiving node. The messages
+    /// wait at the sending node.
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Probe the given account on behalf of a viewer, so that the viewer's sessions on the
-    /// receiving node get the account's presence. The viewer is the account in the `from` of the
-    /// stanza, which is a presence probe.
+    /// Probe the given account on behalf of the stanza's sender, which is another account. The
+    /// receiving node probes once for each available session that the sender has there. The stanza
+    /// is a presence probe.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -78,8 +81,8 @@ pub enum EnvelopeCommand {
         /// Who may read the PEP node.
         access: AccessModel,
     },
-    /// The receiving node is the recipient's home node: record the presence or the capabilities of
-    /// a contact on another server.
+    /// Record a remote contact's presence or capabilities, for PEP notifications. The stanza comes
+    /// from that contact, on another server. The receiving node is the recipient's home node.
     RemotePepClient,
     /// Add this message to an account's archive. The receiving node is the account's home node. Its
     /// next step depends on whose archive it is:
@@ -91,11 +94,13 @@ pub enum EnvelopeCommand {
         /// When the message was first sent to a home node, in microseconds since 1970 on the
         /// sending node's clock.
         time: u64,
-        /// Another home node, which was lost, may have archived the message already.
+        /// Whether the message is sent again after a failure. A former home node may have archived
+        /// the message before that node was lost.
         is_repeated: bool,
     },
-    /// The receiving node is the home node of the chat room that the stanza is addressed to. If the
-    /// stanza is presence from a session of this server, the command contains that session.
+    /// Pass the stanza to the chat room that it is addressed to. The receiving node is the room's
+    /// home node. If the stanza is presence from a session of this server, the command contains
+    /// that session.
     Room(Option<SessionRef>),
     /// The envelope contains replication data for a chat room instead of a stanza. The receiving
     /// node is the room's home node or its backup node.
@@ -106,8 +111,8 @@ pub enum EnvelopeCommand {
 }
 
 impl EnvelopeCommand {
-    /// Whether the envelope contains a stanza with a single recipient. If such a stanza cannot be
-    /// delivered, its sender gets an error.
+    /// Whether the envelope delivers a stanza to the one address in its `to`, unlike a presence
+    /// broadcast or a PEP event. If such a stanza cannot be delivered, its sender gets an error.
     pub(super) fn has_single_recipient(&self) -> bool {
         matches!(
             self,
@@ -132,7 +137,7 @@ pub enum ArchiveParty {
     /// The archive of the recipient.
     Recipient,
     /// The personal archive of an occupant who has received the message from a chat room. The
-    /// message is only archived, because the room has already delivered it.
+    /// message is archived but not delivered: the room has delivered it already.
     RoomReader,
 }
 
@@ -180,7 +185,8 @@ const SMALL_HEADER_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub(super) struct StanzaEnvelopeToken {
     pub(super) token: DeliveryToken,
-    /// When the message in the envelope was sent, in microseconds since 1970; 0 for other stanzas.
+    /// When the stanza was first sent to another node, in microseconds since 1970. Set only for a
+    /// `<message/>`, otherwise 0.
     ///
     /// Keeps messages in order if the envelope is returned and its message goes to the offline
     /// store. The store uses this time to place the message before later ones from the same sender.
@@ -202,9 +208,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 }
 
 impl StanzaEnvelopeToken {
-    /// Wraps a stanza's delivery token in an `EnvelopeToken`. This node keeps the result while the
-    /// stanza's envelope is on its way. It stays responsible for the stanza until the receiving
-    /// node acknowledges the envelope.
+    /// Wraps a stanza's delivery token in an `EnvelopeToken`. This node keeps the result and stays
+    /// responsible for the stanza until the receiving node acknowledges the envelope.
     pub(super) fn envelope_token(token: DeliveryToken) -> EnvelopeToken {
         Self::with_time(token, 0)
     }

@@ -64,15 +64,15 @@ pub struct ExtensionInfo {
     pub stream_feature: &'static str,
     /// Namespaces of the requests that the extension answers.
     pub requests: &'static [&'static str],
-    /// Namespaces of `set` requests that change the sender's account although they are addressed to
-    /// the server. Registration is an example. The account's home node answers such requests one
-    /// after the other. Each namespace must also be listed in `requests`.
+    /// Namespaces in which an IQ `set` to the server changes the sender's account, as in
+    /// registration. The account's home node answers these requests, one after the other. Each
+    /// namespace must also be listed in `requests`.
     pub sender_account_requests: &'static [&'static str],
     /// The prefix for the ids of the extension's own IQ requests, or empty if it sends none. Such
     /// requests are sent in the name of one of this server's domains. The router uses the prefix to
     /// pass the answers to this extension (see [`encode_request_id`]).
     pub request_id_prefix: &'static str,
-    /// The metrics of the extension. They are exported from the start of the server.
+    /// The metrics of the extension. They are exported as soon as the server starts.
     pub metrics: &'static [Metric],
 }
 
@@ -93,7 +93,8 @@ pub struct Modules {
     /// The domains of chat rooms.
     pub muc_domains: BTreeSet<Box<str>>,
     /// All domains to which the configuration refers: those of this server, of chat rooms, of
-    /// components and of other servers. No extension uses one of them as its subdomain.
+    /// components and of other servers. If an extension asks for one of them as its subdomain, it
+    /// does not get that subdomain.
     pub reserved_domains: BTreeSet<Box<str>>,
     /// This node's data directory.
     pub data_dir: PathBuf,
@@ -207,8 +208,9 @@ pub type IqResult = Result<IqReply, StanzaError>;
 /// compiler would check all types reachable from [`Modules`] again for every extension.
 pub type Answer<'a> = Pin<Box<dyn Future<Output = IqResult> + Send + 'a>>;
 
-/// The future that waits for the answer to a request that this server has sent (see
-/// [`RouterHandle::send_request`]). Yields `None` if the request has no `to`.
+/// The future that waits for the answer to a request from this server (see
+/// [`RouterHandle::send_request`]). Yields an error stanza if no answer arrives in time. Yields
+/// `None` if the request could not be sent because it has no `to`.
 pub type RequestAnswer<'a> = Pin<Box<dyn Future<Output = Option<Stanza>> + Send + 'a>>;
 
 /// A job for an account queue, which runs the jobs of one account one after the other.
@@ -234,8 +236,8 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// Sends one presence stanza to all sessions of these accounts.
     fn broadcast_presence(&self, presence: &Stanza, accounts: Vec<BareJid>);
 
-    /// Sends broadcast presence from a session of this node to the components that receive the
-    /// presence of accounts (XEP-0356 §7).
+    /// Forwards a presence broadcast to the components that have the presence privilege (XEP-0356
+    /// §7). The broadcast comes from a session of this node.
     fn send_presence_to_observers(&self, presence: &Stanza);
 
     /// Tells all extensions that a session of this node may now see the presence of `accounts`
@@ -258,13 +260,12 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     fn send_request(&self, request: Stanza) -> RequestAnswer<'_>;
 }
 
-/// Accounts whose presence a session may see.
+/// The accounts whose presence a session may see, as reported to extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VisibleAccounts {
-    /// All accounts whose presence the session's account may see. Used when the session has become
-    /// available.
+    /// All accounts that are visible to a session. Reported when the session has become available.
     All,
-    /// Accounts whose presence the session has just been allowed to see.
+    /// The accounts that have just become visible to a session.
     New(Vec<BareJid>),
 }
 
@@ -273,8 +274,8 @@ pub enum VisibleAccounts {
 pub enum WaitingPlace<'a> {
     /// The offline store. No client of the account has received the messages.
     OfflineStore,
-    /// The account's archive. A connected client of the account has received the messages. The
-    /// clients that have no session can fetch them from the archive later.
+    /// The account's archive. Messages wait there for the clients that have no session. A connected
+    /// client of the account already has these messages.
     Archive,
     /// The queue of the session with this resource, whose client has lost its connection.
     Session(&'a str),
@@ -294,11 +295,13 @@ pub enum HookVerdict {
 /// Says who gets copies of a message: the other sessions of its sender, or those of its recipient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopySide<'a> {
-    /// The other sessions of the sender, which is an account of this server.
+    /// Copies of a message that an account of this server has sent. They go to the account's other
+    /// sessions.
     Sent,
-    /// The other sessions of the recipient, which is an account of this server. The fields are:
+    /// Copies of a message that an account of this server receives. They go to the sessions that do
+    /// not get the original. The fields are:
     /// - All sessions of the account.
-    /// - The sessions that get the original message, and therefore need no copy.
+    /// - The sessions that get the original.
     Received(&'a [TableEntry<SessionRow>], &'a [SessionRef]),
 }
 
@@ -451,8 +454,8 @@ pub trait Extension: fmt::Debug + Send + Sync {
     }
 }
 
-/// Hooks that inspect every stanza from and to accounts of this server. Few extensions have them,
-/// because each adds a cost to every stanza.
+/// Hooks that inspect every stanza sent by or to an account of this server. Few extensions
+/// implement them, because every hook slows every stanza.
 pub trait StanzaHooks: fmt::Debug + Send + Sync {
     /// Inspects a stanza that comes from another server or a component. Called once for each
     /// stanza.
@@ -474,7 +477,8 @@ pub trait StanzaHooks: fmt::Debug + Send + Sync {
     }
 }
 
-/// Hooks that change or copy every message of accounts of this server.
+/// Hooks that see every message sent by or to an account of this server. They may change or copy
+/// the message.
 pub trait MessageHooks: fmt::Debug + Send + Sync {
     /// Removes an embedded request from a message, and returns the request.
     ///
@@ -486,7 +490,7 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Removes the elements of a message that must not be delivered to the recipient's sessions.
+    /// Removes from a message the elements that the recipient's sessions must not see.
     fn clean_for_delivery(&self, message: &mut Stanza) {
         let _ = message;
     }
@@ -546,8 +550,8 @@ pub trait OfflineClientHooks {
     }
 }
 
-/// Hooks for extensions that need to know which clients are online, or deliver PEP events to them.
-/// They must return quickly: slow work belongs in a task.
+/// Hooks for tracking which clients are online, and for delivering PEP events. The hooks must
+/// return quickly: slow work belongs in a task.
 pub trait PresenceHooks {
     /// Lets the extension modify presence that a client of `account` has sent. Returns the modified
     /// presence, or `None` to leave it unchanged.
@@ -637,8 +641,9 @@ pub fn encode_request_id(prefix: &str, node: u64, number: u64) -> String {
     format!("{prefix}{node:016x}-{number:016x}")
 }
 
-/// Reads an id that [`encode_request_id`] has created with this prefix. Returns the random part of
-/// the sending node's id, and the number of the request. Returns `None` for other ids.
+/// Parses a request id that [`encode_request_id`] has created with this prefix. Returns that
+/// function's arguments `node` and `number`, which identify the sending cluster node and the
+/// request. Returns `None` if `id` has another prefix or format.
 pub fn decode_request_id(prefix: &str, id: &str) -> Option<(u64, u64)> {
     let (node, number) = id.strip_prefix(prefix)?.split_once('-')?;
     Some((u64::from_str_radix(node, 16).ok()?, u64::from_str_radix(number, 16).ok()?))
@@ -671,8 +676,8 @@ impl IqContext<'_> {
     /// Checks that the request was sent by an account to itself, and returns that account.
     ///
     /// # Errors
-    /// `forbidden` if another account has sent it, `service-unavailable` if it is addressed to the
-    /// server.
+    /// `forbidden` if the request is addressed to an account other than the sender's.
+    /// `service-unavailable` if the request is addressed to the server.
     pub fn own_account(&self, request: &Stanza) -> Result<BareJid, StanzaError> {
         match (&request.to, self.addressee) {
             (Some(to), IqAddressee::Account) if self.is_own(request) => Ok(to.bare()),

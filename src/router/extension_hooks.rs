@@ -208,7 +208,8 @@ impl Router {
         }
     }
 
-    /// Reports messages that wait in the queue of a session whose client has lost its connection.
+    /// Tells the extensions that `messages` wait in the queue of `session`, whose client has lost
+    /// its connection.
     pub(crate) fn report_messages_of_session(&self, session: &BoundSession, messages: &[Bytes]) {
         if self.local_router.offline_client_hooks().next().is_none() {
             return;

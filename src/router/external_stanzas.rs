@@ -13,7 +13,7 @@ use crate::session_manager::delivery_token::DeliveryToken;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
-/// Whether a stanza must wait for an earlier one in an account queue.
+/// Whether a stanza must wait because an earlier stanza may still be in an account queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InboundOrder {
     /// The stanza need not wait.

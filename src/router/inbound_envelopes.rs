@@ -87,9 +87,9 @@ impl Router {
         self.services().find(|service| service.has_command(command))
     }
 
-    /// Handles a command whose outcome no delivery token tracks. The envelope is acknowledged as
-    /// soon as this function returns. Such a command either asks this node to do something, such as
-    /// closing sessions, or carries a stanza for many recipients.
+    /// Handles a command that needs no delivery token. The envelope is acknowledged as soon as this
+    /// function returns. The command either carries a stanza for many recipients, or asks for an
+    /// action such as closing sessions.
     fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {
             EnvelopeCommand::Presence(accounts) => {
@@ -151,7 +151,8 @@ impl Router {
         }
     }
 
-    /// Parses a stanza of another node, and passes it to `then`. An invalid one is dropped.
+    /// Parses a stanza that another node has sent, and passes it to `then`. An invalid stanza is
+    /// dropped.
     pub(crate) fn parse_from_node(&self, stanza: Bytes, then: impl FnOnce(Stanza)) {
         match Stanza::parse_bytes(stanza) {
             Ok(stanza) => then(stanza),
@@ -159,8 +160,8 @@ impl Router {
         }
     }
 
-    /// Handles an envelope that this node sent to the node `by` and that has been returned. Either
-    /// that node refused the envelope, or it was lost before acknowledging it.
+    /// Handles an envelope that has come back to this node. `by` is the node to which the envelope
+    /// was sent. That node has refused the envelope, or was lost before acknowledging it.
     pub fn handle_returned_envelope(
         &self,
         by: NodeId,

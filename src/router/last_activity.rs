@@ -36,8 +36,8 @@ impl Router {
         });
     }
 
-    /// Sends a viewer unavailable presence from an account, with the time when the account was last
-    /// online.
+    /// Sends the account's unavailable presence to `viewer`, with the time when the account was
+    /// last online.
     pub(super) fn send_last_activity(&self, account: &BareJid, viewer: &Jid) {
         let from = Jid::from(account.clone());
         let mut presence =

@@ -34,9 +34,9 @@ pub struct LocalRouter {
     stanza_hooks: Vec<Arc<dyn StanzaHooks>>,
     /// Hooks that change or copy every message.
     message_hooks: Vec<Arc<dyn MessageHooks>>,
-    /// Indexes of the extensions with hooks for messages to clients that are not connected.
+    /// Positions in `extensions` of the extensions that have `OfflineClientHooks`.
     offline_client_hook_indexes: Vec<usize>,
-    /// Indexes of the extensions with hooks for presence and PEP events.
+    /// Positions in `extensions` of the extensions that have `PresenceHooks`.
     presence_hook_indexes: Vec<usize>,
     /// For each extension that sends requests: the prefix of the requests' ids, and the index of
     /// the extension in `extensions`.
@@ -223,7 +223,7 @@ impl LocalRouter {
         self.message_hooks.iter().flat_map(copies).collect()
     }
 
-    /// The hooks of extensions for messages to clients that are not connected.
+    /// The extensions' hooks that run when messages wait for disconnected clients.
     pub fn offline_client_hooks(&self) -> impl Iterator<Item = &dyn OfflineClientHooks> {
         let indexes = self.offline_client_hook_indexes.iter();
         indexes.filter_map(|index| self.extensions.get(*index)?.offline_client_hooks())
@@ -264,8 +264,8 @@ impl LocalRouter {
         })
     }
 
-    /// Runs `inspect` on the hooks of one extension after the other. Returns the first verdict
-    /// other than [`HookVerdict::Pass`], or `Pass` if there is none.
+    /// Runs `inspect` on each extension's hooks in turn. Returns the first verdict other than
+    /// [`HookVerdict::Pass`], or `Pass` if there is none.
     fn first_objection(&self, inspect: impl Fn(&dyn StanzaHooks) -> HookVerdict) -> HookVerdict {
         for hooks in &self.stanza_hooks {
             match inspect(hooks.as_ref()) {

@@ -30,14 +30,17 @@ use crate::xmpp::kind::PresenceType;
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum number of nodes in `nodes_to_announce_to`. That set holds the nodes that have asked for
-/// this node's presence but are not visible yet. When it is full, it is cleared before the next
-/// node is added. The limit equals the maximum size of a cluster.
+/// Maximum number of nodes in `nodes_to_announce_to`. These nodes have asked for the presence of
+/// this node's sessions, but do not count as cluster members yet. A full set is cleared before the
+/// next node is added. The limit equals the maximum size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
-/// How long after the loss of a node its last changes may still be on their way to this node's
-/// disk. During this time, `wait_for_lost_node_changes` waits for the disk. This is an unmeasured
-/// default, chosen to be longer than a change may wait for its home node.
+/// Time after the loss of a node during which its last changes may still be on their way to this
+/// node's disk. During this time, `wait_for_lost_node_changes` waits until all received changes are
+/// written.
+///
+/// This is an unmeasured default. It is longer than a node waits for a home node to answer a
+/// forwarded change.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {
@@ -91,8 +94,8 @@ impl Router {
         self.services().for_each(|service| service.members_changed(members));
     }
 
-    /// Sends the presence of this node's sessions to a node that has requested it, as soon as that
-    /// node is visible.
+    /// Sends the presence of this node's sessions to the node `to`, which has asked for it. If `to`
+    /// does not count as a cluster member yet, the presence is sent as soon as it does.
     pub(super) fn resend_presence_when_visible(&self, to: NodeId) {
         let is_known =
             self.known_nodes.lock().unwrap_or_else(PoisonError::into_inner).contains(&to);

@@ -1,7 +1,7 @@
 //! Copies messages to the offline store if the recipient's client does not acknowledge them in
 //! time. Once a copy is stored, the message can be acknowledged to its sender, and other nodes can
-//! stop keeping it. Without the copy, both would have to wait until the client's connection is
-//! known to be lost.
+//! stop keeping it. Without the copy, the sender and those nodes would have to wait until the
+//! client's connection is known to be lost.
 //!
 //! The home node of an account makes all changes of the account, and stores its offline messages.
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
@@ -30,27 +30,27 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Number of acknowledgements that this node may owe to other nodes before it also makes offline
-/// copies of their messages.
+/// Limit for the acknowledgements that this node owes to other nodes. Above the limit, this node
+/// makes offline copies even of messages that came from other nodes.
 ///
 /// Normally, a message from another node is not copied, and its envelope is acknowledged only when
 /// the client has the message. With a copy, the envelope is acknowledged as soon as the copy is
 /// stored.
 ///
 /// The limit keeps slow clients from blocking other acknowledgements. An acknowledgement between
-/// nodes can skip only a limited number of unfinished envelopes (`UNPROCESSED_MAX` in
-/// `cluster/inbound`). With more of them, later envelopes cannot be acknowledged. This value is a
-/// quarter of that number.
+/// nodes can skip at most `UNPROCESSED_MAX` unfinished envelopes (see `cluster/inbound`). If more
+/// are unfinished, later envelopes cannot be acknowledged. The limit is a quarter of
+/// `UNPROCESSED_MAX`.
 const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 
-/// How long the account's home node may take to store the copies of one request.
+/// How long this node waits for the account's home node to answer a request to store copies.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Offline copies that are not stored yet. Each is paired with the message data to send to the
-/// account's home node.
+/// Offline copies that are not stored yet. Each pair holds this node's record of the copy's state,
+/// and the message to send to the account's home node.
 pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl Router {
@@ -169,8 +169,8 @@ impl Router {
         }
     }
 
-    /// Stores copies of messages for another node. This node is the home node of the recipient's
-    /// account.
+    /// Stores copies of messages in the offline store, at the request of another node. This node is
+    /// the home node of the recipient's account.
     pub(super) fn answer_offline_copy_request(&self, node_request: NodeRequest) {
         let Ok(request) = postcard::from_bytes::<OfflineCopyRequest>(&node_request.body) else {
             return warn!("unknown request to store copies; does that node run a newer version?");

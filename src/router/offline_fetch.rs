@@ -39,9 +39,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Tells sessions on other nodes to fetch their stored messages when their rows are added or
-    /// changed. Does so only for accounts whose home node is this one. In this way, messages that
-    /// were stored during a network split are delivered when the split ends.
+    /// Tells sessions on other nodes to fetch their stored messages. A session is told when its row
+    /// in the session table is added or changed. Only the account's home node does this. In this
+    /// way, messages stored during a network split are delivered when the split ends.
     pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()
@@ -80,8 +80,8 @@ impl Router {
         home == self.me()
     }
 
-    /// If the account has stored messages, tells one of its sessions that accept messages to fetch
-    /// them.
+    /// Tells one session of the account to fetch the stored messages, if there are any. The session
+    /// must be connected and available, with a priority of 0 or more.
     pub(super) fn request_offline_fetch(&self, account: &BareJid) {
         let entries = self.modules.sessions.of(account.as_str());
         let available = entries.iter().find(|entry| {
@@ -107,9 +107,9 @@ impl Router {
         }
     }
 
-    /// Fetches stored messages for a session of this node. `home` is the node to fetch them from.
-    /// If it is `None`, this node works out the account's home node itself. Fetches for the same
-    /// session run one after the other.
+    /// Fetches stored messages for a session of this node. They are fetched from the node `home`,
+    /// or from the account's home node if `home` is `None`. Fetches for the same session run one
+    /// after the other.
     pub(super) fn fetch_offline_messages(&self, session: &BoundSession, home: Option<NodeId>) {
         let Some(router) = self.this.upgrade() else { return };
         let (account, number) = (session.jid.bare(), session.number);
@@ -207,7 +207,8 @@ impl Router {
         true
     }
 
-    /// Answers a request from another node. Returns the request if it is not about stored messages.
+    /// Answers another node's request about stored messages. Any other request is returned to the
+    /// caller unanswered.
     pub(super) fn answer_offline_request(&self, request: NodeRequest) -> Option<NodeRequest> {
         let sessions = Arc::clone(&self.modules.sessions);
         let is_connected = move |account: &str, session_ref: SessionRef| {
@@ -237,9 +238,11 @@ impl Router {
         row.is_some_and(|row| row.priority.is_some_and(|p| p >= 0) && row.flags & DISCONNECTED == 0)
     }
 
-    /// Sorts the stanzas that a session has not written to its client, and returns those that the
-    /// caller must route again. The others are messages that the offline store still has. They stay
-    /// there, for the account's next session to fetch.
+    /// Returns those of `items` that the caller must route again. `items` are stanzas that a
+    /// session has not written to its client.
+    ///
+    /// Messages that the offline store still has are not returned. They stay in the store, for the
+    /// account's next session to fetch.
     pub(super) fn leave_in_offline_store(
         &self,
         items: Vec<OutboxItem<DeliveryToken>>,

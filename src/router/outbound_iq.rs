@@ -51,8 +51,8 @@ impl Router {
     }
 
     /// Handles an IQ answer that is addressed to an account or a domain of this server, not to a
-    /// client. Returns `false` if the stanza does not answer a request that this module has sent,
-    /// on any node.
+    /// client. Returns whether the answer belongs to a request from this module. The request may
+    /// have been sent by this node or by another one.
     pub(super) fn handle_outbound_iq_answer(&self, answer: &Stanza) -> bool {
         let Some((node, number)) =
             answer.id.as_deref().and_then(|id| decode_request_id(ID_PREFIX, id))
@@ -73,8 +73,8 @@ impl Router {
     }
 
     /// Forwards an IQ answer to the node that sent the request, if that node is still in the
-    /// cluster. `node` is the random part of the node's id, which is encoded in the answer's `id`
-    /// attribute.
+    /// cluster. `node` identifies that node: it is the field `random` of its `NodeId`. The caller
+    /// reads the value from the answer's `id` attribute.
     pub(super) fn forward_iq_answer(&self, node: u64, answer: &Stanza) {
         let members = self.modules.cluster.members();
         if let Some(member) = members.others().find(|member| member.node.id.random == node) {

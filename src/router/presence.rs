@@ -92,11 +92,12 @@ impl Router {
         self.send_directed_presence(session, stanza);
     }
 
-    /// Sends unavailable presence for a session of this node that has been removed from the session
-    /// table. Each address that received presence from the session gets one stanza.
+    /// Sends unavailable presence for one of this node's sessions, after its removal from the
+    /// session table. Each address that received presence from the session gets one stanza.
     ///
-    /// If another available session has taken over the same full JID, nothing is broadcast. The
-    /// stanza then goes only to recipients of directed presence that a broadcast would not reach.
+    /// If another available session has taken over the same full JID, subscribers are not told. The
+    /// stanza then goes only to recipients of directed presence. Those that also receive the
+    /// account's presence as subscribers are left out.
     pub fn send_unavailable_presence(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(
@@ -146,8 +147,8 @@ impl Router {
         recipients
     }
 
-    /// The accounts that receive the presence of `account`. Contacts that are only in a shared
-    /// roster group, and not in the account's own roster, are included only while they are online.
+    /// The accounts that receive the presence of `account`. Contacts that receive it only through a
+    /// shared group are included only while they are online.
     pub(super) fn presence_watchers(
         &self,
         account: &BareJid,
@@ -156,11 +157,14 @@ impl Router {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether a presence broadcast to an account also reaches `to`, an address of that account. If
-    /// so, `to` needs no separate unavailable stanza. True for:
+    /// Whether a presence broadcast to an account also reaches `to`, an address of that account.
+    /// `to` has received directed presence from a session. If the broadcast reaches `to`, no
+    /// separate unavailable stanza is needed when the session's presence ends.
+    ///
+    /// True for:
     /// - a bare JID,
     /// - the full JID of an available session,
-    /// - any address on another server, which is assumed to distribute the broadcast itself.
+    /// - any address on another server. That server is assumed to distribute the broadcast.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
         let is_available = || to.to_full().is_some_and(|full| self.has_other_session(&full, 0));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()
@@ -205,7 +209,7 @@ impl Router {
         }
     }
 
-    /// Writes a presence stanza to this node's available sessions of these accounts.
+    /// Writes a presence stanza to the available sessions that `accounts` have on this node.
     pub(super) fn write_presence_to_accounts(&self, stanza: &Stanza, accounts: &[Jid]) {
         let circular = Circular::new(stanza);
         let is_unavailable = stanza.kind == Kind::Presence(PresenceType::Unavailable);
@@ -262,8 +266,8 @@ impl Router {
         }
     }
 
-    /// Passes broadcast presence from a session of this node to the services that follow the
-    /// presence of accounts.
+    /// Forwards a presence broadcast to the components that have the presence privilege (XEP-0356
+    /// §7). The broadcast comes from a session of this node.
     pub(super) fn send_presence_to_observers(&self, presence: &Stanza) {
         self.privileged_hooks().for_each(|hooks| hooks.presence_broadcast(presence));
     }

@@ -2,14 +2,17 @@
 //! §4.2.2, §4.3). Such sessions can miss each other's presence, because neither node knows the
 //! session on the other node yet.
 //!
-//! Therefore each node checks its new sessions again, at the times in `CHECK_DELAYS`. It probes
-//! available contacts whose presence the new session has not received, and sends the new session's
-//! presence to available contacts that have not received it. Both are necessary, because the
-//! contact's session may be older, and then its own node no longer checks it. Contacts that are
-//! added after the login are not checked: they get presence as part of the roster change.
+//! Therefore each node checks its new sessions again, at the times in `CHECK_DELAYS`. A check
+//! repairs both directions, because the contact's session may be too old to be checked by the other
+//! node:
+//! - This node probes available contacts whose presence the new session has not received.
+//! - This node sends the new session's presence to available contacts that have not received it.
 //!
-//! Presence may still be on its way during a check. Therefore each check compares twice,
-//! `ARRIVAL_TIME_MAX` apart, and repairs only what is missing both times.
+//! Contacts that are added after the login are not checked: they get presence as part of the roster
+//! change.
+//!
+//! Presence may still be on its way during a check. Therefore each check looks for missing presence
+//! twice, `ARRIVAL_TIME_MAX` apart, and repairs only what is missing both times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -96,16 +99,19 @@ impl Router {
         });
     }
 
-    /// Records that a new session gets the presence of the session `from`.
+    /// Records that the presence of the session `from` has reached a new session. `number`
+    /// identifies the new session.
     pub(super) fn note_presence_received(&self, number: SessionNumber, from: &FullJid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
             exchange.received_from.insert(from.clone());
         }
     }
 
-    /// Records that the new session `number` sends its presence to `accounts`. The recorded
-    /// recipients are those sessions of the accounts on other nodes that this node knows at this
-    /// moment. Must be called before the presence is sent.
+    /// Records the sessions of `accounts` as recipients of a new session's presence. `number`
+    /// identifies the new session. Must be called before the presence is sent.
+    ///
+    /// Only sessions on other nodes are recorded, and only if this node already knows these
+    /// sessions.
     pub(super) fn note_presence_sent_to_accounts(
         &self,
         number: SessionNumber,
@@ -118,7 +124,8 @@ impl Router {
         }
     }
 
-    /// Records that a new session sends presence to the session `viewer`.
+    /// Records the session `viewer` as a recipient of a new session's presence. `number` identifies
+    /// the new session.
     pub(super) fn note_presence_sent(&self, number: SessionNumber, viewer: &Jid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
             exchange.sent_to.extend(viewer.to_full());
@@ -202,13 +209,13 @@ impl Router {
             .collect()
     }
 
-    /// Whether the new session `number` is known to have sent its presence to all available
-    /// sessions of `account`. If so, the presence need not be sent again.
+    /// Whether a new session is known to have sent its presence to all available sessions of
+    /// `account`. If so, the presence need not be sent again. `number` identifies the new session.
     ///
-    /// Also returns `false` in these cases:
+    /// The result is always `false` in these cases:
     /// - The account has no available session.
-    /// - The account has a session on this node. Only recipients on other nodes are recorded, so it
-    ///   is unknown whether that session has the presence.
+    /// - The account has a session on this node. `note_presence_sent_to_accounts` records only
+    ///   recipients on other nodes, so it is unknown whether that session has the presence.
     pub(super) fn has_sent_presence_to_all(
         &self,
         number: SessionNumber,

@@ -1,5 +1,6 @@
 //! Presence probes (RFC 6121 §4.3), by which a new session fetches the presence of its contacts.
-//! Presence is also sent again to a node that had lost its connection to this node.
+//! When another node reconnects, this module also sends it the presence of this node's sessions
+//! again.
 //!
 //! A viewer is the account or session to which presence is to be sent.
 
@@ -26,8 +27,8 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// How long it may take to learn of the sessions on a node after that node has connected. Nodes
-/// compare their session tables once a second.
+/// Time to wait after another node has connected, so that this node learns of the sessions there.
+/// Nodes compare their session tables once a second.
 const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
 impl Router {
@@ -86,12 +87,12 @@ impl Router {
         self.send_probes(viewer, probed.collect());
     }
 
-    /// Sends the presence of all sessions of `account` to `viewer`.
+    /// Sends the presence of all sessions of `account` to `viewer`, by probing `account` on the
+    /// viewer's behalf.
     ///
-    /// If `viewer` is a bare JID of this server, the presence must not overtake stanzas that this
-    /// node has just sent to the viewer. So this node does not probe `account` directly. It asks
-    /// each node on which the viewer has sessions to do so, and this request arrives after those
-    /// stanzas.
+    /// If `viewer` is the bare JID of a local account, the presence must not overtake stanzas that
+    /// this node has just sent to the viewer. So this node asks each node with sessions of the
+    /// viewer to send the probes. That request arrives after the earlier stanzas.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -194,8 +195,10 @@ impl Router {
 
     /// Sends presence again to members of shared groups on the node `to`, which has just
     /// reconnected. Each session of this node sends its presence to those members of its groups who
-    /// are online on that node. Sessions that came online after the reconnection are skipped,
-    /// because they have already exchanged presence.
+    /// are online on that node.
+    ///
+    /// A session on either node is skipped if it started after the reconnection. Such a session has
+    /// exchanged presence with its contacts at its login.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();

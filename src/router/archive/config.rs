@@ -17,7 +17,7 @@ pub struct Config {
     pub default: ArchivePolicy,
     /// How long messages are kept.
     pub keep: Span,
-    /// The maximum number of messages of an account or a room; the oldest are removed first.
+    /// Maximum number of messages in one archive. The oldest are removed first.
     pub messages_max: usize,
 }
 

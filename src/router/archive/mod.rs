@@ -41,7 +41,7 @@ use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// Text of the errors of a server without archives.
+/// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";
 
 /// The position of a message in an archive. Part of the protocol between nodes.
@@ -135,12 +135,12 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         true
     }
 
-    /// Tells the archive about messages that replication has copied from other nodes. Must be
-    /// called whenever archived messages are copied into this node's durable tables. `keys` are
-    /// their database keys.
+    /// Reports archived messages that replication has copied from other nodes. Must be called
+    /// whenever such messages are copied into this node's durable tables. `keys` are their database
+    /// keys.
     ///
     /// A copied message can arrive after clients have already fetched newer messages. These clients
-    /// would never fetch it, so the archive moves such a message to the end.
+    /// would never fetch it, so the late message gets a new position at the end of its archive.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
@@ -212,15 +212,15 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Creates the database change that stores whether the owner of a room wants it archived. The
+    /// Returns a database change that saves the room owner's choice to archive the room or not. The
     /// caller applies the change. Returns `None` if this server has no archives.
     fn room_choice_change(&self, room: &BareJid, is_archived: bool) -> Option<DurableChange> {
         let _ = (room, is_archived);
         None
     }
 
-    /// Removes the archive of a closed room, together with the owner's setting that turns the
-    /// archive on or off.
+    /// Removes a room's archive, and the owner's choice to archive the room or not. Called when a
+    /// room is destroyed, and before a room is created.
     fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
         let _ = room;
         Box::pin(ready(Ok(())))
@@ -262,9 +262,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Err(ChangeError::Store(NO_ARCHIVES.into()))))
     }
 
-    /// Counts the old messages of each account and room. A message is old if it was archived
-    /// earlier than `before`, a time in microseconds since 1970. `from` names the account or room
-    /// at which to start, and is empty for the first page. May be called at any node.
+    /// Counts the old messages of accounts and rooms, and returns one page of the counts. `from`
+    /// names the page's first account or room, and is empty for the first page. A message is old if
+    /// it was archived earlier than `before`, in microseconds since 1970. May be called at any
+    /// node.
     ///
     /// Messages that are stored in the durable tables are left out. Every node has these tables, so
     /// the caller counts those messages itself.

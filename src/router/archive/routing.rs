@@ -44,9 +44,12 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
         context: RouteContext,
     );
 
-    /// Resends a message after the node that should have archived it was lost or refused it. The
-    /// message goes to the account's current home node, without waiting for earlier messages. If
-    /// `context` has reached the hop limit, this node archives the message itself.
+    /// Resends a message to be archived at the account's current home node, without waiting for
+    /// earlier messages. Called when the node of the previous attempt is lost or has refused the
+    /// message.
+    ///
+    /// If the message has already been sent between nodes `HOPS_MAX` times, this node archives it
+    /// instead.
     fn resend_to_archive(
         &self,
         router: &Router,

@@ -11,7 +11,8 @@ pub struct Config {
     /// Maximum length in bytes of a contact's name or a group's name. A longer one is refused with
     /// `not-acceptable`.
     pub roster_name_bytes_max: usize,
-    /// Maximum number of groups of one contact. More are refused with `not-acceptable`.
+    /// Maximum number of roster groups that a contact can be in. A roster set with more groups is
+    /// refused with `not-acceptable`.
     pub roster_groups_max: usize,
     /// Maximum number of unanswered subscription requests to one account. Further ones are ignored.
     pub requests_max: usize,

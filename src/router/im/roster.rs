@@ -265,7 +265,8 @@ pub fn interested_sessions(modules: &Modules, account: &BareJid) -> Vec<FullJid>
     interested.filter_map(|entry| FullJid::parse(&entry.row.jid).ok()).collect()
 }
 
-/// A contact as a roster item (§2.1.2). `None` if the contact is not in the roster.
+/// Builds the `<item/>` element for a contact (§2.1.2). Returns `None` if the contact has no roster
+/// item, such as a stranger who has only asked for a subscription.
 fn item(contact: &Contact) -> Option<Element> {
     let RosterItem { name, groups } = contact.item.as_ref()?;
     let subscription = &contact.subscription;

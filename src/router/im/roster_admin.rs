@@ -15,9 +15,9 @@ use crate::xmpp::jid::BareJid;
 /// The confirmation that the change was stored, and the effects that notify clients and contacts.
 pub type RosterChangeResult = Result<(ChangeConfirmation, Vec<Effect>), AccountCommandError>;
 
-/// Adds a contact to the account's roster, or changes one that is in it. `item` holds the new name
-/// and groups, and `state` is the new subscription state. If either is `None`, that part of the
-/// contact stays unchanged.
+/// Adds a contact to the account's roster, or changes an existing contact. `item` holds the new
+/// name and groups, and `state` is the new subscription state. If either is `None`, that part of
+/// the contact stays unchanged.
 ///
 /// # Errors
 /// [`AccountCommandError`].
@@ -65,7 +65,8 @@ pub async fn set_contact(
     Ok((confirmation, effects))
 }
 
-/// Removes a contact from the roster. The contact is notified as if the user had removed it.
+/// Removes a contact from the account's roster. The contact gets the same stanzas as after a
+/// removal by the account's client.
 ///
 /// # Errors
 /// [`AccountCommandError`].

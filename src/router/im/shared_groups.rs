@@ -40,8 +40,8 @@ const REST_INTERVAL: Duration = Duration::from_secs(1);
 /// [`CHECK_PAUSE`].
 const PRESENCE_PAUSE: Duration = Duration::from_millis(300);
 
-/// Roster pushes are sent in batches of this many accounts. The next batch starts when the account
-/// queues have sent all pushes of the current one.
+/// Number of accounts that are sent their roster pushes in one batch. The next batch starts when
+/// the account queues have sent all pushes of the current one.
 const ACCOUNTS_AT_ONCE: usize = 32;
 /// Maximum time to wait for the roster pushes of one batch of [`ACCOUNTS_AT_ONCE`] accounts. After
 /// this time, the next batch starts anyway.
@@ -113,8 +113,8 @@ async fn push_contacts(router: &Arc<dyn RouterHandle>, update: &Arc<GroupUpdate>
     }
 }
 
-/// Sends roster pushes to the sessions of an account on this node, for the contacts that have
-/// changed because of shared groups.
+/// Sends roster pushes for the contacts that have changed because of shared groups. The pushes go
+/// to the sessions that `account` has on this node.
 fn push_account_contacts(router: &dyn RouterHandle, account: &BareJid, update: &GroupUpdate) {
     let modules = router.modules();
     for session in modules.sessions.local_sessions(account) {
@@ -201,9 +201,9 @@ fn send_presence(router: &dyn RouterHandle, update: &GroupUpdate) {
 /// the contacts that the change affects. Those that may now see the session get its presence. Those
 /// that may no longer see it get unavailable presence.
 ///
-/// Returns the number of contacts of both kinds, which the caller uses to limit the rate of
-/// presence. The number includes new viewers that were skipped because they already had the
-/// presence.
+/// Returns how many contacts have gained or lost the right to see the session. Contacts that
+/// already had the presence are counted too. The caller uses the number to limit the rate of
+/// presence stanzas.
 fn send_presence_of_session(
     router: &dyn RouterHandle,
     session: &BoundSession,

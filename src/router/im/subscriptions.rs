@@ -39,8 +39,8 @@ pub fn subscription_request(kind: Kind) -> Option<SubscriptionStanza> {
 pub enum SubscriptionAttempt {
     /// The request is handled for the first time.
     First,
-    /// The former home node may have changed the subscription before it was lost, without notifying
-    /// the contact and the account's clients.
+    /// The request is handled again, because the account's previous home node was lost. That node
+    /// may have changed the subscription without notifying the contact and the account's clients.
     Repeated,
 }
 
@@ -279,8 +279,8 @@ fn has_request_capacity(
     Ok(modules.contacts.roster_summary(account)?.requests < config.requests_max)
 }
 
-/// Serialises a subscription request, to be stored until the user answers it. The content is left
-/// out if the request is larger than [`REQUEST_BYTES_MAX`].
+/// Serialises a subscription request, to be stored until the user answers it. If the request is
+/// larger than [`REQUEST_BYTES_MAX`], its child elements are left out.
 fn stored_request(stanza: &Stanza) -> bytes::Bytes {
     let stored = stanza.write();
     if stored.len() <= REQUEST_BYTES_MAX {
