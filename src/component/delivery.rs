@@ -38,9 +38,9 @@ use crate::xmpp::jid::{FullJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of times that a stanza is forwarded between nodes. More than one hop is needed if
-/// the chosen instance has disconnected when the stanza reaches its node. At the limit, the stanza
-/// is returned to its sender. This is an unmeasured default.
+/// Maximum number of times that a stanza is forwarded between nodes. A stanza needs another hop if
+/// the chosen instance disconnects while the stanza is in transit. At the limit, the sender gets a
+/// stanza error. This is an unmeasured default.
 const HOPS_MAX: u8 = 8;
 
 /// Maximum number of stanzas per domain that can wait for an instance to connect. Further stanzas
@@ -50,12 +50,12 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// Limit on unacknowledged envelopes from other nodes, above which this node acknowledges requests
-/// to components early.
+/// Number of unacknowledged envelopes from other nodes above which this node acknowledges forwarded
+/// requests early.
 ///
 /// Another node may forward a request to a component on this node. Normally this node acknowledges
-/// the request only after the component's answer has been delivered. Above the limit, it does so as
-/// soon as the component has answered.
+/// the envelope only after the component's answer has been delivered. Above the limit, it does so
+/// as soon as the component has answered.
 ///
 /// This prevents a deadlock. An acknowledgement must list the envelopes that are still being
 /// handled, and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose
@@ -167,8 +167,9 @@ impl ComponentService {
         None
     }
 
-    /// Marks a stanza as being on its way to `instance`, so that later stanzas of its flow cannot
-    /// overtake it. The mark is attached to `token`, the stanza's delivery token.
+    /// Registers a stanza of `flow` as in transit to `instance`, so that later stanzas cannot
+    /// overtake it. `token` is the stanza's delivery token. The stanza counts as in transit until
+    /// the token is completed.
     ///
     /// If the stanza must itself wait for earlier stanzas, returns `Err` with a handle to wait on.
     fn begin_in_order(
@@ -394,11 +395,12 @@ impl ComponentService {
         }
     }
 
-    /// Handles a change in the set of reachable nodes. When a node becomes reachable, its instances
-    /// are available again. This has two effects:
+    /// Handles a change in the set of reachable nodes. A node that becomes reachable may have
+    /// instances of its own. This method therefore does two things:
     ///
-    /// - An instance on this node is closed if a newer instance has the same name.
-    /// - Waiting stanzas are routed if their domain now has an instance.
+    /// - It closes each instance on this node whose name a newer instance on another node has
+    ///   taken.
+    /// - It routes the waiting stanzas of each domain that now has an instance.
     pub(super) fn handle_component_membership(&self) {
         self.reroute_unhandled(self.components.close_all_conflicting());
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
@@ -409,21 +411,22 @@ impl ComponentService {
         }
     }
 
-    /// Reroutes all stanzas that are waiting for an instance to connect. A stanza whose domain
-    /// still has no instance is returned to its sender. Called when this node stops.
+    /// Reroutes all stanzas that are waiting for an instance to connect. If a stanza's domain still
+    /// has no instance, the sender gets a stanza error. Called when this node stops.
     pub fn flush_component_queues(&self) {
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
         domains.iter().for_each(|domain| self.flush_component_queue(domain));
     }
 
-    /// Queues a stanza until an instance of its domain connects. If `keeps_order` is true, the
-    /// stanza first waits for earlier stanzas of its flow that a disconnected instance left
-    /// unhandled, so that it is queued behind them.
+    /// Queues a stanza until an instance of its domain connects.
     ///
-    /// The stanza is not queued, but returned to its sender, in these cases:
+    /// Earlier stanzas of the same flow may still be coming back from a disconnected instance. If
+    /// `keeps_order` is true, the stanza is queued only after them.
     ///
-    /// - It is an answer.
-    /// - It has already waited once.
+    /// An IQ result or an error is dropped instead of queued. Any other stanza is refused with a
+    /// stanza error in these cases:
+    ///
+    /// - The stanza has been in this queue before.
     /// - The configured waiting time (`BalancePolicy::hold`) is zero.
     /// - The queue is full (`WAITING_MAX`).
     fn queue_for_component(
@@ -478,7 +481,7 @@ impl ComponentService {
     /// the stanzas that wait for an instance to connect.
     ///
     /// When a stanza's waiting time expires, the task routes the stanza again. If the domain still
-    /// has no instance, the stanza is returned to its sender.
+    /// has no instance, the sender gets a stanza error.
     fn expire_component_queue(&self, domain: &str) {
         let (Some(service), domain) = (self.this.upgrade(), Box::<str>::from(domain)) else {
             return warn!("stanzas for a component are not returned: the router is shutting down");

@@ -27,8 +27,8 @@ pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ComponentFlowId(pub(super) u64);
 
-/// Tracks which instance currently receives each flow. It covers the stanzas that entered the
-/// cluster through this node. The instance is `None` while the flow is waiting for one to connect.
+/// The instance that currently receives each flow, or `None` while the flow waits for an instance
+/// to connect. Only stanzas that entered the cluster through this node are tracked.
 pub(super) type ComponentFlows = FlowOrder<u64, Option<SessionRef>>;
 
 /// A stanza that waits for earlier ones of its flow.

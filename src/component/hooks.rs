@@ -43,8 +43,8 @@ impl DomainService for ComponentService {
     }
 
     /// Reroutes a stanza that this node had sent to an instance on another node. The other node has
-    /// refused the stanza, or was lost before acknowledging it. If necessary, the stanza goes to
-    /// another instance of the component.
+    /// refused the stanza, or was lost before acknowledging it. The instance is chosen anew, among
+    /// those that are available now.
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         self.router.reroute(returned.content, context);

@@ -36,14 +36,16 @@ use crate::xmpp::jid::{Domain, FullJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, COMPONENT};
 use crate::xmpp::stanza::Stanza;
 
-/// Identifies an instance on its node. An instance has a separate number for each domain that it
-/// serves. Numbers are not reused until the node restarts, and never collide with the numbers of
-/// client sessions.
+/// Number that identifies an instance together with one of its domains, within one node. Numbers
+/// are not reused until the node restarts, and never collide with the numbers of client sessions.
 pub type InstanceNumber = u64;
 
-/// Maximum number of stanzas that [`LateComponentStanzas`] holds for one disconnected instance.
-/// Further stanzas are rerouted immediately. This is an unmeasured default, chosen to exceed the
-/// number of stanzas that are normally in transit when an instance disconnects.
+/// Maximum number of stanzas that [`LateComponentStanzas`] holds back for one disconnected
+/// instance. These stanzas arrived after the instance disconnected, and wait until its unhandled
+/// stanzas have been rerouted. Further stanzas are rerouted immediately.
+///
+/// This is an unmeasured default, chosen to exceed the number of stanzas that are normally in
+/// transit when an instance disconnects.
 const LATE_STANZAS_MAX: usize = 10_000;
 
 /// Holds back stanzas that arrive for an instance after it has disconnected, so that they do not
@@ -52,7 +54,8 @@ const LATE_STANZAS_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct LateComponentStanzas(DashMap<InstanceNumber, Vec<UnhandledStanza>>);
 
-/// Data that the outbox keeps with a stanza until the stanza is written to the component.
+/// The data that is needed to reroute a queued stanza, including its delivery token. The outbox
+/// keeps this data until the stanza is written to the component.
 #[derive(Debug)]
 pub struct InstanceToken {
     /// The stanza in the namespace `jabber:client`, before its translation for the component.
@@ -112,9 +115,9 @@ pub struct InstanceProperties {
     pub title: Box<str>,
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
-    /// The features that the component adds to the disco info of the server and its accounts
-    /// (XEP-0355 §7.2). Maps a disco node of the component to the features listed under that node.
-    /// [`ComponentRow::nested`] describes the format.
+    /// The features that the component adds to the disco info of the server and of accounts
+    /// (XEP-0355 §7.2). The component lists them under special disco nodes, and each key is the
+    /// name of one disco node. [`ComponentRow::nested`] describes the format of the values.
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
 
@@ -172,11 +175,11 @@ impl LateComponentStanzas {
         }
     }
 
-    /// Removes and returns the stanzas that were held back for a disconnected instance.
+    /// Removes and returns the stanzas that arrived for `instance` after it disconnected.
     ///
-    /// Call this after the instance's unhandled stanzas have been rerouted. More stanzas may still
-    /// arrive, so repeat the call until the result is empty. From then on, [`Self::hold`] keeps no
-    /// stanzas for the instance.
+    /// The instance's unhandled stanzas are older, so the caller must reroute those first. More
+    /// stanzas may still arrive, so the caller must repeat the call until the result is empty.
+    /// After an empty result, [`Self::hold`] keeps no more stanzas for the instance.
     pub(super) fn take(&self, instance: &ComponentInstance) -> Vec<UnhandledStanza> {
         let mut taken = Vec::new();
         for (_, number) in &instance.domains {
@@ -315,8 +318,8 @@ impl ComponentInstance {
         }
     }
 
-    /// Sends the instance a stanza that originates from this server, such as a request for its
-    /// features. The stanza is dropped if the outbox is full or closed.
+    /// Sends the instance a stanza that the server itself has generated, such as a request for the
+    /// component's features. The stanza is dropped if the outbox is full or closed.
     pub fn send_request(&self, stanza: &Stanza) {
         // an instance that does not read is about to be closed
         let _ = self.outbox.push(stanza.write(), InstanceToken::for_own_stanza());
@@ -328,11 +331,12 @@ impl ComponentInstance {
         lock(&self.presence_senders).take(session)
     }
 
-    /// Removes the pending request that `answer` responds to. Returns the delivery token and the
-    /// deduplication id that the answer inherits:
-    /// - If another node keeps a copy of the request, the answer inherits both.
-    /// - If no node keeps a copy, this method completes the token. The answer inherits only the id.
-    /// - If there is no such request, the token and the id are both empty.
+    /// Removes the pending request that `answer` responds to, and returns what the answer inherits
+    /// from the request:
+    /// - If the request came from another node, the answer inherits the delivery token and the
+    ///   deduplication id. That node keeps a copy of the request until the token is completed.
+    /// - If no node keeps a copy, the answer inherits only the id. This method completes the token.
+    /// - If no pending request matches, the answer inherits nothing.
     pub(super) fn match_answer(&self, answer: &Stanza) -> AnswerContext {
         let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
             return AnswerContext::default();
@@ -346,12 +350,13 @@ impl ComponentInstance {
         answer_context
     }
 
-    /// Forgets unanswered requests that are too old.
+    /// Forgets unanswered requests that are older than `REQUEST_TIME_MAX` (see
+    /// `instance_requests`).
     ///
-    /// Also completes the delivery tokens of requests that have waited for some time, so that the
-    /// nodes that sent them can drop their copies. The oldest requests keep their tokens, up to
-    /// this instance's share of `instance_requests::LONG_HELD_TOKENS_MAX`. The share is that limit
-    /// divided by `instances`, the number of component instances on this node.
+    /// Also completes the delivery tokens of requests that are older than `TOKEN_TIME_MAX`, so that
+    /// the sending nodes can drop their copies. As an exception, a limited number of requests keep
+    /// their tokens, so that they can still be resent if this node is lost. The limit is
+    /// `LONG_HELD_TOKENS_MAX` divided by `instances`, the number of instances on this node.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));

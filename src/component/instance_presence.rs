@@ -29,8 +29,8 @@ pub(super) struct InstancePresence {
 }
 
 impl InstancePresence {
-    /// Updates the record for a stanza that is being sent to the instance. Available presence adds
-    /// an entry, and unavailable presence removes it. Other stanzas are ignored.
+    /// Notes a stanza that is being sent to the instance. Available presence adds the pair of
+    /// sender and recipient, and unavailable presence removes that pair. Other stanzas are ignored.
     pub(super) fn note(&mut self, stanza: &Bytes) {
         if !stanza.starts_with(b"<presence") {
             return;

@@ -28,9 +28,9 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long this node holds the delivery token of an unanswered request. After this time, this node
-/// completes the token, so that the node that sent the request drops its copy. Up to
-/// [`LONG_HELD_TOKENS_MAX`] of the oldest requests keep their tokens longer.
+/// Time after which this node completes the delivery token of an unanswered request. The sending
+/// node then drops its copy. As an exception, up to [`LONG_HELD_TOKENS_MAX`] slow requests keep
+/// their tokens until they are answered or forgotten.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
 /// make the acknowledgements between nodes larger, because they list every request whose copy must
@@ -40,9 +40,9 @@ const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of unanswered requests that keep their delivery tokens for longer than
 /// [`TOKEN_TIME_MAX`]. All components on this node share the limit.
 ///
-/// Each held token takes an entry in this node's acknowledgements, so that the node that sent the
-/// request keeps its copy. An acknowledgement has room for 1,024 entries (`cluster/inbound`). This
-/// limit is a quarter of that room.
+/// This node acknowledges the stanzas that other nodes send to it. An acknowledgement lists each
+/// request with a held token as an exception, so that the sending node keeps its copy. The list has
+/// room for 1,024 entries (`cluster/inbound`), and this limit is a quarter of that room.
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
@@ -146,8 +146,9 @@ impl ComponentRequests {
     /// Forgets the requests that are older than [`REQUEST_TIME_MAX`].
     ///
     /// Also completes the delivery tokens of requests that are older than [`TOKEN_TIME_MAX`], so
-    /// that other nodes can drop their copies. The oldest `held_max` of these requests are exempt
-    /// and keep their tokens.
+    /// that other nodes can drop their copies. As an exception, up to `held_max` slow requests keep
+    /// their tokens, so that they can still be resent if this node is lost. The oldest requests
+    /// have priority.
     pub(super) fn expire(&mut self, now: Instant, held_max: usize) {
         while let Some((key, sequence)) = self.order.front().copied() {
             let is_old = |request: &ComponentRequest| {

@@ -104,8 +104,10 @@ impl ComponentSecret {
         Self(Zeroizing::new(text))
     }
 
-    /// Whether `proof` is the SHA-1 hash of the stream's `id` and this secret, in lower-case
-    /// hexadecimal digits (XEP-0114 §3). Takes the same time for every proof of the same length.
+    /// Whether `proof` is the expected handshake value (XEP-0114 §3). To compute that value, this
+    /// secret is appended to the stream's `id`. The result is hashed with SHA-1, and written in
+    /// lower-case hexadecimal digits. The check takes the same time for every proof of the same
+    /// length.
     fn matches_proof(&self, id: &str, proof: &[u8]) -> bool {
         let digest = Sha1::new().chain_update(id).chain_update(self.0.as_bytes()).finalize();
         HEXLOWER.encode(&digest).as_bytes().ct_eq(proof).into()

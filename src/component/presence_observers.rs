@@ -76,9 +76,9 @@ impl ComponentService {
         }
     }
 
-    /// Handles instances that have connected or disconnected, or that an operator is draining. If
-    /// such a change makes a different instance responsible for a session on this node, sends the
-    /// session's presence to that instance.
+    /// Handles instances that have connected or disconnected, or that an operator is draining. Some
+    /// of this node's sessions may then have a new responsible instance. This method sends the
+    /// presence of each of them to its new instance.
     pub(super) fn handle_observer_rows(&self, changes: &[RowChange]) {
         for (domain, _) in self.components.presence_observers() {
             for change in changes {
@@ -109,8 +109,9 @@ impl ComponentService {
         }
     }
 
-    /// Sends the presence of each local session that has a new responsible instance. This includes
-    /// sessions that had no responsible instance before.
+    /// Sends presence to newly responsible instances, after the instances of `domain` have changed.
+    /// This concerns each of this node's sessions that had a different responsible instance before,
+    /// or none.
     ///
     /// To find these sessions, the method needs the instances that `domain` had before the change.
     /// They are:
@@ -137,9 +138,9 @@ impl ComponentService {
         self.send_session_presence(domain, Box::new(has_moved));
     }
 
-    /// Sends the presence of every session on this node to all observers. Called after another node
-    /// was lost. The sessions for which that node's instances were responsible move to other
-    /// instances, and this node cannot tell which sessions these are.
+    /// Sends the presence of all of this node's sessions to all observers. Called after another
+    /// node was lost. Other instances take over from the lost node's instances, and this node
+    /// cannot tell which sessions are affected.
     pub(super) fn send_all_presence_to_observers(&self) {
         for (domain, _) in self.components.presence_observers() {
             self.send_session_presence(domain, Box::new(|_| true));

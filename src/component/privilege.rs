@@ -71,8 +71,8 @@ impl Privileges {
     /// Builds the message that tells a component its privileges when it connects. Returns `None` if
     /// the component has no privileges.
     ///
-    /// The message goes from the server's `own_domain` to the component's domain `to`. If the
-    /// server has no domain of its own, the message has no `from`.
+    /// `own_domain` is the domain that this server uses as the sender. If it is `None`, the message
+    /// has no `from`. `to` is the component's domain.
     pub(super) fn announcement(&self, own_domain: Option<&Domain>, to: &Domain) -> Option<Stanza> {
         if *self == Self::default() {
             return None;
@@ -119,8 +119,8 @@ enum PrivilegedAction {
     Refused(StanzaCondition),
 }
 
-/// Carries out the privileged action that a component's stanza requests. If the stanza is an
-/// ordinary one, returns it for the caller to route.
+/// Carries out a privileged action, if a stanza from a component asks for one. Otherwise returns
+/// the stanza for the caller to route.
 pub(super) fn perform_privileged_action(
     listener: &Arc<ComponentListener>,
     instance: &Arc<ComponentInstance>,
@@ -156,7 +156,7 @@ pub(super) fn perform_privileged_action(
     None
 }
 
-/// Returns the privileged action that a stanza requests, or `None` for an ordinary stanza.
+/// Returns the privileged action that `stanza` asks for, or `None` for an ordinary stanza.
 fn privileged_action(
     privileges: &Privileges,
     stanza: &Stanza,

@@ -1,5 +1,5 @@
-//! Registry of the component instances that are connected to this node. It also provides the means
-//! to choose, among the instances on all nodes, the one that receives a stanza.
+//! Registry of the component instances that are connected to this node. For each domain, it also
+//! provides a `Balance`, which chooses the instance that receives a stanza.
 //!
 //! `delivery` delivers stanzas to the instances.
 //!
@@ -69,29 +69,31 @@ pub struct ComponentRules {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PresencePermission {
-    /// Only the presence that is sent to the component.
+    /// The component receives only the presence that is addressed to it.
     #[default]
     None,
-    /// The presence of this server's accounts.
+    /// The component also receives the presence of this server's accounts.
     ManagedEntity,
-    /// The presence of this server's accounts, and of their contacts on other servers.
+    /// The component also receives the presence of this server's accounts, and the presence of
+    /// their contacts on other servers.
     Roster,
 }
 
-/// The registry of the component instances that are connected to this node. It also decides which
-/// instance, on any node, receives a stanza.
+/// The registry of the component instances that are connected to this node. It also caches each
+/// domain's `Balance`, which chooses among the instances of all nodes.
 #[derive(Debug)]
 pub struct Components {
     cluster: Arc<Cluster>,
     instances: DashMap<InstanceNumber, Arc<ComponentInstance>>,
-    /// Stanzas for instances of this node that have just disconnected.
+    /// Stanzas that arrived for an instance just after it disconnected from this node. They wait
+    /// here until the instance's earlier stanzas have been rerouted.
     pub(super) late_stanzas: LateComponentStanzas,
     /// Keeps a sender's stanzas in order when the instance that receives them changes.
     pub(super) flows: Arc<ComponentFlows>,
     next_number: AtomicU64,
     rules: BTreeMap<Box<str>, ComponentRules>,
     policies: balance::Config,
-    /// The component that answers requests instead of the server, by namespace.
+    /// For each delegated namespace, the component that answers requests instead of the server.
     delegation: BTreeMap<Box<str>, Domain>,
     /// The components that receive the presence of accounts.
     presence_observers: Vec<(Domain, PresencePermission)>,

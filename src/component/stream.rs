@@ -30,7 +30,7 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::COMPONENT;
 use crate::xmpp::stanza::{ReadError, Stanza};
 
-/// Interval of the checks for requests that have timed out.
+/// How often to check for IQ requests that the component has not answered in time.
 const TICK: Duration = Duration::from_secs(1);
 
 /// An authenticated component with its stream.
@@ -54,11 +54,12 @@ pub(super) struct ComponentStream {
 
 /// Why normal processing of the stream has ended.
 enum ComponentStreamEnd {
-    /// The component closed its stream; the server's stream is closed as well.
+    /// The component has closed its stream. The server must still close its own side.
     Closed,
-    /// The server ends the stream with an error.
+    /// The server must end the stream with this error.
     Failed(StreamError),
-    /// The server has ended the stream. Its last bytes are written already, or in the outbox.
+    /// The server has already ended the stream. The closing bytes have been written, or are queued
+    /// in the outbox.
     Written,
     /// This node is stopping. It closes its side of the stream, but still accepts the component's
     /// stanzas until the component closes its side or `STREAM_CLOSE_TIME_MAX` has passed.
@@ -196,8 +197,8 @@ impl ComponentStream {
         self.rate_meter.as_ref()?.next_allowed_at(Instant::now())
     }
 
-    /// The component's section in the configuration. It always exists, because only configured
-    /// components can connect.
+    /// Returns the component's section in the configuration. The result is never `None` in
+    /// practice, because only configured components can connect.
     fn component_config(&self) -> Option<&Component> {
         let (domain, _) = self.instance.domains.first()?;
         self.listener.config.domains.get(domain)

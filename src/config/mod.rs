@@ -152,7 +152,8 @@ pub struct SaslSection {
     /// The mechanisms that the server may offer. Each client is offered those that its connection
     /// allows.
     pub mechanisms: Vec<Mechanism>,
-    /// How many times a new password is hashed (RFC 7677 §4: at least 4096).
+    /// The SCRAM iteration count that is used when a password is set or changed (RFC 7677 §4: at
+    /// least 4096).
     pub iterations: Iterations,
     /// Whether to store SCRAM-SHA-512 keys for accounts even though that mechanism is not offered
     /// yet. Once most accounts have the keys, an operator can add the mechanism to `mechanisms`.

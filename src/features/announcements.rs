@@ -5,94 +5,101 @@ use crate::features::muc;
 use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xmpp::namespaces::{DELAY, FORWARD, HINTS};
 
-/// Clients report whether their user is active. While the user is inactive, `session_manager/csi`
-/// holds back presence and chat states.
+/// Announces client state indication (XEP-0352): clients report whether their user is active. While
+/// the user is inactive, `session_manager/csi` holds back presence and chat states.
 const CLIENT_STATE: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0352: Client State Indication",
     stream_feature: "<csi xmlns='urn:xmpp:csi:0'/>",
     ..EMPTY
 };
 
-/// A stanza that is delivered late carries the time at which it was sent. `router/offline_storage`
-/// adds this timestamp to stored messages, and `router/last_activity` adds it to the presence of
-/// offline accounts.
+/// Announces delayed delivery (XEP-0203): a stanza that is delivered late carries the time at which
+/// it was sent. `router/offline_storage` adds this timestamp to stored messages, and
+/// `router/last_activity` adds it to the presence of offline accounts.
 const DELAYED_DELIVERY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0203: Delayed Delivery", host_features: &[DELAY], ..EMPTY };
 
-/// A message can carry hints on whether it may be stored or copied. `session_manager/offline_rules`
-/// and `features/archive/store/preferences` apply the storage hints. `features/carbons` applies the
-/// hint about copying.
+/// Announces message processing hints (XEP-0334), which say whether a message may be stored or
+/// copied. `session_manager/offline_rules` and `features/archive/store/preferences` apply the
+/// storage hints. `features/carbons` applies the hint about copying.
 const PROCESSING_HINTS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0334: Message Processing Hints",
     host_features: &[HINTS],
     ..EMPTY
 };
 
-/// The format in which one message contains another. `features/carbons` uses it for copies,
-/// `features/archive` for archived messages.
+/// Announces stanza forwarding (XEP-0297), the format in which one message contains another.
+/// `features/carbons` uses it for copies, `features/archive` for archived messages.
 const STANZA_FORWARDING: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0297: Stanza Forwarding",
     host_features: &[FORWARD],
     ..EMPTY
 };
 
-/// External components, such as gateways to other networks. `component` handles their connections,
-/// `component/balance` chooses the instance that gets a stanza.
+/// Announces support for external components (XEP-0114), such as gateways to other networks.
+/// `component` handles their connections, and `component/balance` chooses the instance that gets a
+/// stanza.
 const COMPONENTS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0114: Jabber Component Protocol", ..EMPTY };
 
-/// `component/privilege` lets components send messages and requests, and access rosters, on behalf
-/// of accounts, as configured.
+/// Announces privileged entities (XEP-0356): components that are configured to act on behalf of
+/// accounts. `component/privilege` lets them send messages and requests, and read or change
+/// rosters.
 const PRIVILEGED_ENTITY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0356: Privileged Entity", ..EMPTY };
 
-/// `component/delegation` passes requests in certain namespaces to a component, which answers them
-/// instead of the server.
+/// Announces namespace delegation (XEP-0355): a component answers some kinds of requests instead of
+/// the server. `component/delegation` forwards these requests to the component.
 const NAMESPACE_DELEGATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0355: Namespace Delegation", ..EMPTY };
 
-/// `net/stanza_limit` announces the maximum size of a stanza to clients, components and other
-/// servers. `s2s/manager` returns stanzas that are too large for another server to their senders.
+/// Announces stream limits (XEP-0478). `net/stanza_limit` tells clients, components and other
+/// servers how large their stanzas may be. If a stanza exceeds another server's limit,
+/// `s2s/manager` returns it to its sender.
 const STREAM_LIMITS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0478: Stream Limits Advertisement", ..EMPTY };
 
-/// Chat rooms. `features/muc` implements the behaviour of a room, and `features/muc/service`
-/// decides which nodes host it.
+/// Announces chat rooms (XEP-0045). `features/muc` implements the behaviour of a room, and
+/// `features/muc/service` decides which nodes host each room.
 const MULTI_USER_CHAT: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0045: Multi-User Chat",
     metrics: muc::metrics::ALL,
     ..EMPTY
 };
 
-/// `features/muc/entry` gives each occupant of a chat room an id that does not change with the
-/// nickname and does not reveal the account.
+/// Announces occupant ids (XEP-0421), which `features/muc/entry` assigns in chat rooms. An
+/// occupant's id does not change with the nickname, and does not reveal the account.
 const OCCUPANT_IDS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0421: Occupant identifiers for semi-anonymous MUCs",
     ..EMPTY
 };
 
-/// Moderators can retract messages of a chat room. `features/muc/retraction` replaces a retracted
-/// message by a tombstone, which has no content.
+/// Announces moderated retraction (XEP-0425): moderators can retract messages of a chat room.
+/// `features/muc/retraction` replaces a retracted message by a placeholder without content.
 const MODERATED_RETRACTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0425: Moderated Message Retraction", ..EMPTY };
 
-/// `features/muc/vcard` handles the vCard of a room, which `features/muc/service/vcard` stores.
+/// Announces avatars of chat rooms (XEP-0486). An avatar is part of the room's vCard.
+/// `features/muc/vcard` handles requests for the vCard, and `features/muc/service/vcard` stores it.
 const ROOM_AVATARS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0486: MUC Avatars", ..EMPTY };
 
-/// A user can invite others to become contacts. The invited person includes the invitation in a
-/// subscription request. `router/im/subscriptions` then approves the request without asking the
-/// user who issued the invitation.
+/// Announces pre-authenticated subscriptions (XEP-0379): a user can invite others to become
+/// contacts. The invited person includes the invitation in a subscription request.
+/// `router/im/subscriptions` then approves the request without asking the user who issued the
+/// invitation.
 const PREAUTHENTICATED_SUBSCRIPTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0379: Pre-Authenticated Roster Subscription", ..EMPTY };
 
-/// Users create invitations by ad-hoc commands (`admin/ad_hoc_commands/invitations`).
-/// `features/invitations` stores them.
+/// Announces the ad-hoc commands with which users create invitations (XEP-0401).
+/// `admin/ad_hoc_commands/invitations` implements the commands, and `features/invitations` stores
+/// the invitations.
 const ACCOUNT_INVITATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0401: Ad-hoc Account Invitation Generation", ..EMPTY };
 
-/// A client can register an account with an invitation. `c2s/negotiation/registration` parses its
-/// requests, `features/invitations/registration` creates the account.
+/// Announces pre-authenticated registration (XEP-0445): a client can register an account with an
+/// invitation. `c2s/negotiation/registration` parses the client's requests, and
+/// `features/invitations/registration` creates the account.
 const PREAUTHENTICATED_REGISTRATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0445: Pre-Authenticated In-Band Registration", ..EMPTY };
 

@@ -25,22 +25,25 @@ const SERVERS: &str = "blocked servers";
 /// address.
 const ADDRESSES: &str = "blocked addresses";
 
-/// The block of a domain or address. New fields may only be added at the end.
+/// The stored row for one blocked server, account or network. New fields may only be added at the
+/// end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockRow {
     /// Reason that the operator has given; may be empty.
     pub reason: String,
-    /// When the domain or address was blocked, in seconds since 1970.
+    /// When the operator set the block, in seconds since 1970.
     pub since: u64,
     /// When the block expires, in seconds since 1970, or `None` if it never does.
     ///
-    /// This field is optional in the stored row, because older versions of the server do not know
-    /// it. Serde therefore skips it, and `encode` appends it to the other fields if it is set.
+    /// Older versions of the server do not know this field, so a stored row may lack it. Serde
+    /// skips the field. Instead, `encode` writes the time after the other fields if the block
+    /// expires.
     #[serde(skip)]
     pub until: Option<u64>,
 }
 
-/// Reads and changes stored blocks: either those of servers, or those of accounts and networks.
+/// A handle for reading and changing stored blocks of one kind. One handle covers the blocked
+/// servers, and another covers the blocked accounts and networks.
 #[derive(Debug)]
 pub struct BlockTable {
     durable: Arc<DurableTables>,
@@ -48,7 +51,8 @@ pub struct BlockTable {
     cache: ValueCache<Arc<BlockRows>>,
 }
 
-/// Blocks by domain or address, including those that have expired and were not removed yet.
+/// The stored blocks, keyed by the blocked server, account or network. Expired blocks are included
+/// until they are removed.
 pub type BlockRows = BTreeMap<String, BlockRow>;
 
 impl BlockTable {
@@ -64,7 +68,7 @@ impl BlockTable {
         Self { durable, name: ADDRESSES, cache: ValueCache::default() }
     }
 
-    /// Whether a domain or address is blocked.
+    /// Whether the server, account or network that `address` names is blocked.
     pub fn is_blocked(&self, address: &str) -> bool {
         self.all().get(address).is_some_and(|block| block.is_in_force(now_seconds()))
     }
@@ -82,8 +86,8 @@ impl BlockTable {
         })
     }
 
-    /// Blocks a domain or address for `duration`. If `duration` is `None`, the block lasts until it
-    /// is removed.
+    /// Blocks the server, account or network that `address` names. The block lasts for `duration`.
+    /// If `duration` is `None`, the block lasts until it is removed.
     ///
     /// # Errors
     ///
@@ -100,7 +104,7 @@ impl BlockTable {
         self.durable.change([DurableChange::put(Table::Settings, self.key(address), row)]).await
     }
 
-    /// Unblocks a domain or address.
+    /// Unblocks the server, account or network that `address` names.
     ///
     /// # Errors
     ///
@@ -134,9 +138,8 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node is the first to remove the expired blocks of this table. That is the task
-    /// of the table's home node, as this node computes it from the table's key prefix. Other nodes
-    /// remove a block only some time after its expiry.
+    /// Whether this node is the home node for this handle's blocks. The home node removes a block
+    /// as soon as the block expires. Other nodes do so only some time later.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()

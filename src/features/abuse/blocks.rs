@@ -24,9 +24,9 @@ use crate::xmpp::jid::{BareJid, Domain, Jid};
 /// each new connection is checked against every blocked network. This is an unmeasured default.
 const BLOCKS_MAX: usize = 10_000;
 
-/// How long an expired block is left to its home node to remove, in seconds. After this time, any
-/// node removes it, because the home node may run an older version that does not remove expired
-/// blocks.
+/// Time after a block's expiry during which only its home node removes it, in seconds. Afterwards
+/// any node removes the block. This is needed because the home node may run an older version of the
+/// server, which does not remove expired blocks.
 const FALLBACK_REMOVAL_SECONDS: u64 = 60;
 
 /// What an operator can block.
@@ -64,8 +64,8 @@ pub struct OperatorBlocks {
     /// Blocked servers.
     pub servers: Arc<BlockTable>,
     others: BlockTable,
-    /// Detects that `index` is out of date. Holds the stored blocks of accounts and networks from
-    /// which `index` was last built.
+    /// The rows from which `index` was last built. If the stored rows differ from these, `index` is
+    /// out of date.
     indexed_rows: Mutex<Arc<Rows>>,
     index: RwLock<BlockIndex>,
     /// Whether any account or network is blocked. If not, checks skip `index` and avoid taking its
@@ -180,9 +180,8 @@ impl OperatorBlocks {
         *indexed_rows = rows;
     }
 
-    /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. The caller
-    /// compares successive results to notice a change, and then closes the sessions of blocked
-    /// clients.
+    /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. The maintenance
+    /// task uses the result to notice when it must close the sessions of newly blocked clients.
     pub(super) fn rows(&self) -> Arc<Rows> {
         Arc::clone(&self.indexed_rows.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -34,9 +34,9 @@ pub struct Config {
     pub files: bool,
     /// Whether the rules for strangers also apply to messages that this server's own accounts send.
     ///
-    /// This server cannot read the roster of a recipient on another server. To such a recipient,
-    /// the sender counts as a stranger until the recipient writes to the sender, or requests or
-    /// approves a subscription.
+    /// This server cannot read the roster of a recipient on another server. It therefore treats the
+    /// local sender as a stranger until the recipient writes to the sender, or requests or approves
+    /// a subscription.
     pub own_accounts: bool,
     /// Accounts and domains to which neither the rules for strangers nor the lists of spammers
     /// apply, as senders or as recipients.
@@ -48,8 +48,8 @@ pub struct Config {
     pub spammer_lists: Vec<SpammerList>,
 }
 
-/// A real-time list of known spammers: a PubSub node with one item for each spammer. The id of the
-/// item is the spammer's address or its SHA-256 in hexadecimal.
+/// A real-time list of known spammers: a PubSub node with one item for each spammer. An item's id
+/// is the spammer's address, or the hexadecimal SHA-256 hash of that address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SpammerList {
@@ -87,9 +87,9 @@ impl Config {
             || !self.files
     }
 
-    /// Whether the server must record the addresses that each account writes to. This is so if any
-    /// limit for strangers or any list of spammers is configured. Neither applies when a recorded
-    /// address writes back to the account.
+    /// Whether the server must record the addresses that each account writes to. This is so if a
+    /// limit for strangers or a list of spammers is configured. These limits and lists do not apply
+    /// to senders that the account has written to.
     pub fn needs_contacted_addresses(&self) -> bool {
         self.limits_strangers()
             || !self.spammers_file.as_os_str().is_empty()

@@ -25,9 +25,11 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// person talks to at a time.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
-/// Minimum time between two updates of a stored address's timestamp: 30 days. The update keeps an
-/// address that is still in use from being evicted as one of the oldest. It happens when the
-/// account writes to the address, unless the pair is still in `ContactedAddresses::cache`.
+/// Minimum time between two updates of a stored address's timestamp: 30 days.
+///
+/// The oldest addresses are evicted first, so an update protects an address that is still in use.
+/// The timestamp is updated when the account writes to the address. No update is made while
+/// `ContactedAddresses::cache` has an entry for that account and address.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Maximum number of entries in `ContactedAddresses::cache`. Each entry stands for an account and
@@ -80,7 +82,8 @@ impl ContactedAddresses {
         }
     }
 
-    /// Whether `account` has written to `other`, through any node.
+    /// Whether `account` has written to `other`. Messages that the account has sent on other nodes
+    /// count too.
     ///
     /// # Errors
     /// [`StoreError`].

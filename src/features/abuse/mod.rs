@@ -1,8 +1,8 @@
 //! Protection against spam and abuse: rules for what strangers send, lists of known spammers,
-//! blocks that operators set, and reports of users.
+//! blocks that operators set, and abuse reports that users make.
 //!
-//! An address is a stranger to an account if it is not in the account's roster, and the account has
-//! not written to it. `features/abuse/reporting` applies the rules to stanzas.
+//! A sender is a stranger to an account if the account neither has the sender in its roster nor has
+//! written to the sender. `features/abuse/reporting` applies the rules to stanzas.
 
 pub mod block_table;
 pub mod blocks;
@@ -51,8 +51,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often old reports are removed.
 const REPORT_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// The addresses that belong to this server: its domains, administrators and load balancers. The
-/// server uses them to recognise local stanzas, and to avoid blocking itself.
+/// This server's domains, the JIDs of its administrators, and the IP addresses of its load
+/// balancers. The server uses them to recognise local stanzas, and to avoid blocking itself.
 #[derive(Debug, Default)]
 pub struct LocalEntities {
     /// Domains whose accounts this server hosts (`[server] domains`).
@@ -93,7 +93,7 @@ pub struct AbuseFilter {
     rules: RwLock<Arc<AbuseRules>>,
     /// Whether any limit for strangers is configured.
     limits_strangers: AtomicBool,
-    /// Whether the limits for strangers also apply to accounts of this server.
+    /// Whether the limits for strangers also apply when the sender is an account of this server.
     limits_local_accounts: AtomicBool,
     /// Whether the server records the addresses that each account writes to, so that they no longer
     /// count as strangers to that account.
@@ -101,9 +101,11 @@ pub struct AbuseFilter {
     tables: AbuseTables,
 }
 
-/// The section `[abuse]`, with two sets of addresses that are prepared for lookups:
-/// - `exempt`: neither the limits for strangers nor the lists of spammers apply to these.
-/// - `protected`: a list of spammers must not name these. Entries that do are ignored.
+/// The configuration section `[abuse]`, with two sets of addresses that are prepared for lookups:
+/// - `exempt` has the addresses that the operator has exempted. Stanzas from or to them are not
+///   checked against the limits for strangers or the lists of spammers.
+/// - `protected` has the exempt addresses, and this server's domains and administrators. When a
+///   list of spammers is loaded, entries for these addresses are left out.
 #[derive(Debug)]
 struct AbuseRules {
     config: Config,
@@ -137,7 +139,7 @@ pub enum AbuseRefusal {
     Links,
     /// Strangers may not send files.
     Files,
-    /// The sender has written to too many accounts as a stranger.
+    /// The sender has contacted too many accounts that do not know the sender.
     Accounts,
     /// Too many strangers have written to the recipient.
     Strangers,
@@ -352,8 +354,7 @@ impl AbuseFilter {
         AbuseVerdict::Pass
     }
 
-    /// Whether a domain belongs to this server, that is, whether it hosts this server's accounts,
-    /// chat rooms or one of its components.
+    /// Whether this server uses `domain` for accounts, chat rooms or a component.
     pub fn is_local_domain(&self, domain: &str) -> bool {
         let LocalEntities { domains, conferences, components, .. } = &self.local;
         [domains, conferences, components].iter().any(|names| names.contains(domain))
@@ -471,7 +472,7 @@ impl AbuseFilter {
         }
     }
 
-    /// Closes the sessions of this node whose clients have blocked addresses.
+    /// Closes each session on this node whose client is connected from a blocked IP address.
     fn close_blocked_sessions(&self) {
         let error = StreamError::new(StreamCondition::PolicyViolation, "your address is blocked");
         for session in self.tables.sessions.all_local() {
@@ -498,8 +499,7 @@ fn is_known_contact(contact: &Contact) -> bool {
 }
 
 /// Whether the contact has agreed to hear from the roster's owner, by requesting or approving a
-/// subscription. It is not enough that the owner has added the contact, or has requested a
-/// subscription.
+/// subscription. The owner's own actions, such as adding the contact to the roster, do not count.
 fn has_contact_agreed(contact: &Contact) -> bool {
     let state = contact.subscription.state;
     state.has_from() || state.has_to() || state.is_pending_in()

@@ -25,8 +25,9 @@ use crate::xmpp::stanza::Stanza;
 /// This is an unmeasured default.
 const REPORTS_MAX: usize = 10;
 
-/// Announces XEP-0377, and applies the rules of [`AbuseFilter`] to stanzas that local accounts
-/// send, and to those from other servers and components.
+/// The extension for abuse reports (XEP-0377) and spam filtering. It lists XEP-0377 in service
+/// discovery. It also applies the rules of [`AbuseFilter`] to stanzas from local accounts, other
+/// servers and components.
 #[derive(Debug)]
 pub struct Reporting;
 
@@ -123,8 +124,8 @@ fn parse_report(reported: &Jid, report: &Element) -> AbuseReport {
     AbuseReport::new(reported, reason, &text, ids.collect())
 }
 
-/// Builds the message that notifies one administrator of a report. Returns `None` if the domain of
-/// `reporter` is not valid.
+/// Builds the message that tells `admin` about a report. The message is sent from the domain of
+/// `reporter`. Returns `None` if that domain cannot be parsed as a `Domain`.
 fn admin_message(reporter: &BareJid, report: &AbuseReport, admin: &BareJid) -> Option<Effect> {
     let domain = Domain::parse(reporter.domain()).ok()?;
     let text = match report.text.as_str() {

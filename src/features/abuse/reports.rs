@@ -1,10 +1,11 @@
-//! Reports of abuse that users attach to a block (XEP-0377). They are kept for the administrators.
+//! Abuse reports (XEP-0377), which a user can attach to a request to block an address. The reports
+//! are kept for the administrators.
 //!
 //! The reports are stored in the replicated settings table, because nodes that run older versions
-//! preserve unknown rows in that table.
+//! of the server preserve unknown rows in that table.
 //!
-//! All changes to one reporter's reports are made on a single node of the cluster, which is called
-//! the home node of these reports.
+//! A new report is stored by the home node of the reporter's account. Expired reports are removed
+//! by the home node of their key prefix, which may be a different node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,9 +43,9 @@ const REASON_BYTES_MAX: usize = 255;
 /// Maximum number of offending messages that a report names; further ones are left out.
 const STANZAS_MAX: usize = 20;
 
-/// Maximum length in bytes of each part of a stanza id (XEP-0359): its `id` and its `by` address. A
-/// report names the offending messages by their stanza ids. A stanza id with a longer part is left
-/// out.
+/// Maximum length in bytes of the `id` and of the `by` address in a stanza id (XEP-0359). A report
+/// names the offending messages by their stanza ids. If either value is longer, the report is
+/// stored without that stanza id.
 const ID_BYTES_MAX: usize = 255;
 
 /// Number of rows that [`AbuseReports::all`] reads from the store at a time.
@@ -54,9 +55,9 @@ const PAGE_ROWS: usize = 256;
 /// The command `jabiru reports` still lists every report. This is an unmeasured default.
 const NOTIFY_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of notifications to the administrators within `NOTIFY_AGAIN_AFTER`. Each one is
-/// about a different reported address. Further reports cause no notification. This is an unmeasured
-/// default.
+/// Maximum number of reported addresses about which this node notifies the administrators within
+/// `NOTIFY_AGAIN_AFTER`. Reports about further addresses cause no notification. This is an
+/// unmeasured default.
 const NOTIFIED_ADDRESSES_MAX: usize = 30;
 
 /// A report of abuse, in the form in which it is stored. New fields are only ever added at the end,
@@ -148,8 +149,8 @@ impl AbuseReports {
     /// Stores a report and returns `true`. If the reporter has already made `HOURLY_MAX` reports in
     /// the last hour, stores nothing and returns `false`.
     ///
-    /// Calls for the same reporter must not overlap. The caller must therefore run this in the job
-    /// queue of the reporter's account, on that account's home node.
+    /// Calls for the same reporter must not overlap. The caller must therefore run this method in
+    /// the reporter's account queue, on the home node of that account.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -238,7 +239,8 @@ impl AbuseReports {
         self.durable.change([DurableChange::remove(Table::Settings, key)]).await.map(drop)
     }
 
-    /// Removes expired reports. Each node removes only those for which it is the home node.
+    /// Removes expired reports. This node removes a report only if it is the home node of the
+    /// report's key prefix.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -186,7 +186,8 @@ impl Spammers {
     }
 
     /// Reloads the entries from the operator's file. If the file cannot be read, the previously
-    /// loaded entries stay in use. If `path` is empty, they are removed.
+    /// loaded entries stay in use. An empty `path` means that no file is configured, and removes
+    /// the previously loaded entries.
     pub fn read_file(&self, path: &Path, protected: &ProtectedAddresses) {
         if path.as_os_str().is_empty() {
             return self.replace(&self.file, SpammerSet::default());
@@ -258,7 +259,8 @@ pub fn rows_owner(list: &SpammerList) -> String {
     format!("spammers of {} {}", list.service, list.node)
 }
 
-/// The ids of the stored items of a list. Each id is the text of an entry.
+/// Returns the ids of the stored items of a real-time list. Each id names a spammer: it is an
+/// account, a domain, or the hexadecimal SHA-256 hash of either.
 ///
 /// # Errors
 /// [`StoreError`].

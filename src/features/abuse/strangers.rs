@@ -99,11 +99,14 @@ impl StrangerLimits {
         }
     }
 
-    /// Decides whether a message or a subscription request may pass. `knows` returns whether the
-    /// recipient knows the sender; this function calls `knows` only if the decision depends on it.
+    /// Decides whether a message or a subscription request may pass.
+    ///
+    /// The callback `knows` tells whether the sender is known to the recipient. It is called only
+    /// if the decision depends on the answer.
     ///
     /// # Errors
-    /// [`AbuseRefusal`]. A refused stanza does not count towards the limits of its recipient.
+    /// [`AbuseRefusal`]. A refused stanza does not count towards the limits on what the recipient
+    /// receives. It may still count towards the sender's hourly limit.
     pub(super) fn check(
         &self,
         rules: &Config,
@@ -178,9 +181,9 @@ impl StrangerLimits {
         Ok(())
     }
 
-    /// Whether this node has recently let a text message or a subscription request pass whose
-    /// sender was `from` and whose recipient was `to`. "Recently" means that the node still has the
-    /// `StrangerCounter` for these two addresses.
+    /// Whether this node has recently allowed a text message or a subscription request from `from`
+    /// to `to`. "Recently" means that the node still has the `StrangerCounter` for these two
+    /// addresses.
     pub(super) fn has_written(&self, from: &Jid, to: &Jid) -> bool {
         self.pairs.contains_key(&self.key(from.bare_str(), to.bare_str()))
     }
@@ -206,8 +209,9 @@ impl StrangerLimits {
 }
 
 impl HourlyRateLimiter {
-    /// Counts one use against the hourly quota of an address. Returns `false` if the quota is
-    /// exhausted.
+    /// Takes one unit from the hourly quota of an address. Returns `false` if the quota is
+    /// exhausted. A sender's quota counts the accounts that it writes to. A recipient's quota
+    /// counts the strangers that write to it.
     /// - `key` is the hash of the address.
     /// - `uses_max` is the size of the quota; 0 means no limit.
     /// - `seconds` is the same time as `now`, in seconds since [`StrangerLimits::started`].
@@ -246,8 +250,9 @@ fn may_have_text(stanza: &Stanza) -> bool {
             .any(|word| memchr::memmem::find(payload, word).is_some())
 }
 
-/// Whether sending this message allows its recipient to write back without being a stranger. This
-/// is so if the message has content from the user, or accepts a call.
+/// Whether a message from a local account counts as writing to its recipient. If so, the recipient
+/// is no longer a stranger to the account. A message counts if it accepts a call, or has content
+/// such as a body or an invitation. Typing notifications and receipts do not count.
 pub(super) fn is_answer(stanza: &Stanza) -> bool {
     let accepts_call = |element: &Element| {
         element.ns == CALLS && (element.name == "proceed" || element.name == "accept")
@@ -260,8 +265,8 @@ fn is_file(element: &Element) -> bool {
     FILES.iter().any(|(name, ns)| element.is(name, ns))
 }
 
-/// Whether an element is a subject. It counts as content, because some clients show it without a
-/// body.
+/// Whether an element is a `<subject/>`. The limits for strangers treat a subject like a body,
+/// because some clients show the subject even if the message has no body.
 fn is_subject(element: &Element) -> bool {
     element.is("subject", CLIENT)
 }

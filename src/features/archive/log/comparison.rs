@@ -133,8 +133,8 @@ impl ReplicationCore {
         out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
     }
 
-    /// Starts the next comparison if one is due. If the running comparison is paused and its pause
-    /// of [`GRACE_MILLIS`] is over, resumes it.
+    /// Starts the next comparison if one is due, or resumes a paused one. A comparison pauses for
+    /// [`GRACE_MILLIS`] so that records in transit can arrive.
     pub(super) fn continue_comparison(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
         let may_come_back = |lost_at: &Option<u64>| {

@@ -3,6 +3,9 @@
 //!
 //! A record is an archived message, or the removal of one. Its owner is the account or chat room to
 //! which the archive belongs. The owner's home node makes all changes to the archive.
+//!
+//! Each node stores its records in a log. A mark is the saved result of a comparison: the position
+//! in the other node's log up to which this node has all the records that it needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,14 +26,15 @@ pub(super) struct ComparisonState {
     /// - Cluster members, except those that are leaving. Their value is `None`.
     /// - Lost nodes that may still return. Their value is the time at which they were lost.
     ///
-    /// After a restart, the map begins with the nodes stored in `marks`, all with the value `None`.
+    /// After a restart, the map begins with the nodes that were saved with the marks
+    /// (`Marks::names`). They all have the value `None`.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
     /// A snapshot of the cluster members, used to detect the next membership change. For each
     /// member, it holds:
     /// - its `ClusterMember::arrival`, a number that changes when the node leaves and returns;
     /// - whether it is eligible to be a home node.
     pub(super) candidates: BTreeMap<NodeId, (u64, bool)>,
-    /// When the next comparison with each of the other members begins.
+    /// For every other node, the time at which the next comparison with it is due, in milliseconds.
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) caught_up_with: BTreeSet<NodeId>,
     /// The last time at which this node may have become the home node of more archives. It is set
@@ -40,11 +44,11 @@ pub(super) struct ComparisonState {
     pub(super) running: Option<ArchiveComparison>,
 }
 
-/// The results of earlier comparisons, as stored on the disk. New fields are only added at the end,
-/// because the stored form has no field names.
+/// How far this node has compared its archives with each of the other nodes, as stored on the disk.
+/// New fields are only added at the end, because the stored form has no field names.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marks {
-    /// The nodes across which archives were distributed at the time of these comparisons. See
+    /// The nodes across which archives were distributed when `positions` was recorded. See
     /// [`ComparisonState::names`].
     pub(super) names: Vec<NodeName>,
     /// For each other node, the position in that node's log up to which this node has all the
@@ -58,8 +62,8 @@ pub(super) struct ArchiveComparison {
     pub(super) node: NodeId,
     pub(super) name: NodeName,
     pub(super) names: Vec<NodeName>,
-    /// The position of the end of the other node's log when the comparison began. It is `None`
-    /// until the other node has answered.
+    /// Where the other node's log ended when the comparison began. It is `None` until the other
+    /// node has answered.
     pub(super) position: Option<StorePosition>,
     /// The paging cursor for the other node's list of archive owners: the next page begins after
     /// this owner. It is `None` before the first page and after the last.
@@ -67,11 +71,11 @@ pub(super) struct ArchiveComparison {
     /// `Some` while the comparison pauses to let records in transit arrive. Holds the time at which
     /// the pause ends, and the owners whose archives are compared then.
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
-    /// The comparison must be repeated, for example because the members have changed since it
-    /// began.
+    /// Whether the comparison must be repeated, for example because nodes have joined or left the
+    /// cluster since it began.
     pub(super) is_outdated: bool,
-    /// Records could not be stored on this node while the comparison was running, so it must be
-    /// repeated.
+    /// Whether this node has failed to store records during the comparison. If so, the comparison
+    /// must be repeated.
     pub(super) has_failure: bool,
 }
 
@@ -88,12 +92,11 @@ impl ComparisonState {
         members.others().all(|member| self.caught_up_with.contains(&member.node.id))
     }
 
-    /// Returns the nodes across which archives are distributed, or an empty list if there are at
-    /// most three.
+    /// Returns the nodes across which archives are distributed.
     ///
-    /// With at most three nodes, every node stores all archives, so the names do not matter.
-    /// Leaving them out keeps the marks valid when nodes come and go, because marks are valid only
-    /// as long as this list stays the same.
+    /// With at most three nodes, the list is empty: every node stores all archives, so the names do
+    /// not matter. The marks (saved results of comparisons) are valid only as long as this list
+    /// stays the same. An empty list therefore keeps them valid when nodes come and go.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

@@ -4,6 +4,8 @@
 //! A record is an archived message, or the removal of one. Its owner is the account or chat room to
 //! which the archive belongs. Each node stores its records on disk in a log. In a comparison, a
 //! node finds out which records it lacks, and fetches them from another node.
+//!
+//! The driver is the code that passes events to the state machine and carries out its actions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,26 +49,26 @@ pub enum ReplicationEvent {
     },
     /// A request of this node was answered, or has failed.
     Answer {
-        /// The `request` of the [`ReplicationAction::SendRequest`] that is answered.
+        /// The number that identifies the request, as given in [`ReplicationAction::SendRequest`].
         request: u64,
         /// The encoded answer, or `None` if the request failed, for example because it timed out.
         answer: Option<Bytes>,
     },
     /// A [`ReplicationAction::Write`] to this node's log has finished, successfully or not.
     Written {
-        /// The `write` of the [`ReplicationAction::Write`] that was carried out.
+        /// The number that identifies the write, as given in [`ReplicationAction::Write`].
         write: u64,
         /// `Ok` if all records of the write are on this node's disk.
         result: Result<(), StoreError>,
     },
-    /// The log of this node has been read: see [`ReplicationAction::Read`].
+    /// A [`ReplicationAction::Read`] has finished, successfully or not.
     Read {
-        /// The `read` of the [`ReplicationAction::Read`] that was carried out.
+        /// The number that identifies the read, as given in [`ReplicationAction::Read`].
         read: u64,
-        /// What to request from other nodes: a description of the records that this node may lack.
+        /// Describes the records that this node may lack and should request from other nodes.
         result: Result<Vec<WantedRecords>, StoreError>,
     },
-    /// A file of the log was damaged, so this node may have lost any of its records.
+    /// A file of the log was damaged, so any record that this node had stored may be lost.
     RecordsLost,
     /// Start a comparison with another node as soon as possible, to fetch the records that this
     /// node lacks.
@@ -106,8 +108,8 @@ pub enum ReplicationAction {
         /// The records to store.
         records: Vec<OwnedRecord>,
         /// Whether the records came from another node. If so, clients may already have received
-        /// newer messages, and the driver must have `store::late_messages` check whether the
-        /// records are late.
+        /// newer messages, and would miss these older ones. The driver must therefore report the
+        /// records to `store::late_messages`.
         is_foreign: bool,
     },
     /// Read the log of this node.
@@ -118,16 +120,17 @@ pub enum ReplicationAction {
         /// What to read.
         what: ReadAction,
     },
-    /// Tell the sender of [`ReplicationEvent::Append`] whether the records are stored.
+    /// Report the result of a [`ReplicationEvent::Append`] to the caller that asked to store the
+    /// records.
     FinishAppend {
         /// The `number` of the [`ReplicationEvent::Append`] that is answered.
         number: u64,
-        /// On how many disks the records are stored. The record with the fewest copies decides. If
-        /// a record is on no disk at all, the result is an error.
+        /// The number of disks that have the records. If the number differs between records, this
+        /// is the lowest. If a record is on no disk at all, the result is an error.
         result: Result<u32, StoreError>,
     },
-    /// Tell the sender of [`ReplicationEvent::Complete`] whether the owner's missing records were
-    /// fetched.
+    /// Report the result of a [`ReplicationEvent::Complete`] to the caller that asked to fetch an
+    /// owner's missing records.
     FinishCompletion {
         /// The `number` of the [`ReplicationEvent::Complete`] that is answered.
         number: u64,
@@ -140,13 +143,13 @@ pub enum ReplicationAction {
     SaveMarks(Bytes),
 }
 
-/// What is read from the log of this node.
+/// Says what to read from this node's log.
 #[derive(Debug, Clone)]
 pub enum ReadAction {
-    /// Find out which records of these owners this node lacks: see
+    /// Find out which records this node lacks, for each of the listed owners. See
     /// [`find_missing`](super::requests::find_missing).
     FindMissing(Vec<ListedOwner>),
-    /// Describe which records of this owner this node has, so that other nodes can send the missing
-    /// ones: see [`describe_archive`](super::requests::describe_archive).
+    /// Describe the records that this node has for the named owner. Other nodes can then send the
+    /// records that this node lacks. See [`describe_archive`](super::requests::describe_archive).
     DescribeArchive(Box<str>),
 }

@@ -41,8 +41,8 @@ pub(super) enum FrameKind {
     Index,
     /// Where the index frames of a segment are.
     Contents,
-    /// The content of a state file (see `state_file`). In a journal, a frame of this kind is only
-    /// padding.
+    /// The content of a small file with the log's metadata (see `state_file`). In a journal, a
+    /// frame of this kind is only padding.
     State,
 }
 

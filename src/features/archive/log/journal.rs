@@ -39,14 +39,13 @@ const FRAME_BYTES: usize = 256 << 10;
 /// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// Maximum size of a batch after which new padding is added, in bytes. After a larger batch,
-/// padding is not worth writing: more large batches usually follow, and would use it up at once.
-/// This is an unmeasured default.
+/// Size limit for batches that get new padding, in bytes. A larger batch gets none: more large
+/// batches usually follow, and would use the padding up at once. This is an unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// The size of the buffer for reading a whole journal is rounded up to a multiple of this, in
-/// bytes. Full journals differ only slightly in size, so the next journal usually fits into the
-/// same buffer.
+/// Step for the size of the buffer into which a whole journal is read, in bytes. The size is
+/// rounded up to a multiple of this step. Full journals differ only slightly in size, so the next
+/// journal usually fits into the same buffer.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -87,8 +86,8 @@ struct RecordPlace {
 }
 
 impl RecordPlace {
-    /// Creates the index entry for a record. `value` contains the file offset and the bytes of the
-    /// record's value. It is `None` if the record is a removal.
+    /// Creates the index entry for a record. `value` has the message's offset in the file and the
+    /// message's bytes. For a removal, `value` is `None`.
     fn new(id: RecordId, value: Option<(u64, &[u8])>) -> Self {
         let Some((offset, value)) = value else {
             return Self { id, offset: 0, size: REMOVED, checksum: 0 };
