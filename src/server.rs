@@ -102,10 +102,11 @@ const STORE_FILE: &str = "store.redb";
 /// A running server, with the modules that are needed to reload its configuration and to stop it.
 struct RunningServer {
     config: Config,
-    /// The baseline with which a reload compares the new configuration, to find what has changed.
-    /// It starts as the configuration that the operator wrote, whereas startup adds seeds to
-    /// `config`. A reload updates only the settings that it has applied, so changes that need a
-    /// restart are reported again by the next reload.
+    /// The configuration that a reload compares with the new one to find changes. Unlike the field
+    /// `config`, this copy lacks the seed addresses that the node adds at startup.
+    ///
+    /// A reload updates this copy only with the settings that have taken effect. So the next reload
+    /// again reports the changes that need a restart.
     configured: Config,
     origin: ConfigOrigin,
     set_log_level: SetLogLevel,

@@ -102,7 +102,8 @@ impl S2sConnection<'_> {
         self.reverse.finish(self.final_bytes(last_bytes));
     }
 
-    /// Ends the stream of a peer that acknowledges more stanzas than were sent (XEP-0198 §6).
+    /// Ends the stream because the peer has acknowledged more stanzas than this server has sent
+    /// (XEP-0198 §6). `h` is the number of stanzas that the peer claims to have received.
     pub(super) fn refuse_acknowledgement(&mut self, h: u32) {
         let error = StreamCondition::UndefinedCondition;
         debug!(h, "stream refused: more is acknowledged than was sent");

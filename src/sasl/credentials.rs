@@ -71,8 +71,8 @@ pub struct Credentials {
 /// The serialized form of the keys for SCRAM-SHA-512. New fields may only be appended.
 #[derive(Serialize, Deserialize)]
 struct Sha512Keys {
-    /// Detects that `keys` belong to an earlier password. Holds the [`Credentials::fingerprint`]
-    /// that the account had when `keys` were made.
+    /// The account's [`Credentials::fingerprint`] from the time when `keys` were made. If the
+    /// account has another fingerprint now, `keys` belong to an earlier password.
     password: Vec<u8>,
     keys: Box<ScramKeys>,
 }
@@ -141,7 +141,7 @@ impl From<Iterations> for u32 {
 }
 
 impl Credentials {
-    /// Makes the keys of a new password with a random `salt`. Slow by design.
+    /// Makes the keys of a new password. The caller must pass a random `salt`. Slow by design.
     ///
     /// # Errors
     /// [`InvalidPassword`].
@@ -176,8 +176,10 @@ impl Credentials {
         Self { sha1: none(), sha256: none(), is_disabled: false, sha512: None }
     }
 
-    /// Creates credentials from keys that were imported from another server. Returns `None` unless
-    /// the keys for SHA-1 or those for SHA-256 are complete.
+    /// Creates credentials from keys that were imported from another server.
+    ///
+    /// Returns `None` if there are usable keys for neither SHA-1 nor SHA-256. Keys are usable if
+    /// they have a salt and the right length.
     pub fn from_keys(keys: impl IntoIterator<Item = (HashFunction, ScramKeys)>) -> Option<Self> {
         let mut credentials = Self::without_keys();
         for (hash, keys) in keys {
@@ -269,8 +271,8 @@ impl Credentials {
     /// `SaltedPassword` (RFC 5802 §3) that the client has computed from the password and
     /// [`Self::salt`]. The server cannot verify that value.
     ///
-    /// Returns `false` and adds nothing if `salted` has the wrong length, or if the account has no
-    /// keys for SHA-1 or SHA-256.
+    /// Returns `false` and adds nothing if `salted` has the wrong length, or if the account has
+    /// keys for neither SHA-1 nor SHA-256.
     pub fn add_salted_sha512(&mut self, salted: &[u8]) -> bool {
         let hash = HashFunction::Sha512;
         let Some((salt, iterations)) = self.salt().filter(|_| salted.len() == hash.length()) else {
@@ -281,8 +283,8 @@ impl Credentials {
         true
     }
 
-    /// Encodes the keys for SCRAM-SHA-512, to be stored or sent apart from the credentials. Empty
-    /// if there are none.
+    /// Encodes only the SCRAM-SHA-512 keys, which are stored and sent separately from the other
+    /// keys. The result is empty if there are no SCRAM-SHA-512 keys.
     pub fn encode_sha512(&self) -> Vec<u8> {
         let Some(keys) = self.sha512.clone() else { return Vec::new() };
         let encoded = postcard::to_stdvec(&Sha512Keys { password: self.fingerprint(), keys });
@@ -397,8 +399,8 @@ impl fmt::Debug for ScramKeys {
     }
 }
 
-/// Checks that a new password is neither empty nor too long. An account with such a password could
-/// never log in, because the server refuses it at every login.
+/// Rejects a new password that is empty or too long, because every login with that password would
+/// fail.
 ///
 /// # Errors
 /// [`InvalidPassword`].
@@ -410,7 +412,7 @@ pub fn check_password_length(password: &str) -> Result<(), InvalidPassword> {
     }
 }
 
-/// Checks whether an account may have this password, without hashing it.
+/// Checks that `password` is acceptable as a new password. Does not hash the password.
 ///
 /// # Errors
 /// [`InvalidPassword`].
@@ -421,10 +423,10 @@ pub fn check_password(password: &str) -> Result<(), InvalidPassword> {
 /// Normalises a password for hashing, in the same way as clients do.
 ///
 /// SASLprep (RFC 5802 §2.2) is tried first, because existing keys were made with it. But SASLprep
-/// refuses characters newer than Unicode 3.2. If SASLprep refuses the password, two other steps are
-/// applied:
-/// - First `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep.
-/// - Then Unicode NFKC, because many clients apply only NFKC.
+/// refuses characters newer than Unicode 3.2. If SASLprep refuses the password, the fallback
+/// applies both of these steps in order:
+/// - `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep.
+/// - Unicode NFKC, because many clients apply only NFKC.
 fn prepare_password(password: &str) -> Result<Zeroizing<String>, InvalidPassword> {
     check_password_length(password)?;
     if let Ok(prepared) = stringprep::saslprep(password)

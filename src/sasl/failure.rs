@@ -40,8 +40,8 @@ pub enum SaslFailure {
 pub struct SaslRefusal {
     /// What the client is told.
     pub failure: SaslFailure,
-    /// Whether the login failed because the account does not exist. The client is not told. This
-    /// affects only the log, the metrics and the record of an account's failed logins.
+    /// Whether the login failed because the account does not exist. The flag affects only the log,
+    /// the metrics and the record of an account's failed logins. The client never sees the flag.
     pub is_unknown: bool,
 }
 

@@ -19,12 +19,13 @@ pub enum Mechanism {
     },
     /// `PLAIN` (RFC 4616); only with TLS.
     Plain,
-    /// `OAUTHBEARER` (RFC 7628): the client sends a signed token. Only with TLS, and only for
-    /// domains whose accounts log in with such tokens. Operators cannot choose it in the
-    /// configuration.
+    /// `OAUTHBEARER` (RFC 7628): the client sends a signed token; only with TLS. Offered
+    /// automatically for domains whose accounts log in with signed tokens. The configured list of
+    /// mechanisms cannot contain it.
     Bearer,
     /// `EXTERNAL` (RFC 4422, appendix A): the client's certificate names the account (XEP-0178 §2).
-    /// Offered to clients with such a certificate. Operators cannot choose it in the configuration.
+    /// Offered automatically to clients with such a certificate. The configured list of mechanisms
+    /// cannot contain it.
     External,
 }
 

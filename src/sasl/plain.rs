@@ -27,8 +27,8 @@ pub struct PlainMessage {
 /// that serves other clients.
 pub struct PlainPasswordCheck {
     credentials: Credentials,
-    /// The account that gets keys for SCRAM-SHA-512 if the password is right. `None` if no keys are
-    /// to be added.
+    /// The address of the account that is logging in. Set only if a successful check should also
+    /// derive the account's SCRAM-SHA-512 keys from the password.
     upgradable: Option<BareJid>,
     password: Zeroizing<String>,
 }
@@ -111,8 +111,8 @@ impl PlainPasswordCheck {
     /// updated credentials. Call this only after [`Self::run`] has returned `true`. This method is
     /// as slow as `run`.
     ///
-    /// Returns `None` if `into_check` was given no `upgradable` address, if the account already has
-    /// such keys, or if the account is disabled.
+    /// Returns `None` if the account already has SCRAM-SHA-512 keys or is disabled. Also returns
+    /// `None` if the caller did not ask for these keys when creating the check.
     pub fn into_upgrade(mut self) -> Option<(BareJid, Credentials)> {
         let account = self.upgradable.take()?;
         if self.credentials.is_disabled || self.credentials.keys(HashFunction::Sha512).is_some() {

@@ -132,8 +132,8 @@ impl<const WORDS: usize> SaltedPassword<WORDS> {
         Self { compress, inner: after_key(0x36), outer: after_key(0x5c), block, result }
     }
 
-    /// Computes the remaining iterations and returns the `SaltedPassword`. `iterations` includes
-    /// the first one.
+    /// Computes iterations 2 to `iterations`, and returns the `SaltedPassword`. The constructor has
+    /// already computed iteration 1.
     fn iterate(mut self, iterations: u32) -> Vec<u8> {
         for _ in 1..iterations {
             self.hash_inner();
@@ -154,7 +154,8 @@ impl<const WORDS: usize> SaltedPassword<WORDS> {
         self.result.iter_mut().zip(last).for_each(|(word, last)| *word ^= last);
     }
 
-    /// Hashes `block`, starting from `state`. Stores the hash in `block` and returns it.
+    /// Hashes `self.block`, starting from `state`, and returns the hash. Also writes the hash to
+    /// the start of `self.block`, as the input of the next call.
     fn hash_block(&mut self, mut state: [u32; WORDS]) -> [u32; WORDS] {
         (self.compress)(&mut state, slice::from_ref(&self.block));
         let words = self.block.as_chunks_mut::<4>().0;

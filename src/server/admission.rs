@@ -45,8 +45,9 @@ pub(super) struct StartupContext<'a> {
 pub(super) struct AdmittedStartup {
     /// The node's bound listeners.
     pub(super) listeners: BoundListeners,
-    /// Searches for other nodes before this node creates a cluster of its own. `None` if this node
-    /// has been a cluster member before, because only a new node needs the search.
+    /// The search for an existing cluster. This node creates a cluster of its own only if the
+    /// search finds none. `None` if this node has been a cluster member before, because only a new
+    /// node needs the search.
     pub(super) surveyor: Option<Surveyor>,
 }
 
@@ -68,8 +69,8 @@ enum StartupDecision {
 }
 
 impl StartupContext<'_> {
-    /// Waits until this node may start. If another node admits this one, that node's address is
-    /// added to the seeds in `config`.
+    /// Waits until this node may start. If a peer grants the admission, the peer's address is added
+    /// to the seeds in `config`.
     ///
     /// Returns `None` if the operator stops the node while it waits. Returns an error if the node
     /// must not start.

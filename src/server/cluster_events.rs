@@ -46,8 +46,8 @@ pub struct ClusterEventModules {
     pub durable: Arc<DurableTables>,
 }
 
-/// Returns the bytes by which a test selects a row change for fault injection. They are the JID of
-/// the session that `change` adds or updates, and empty for any other change.
+/// Returns the JID of the session that `change` adds or updates. The result is empty for any other
+/// change. Tests use the JID to select the change at which they inject a fault.
 fn session_address(change: &RowChange) -> &[u8] {
     match &change.new {
         Some(EphemeralRow::Session(row)) => row.jid.as_bytes(),

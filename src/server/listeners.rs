@@ -157,21 +157,25 @@ pub(super) fn serve_connections<P, H>(
     }
 }
 
-/// A future that completes if this node is slow to join the cluster. Its output is `true` if the
-/// node knows the address of another node and can redirect clients there. Otherwise its output is
-/// `false`.
+/// A future that completes once this node has taken too long to join the cluster. The caller must
+/// drop the future when the node has joined.
+///
+/// The output tells whether this node knows the address of another node and can redirect clients
+/// there.
 type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// Spawns a task that accepts connections on one listener.
 ///
 /// Normally the task starts accepting once this node has joined the cluster. Until then,
 /// connections wait in the kernel's backlog. There are two exceptions:
-/// - The join is slow, but clients can be redirected (`slow_join` yields `true`). The task starts
-///   accepting at once.
-/// - The node cannot join, or `slow_join` yields `false`. The port is closed until the node has
-///   joined, so that clients and load balancers use other nodes.
+/// - The join takes too long, but clients can be redirected. The task then starts accepting at
+///   once.
+/// - The join takes too long and clients cannot be redirected, or the node cannot join at all. The
+///   port is then closed until the node has joined, so that clients and load balancers use other
+///   nodes.
 ///
-/// The port is also closed whenever `closed` is true.
+/// The future `slow_join` completes once the join has taken too long. Its output tells whether
+/// clients can be redirected. The port is also closed whenever `closed` is true.
 fn serve_unless_closed<P, H>(
     (closed, slow_join): (watch::Receiver<bool>, SlowJoin),
     (listener, transport, address_source): BoundListener<P>,

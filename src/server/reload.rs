@@ -24,7 +24,7 @@ const RELOADABLE_KEYS: [&str; 6] =
 /// Sets the log level. The argument has the format of `[log] level`.
 pub type SetLogLevel = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
-/// The configuration keys that have new values when the configuration is reloaded.
+/// The result of one reload: the configuration keys whose values have changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ReloadSummary {
     /// Keys whose new values have taken effect.

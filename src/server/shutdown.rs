@@ -18,8 +18,9 @@ use crate::util::drain::ShutdownResult;
 /// the remaining stanzas are stored or handed to another node or server. Stanzas that are left
 /// after this limit are lost.
 ///
-/// The clients have their own limit, `[server] stop_time_max`, which is 10 s by default. With that
-/// default, the two limits together are less than the `TimeoutStopSec` in `config/jabiru.service`.
+/// Disconnecting the clients has a separate limit, `[server] stop_time_max`, which is 10 s by
+/// default. With that default, the two limits together are less than the `TimeoutStopSec` in
+/// `config/jabiru.service`.
 const STOP_AFTER_CLIENTS_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The part of [`STOP_AFTER_CLIENTS_TIME_MAX`] that is reserved for closing the links to other

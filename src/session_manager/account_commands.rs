@@ -77,8 +77,10 @@ pub enum AccountCommand {
 pub struct AccountCommandDone {
     /// How many nodes have stored the change.
     pub confirmation: ChangeConfirmation,
-    /// For a command that deletes messages, the number of deleted messages. For `Unban`, 1 if the
-    /// account was disabled and 0 if it was not. For all other commands, always 1.
+    /// A number whose meaning depends on the command:
+    /// - For a command that deletes messages, the number of deleted messages.
+    /// - For `Unban`, 1 if the account had been disabled before the command, and otherwise 0.
+    /// - For all other commands, always 1.
     pub count: u64,
 }
 

@@ -37,8 +37,9 @@ pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join 
 const PASSWORD: &[u8] = b"password";
 const BAN: &[u8] = b"ban";
 const REMOVAL: &[u8] = b"leaving";
-/// Name of the field for the bytes that a newer version of this server has appended to a row. This
-/// version cannot decode them, but must keep them when it merges the row.
+/// Field name under which a merge keeps the unknown bytes at the end of a row. A newer version of
+/// the server may have appended those bytes. The running version cannot decode them, but must not
+/// lose them.
 const NEWER_FIELDS: &[u8] = b"more";
 
 /// Maximum number of rows that [`AccountStore::list`] and similar methods read for one page.

@@ -45,7 +45,8 @@ pub struct Announcement {
     pub text: String,
 }
 
-/// The sum of the nodes' answers to [`kick`] or [`announce`].
+/// The combined result of [`kick`] or [`announce`]: how many sessions were affected, and how many
+/// nodes did not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AllNodesResult {
     /// Number of sessions that were closed or got the announcement, on all nodes that answered.

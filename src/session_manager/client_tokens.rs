@@ -1,15 +1,16 @@
-//! Counts the stanzas that the server acknowledges to a client with stream management (XEP-0198
-//! §4). A stanza is acknowledged once it is "safe", which means that the client need not send it
-//! again. A message is safe in any of these cases:
+//! Counts the stanzas that the server acknowledges to a client with stream management
+//! (XEP-0198 §4). A stanza is acknowledged once it is "safe", which means that the client need not
+//! send it again. A message is safe in any of these cases:
 //! - The recipient has it, as far as the server can know.
 //! - It is on disk, or two nodes have it in memory, so it survives the loss of any one node.
-//! - It waits for a slow or disconnected recipient, and no copy of it is to be stored.
+//! - It waits for a slow or disconnected recipient, and the offline store would not keep it. Losing
+//!   that kind of message with a node is acceptable.
 //!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
 //!
 //! A client often requests an acknowledgement right after sending a message, before the message is
-//! safe. If no further stanza has become safe since the last acknowledgement, the answer is delayed
-//! until all received stanzas are safe, or until a timeout (XEP-0198 §4).
+//! safe. The answer might then only repeat the last acknowledgement. In that case, the server
+//! delays the answer until all received stanzas are safe, or until a timeout (XEP-0198 §4).
 //!
 //! Each message has a delivery token, which stands for this node's responsibility for the message.
 //! If the token is dropped before the message has been handled, the message is "abandoned", and the
@@ -71,7 +72,8 @@ struct StanzaCounts {
     acknowledged: u64,
     /// Whether the server must send an acknowledgement as soon as all stanzas are safe, without
     /// waiting for a new request. Set if some stanzas were not yet safe at the client's last
-    /// request, even if that request was answered.
+    /// request. The server may have answered that request already, but the answer did not cover
+    /// those stanzas.
     is_requested: bool,
     /// Whether the client has requested an acknowledgement and is still waiting for it.
     is_unanswered: bool,
@@ -119,8 +121,8 @@ impl ClientTokens {
         client_token
     }
 
-    /// Returns the delivery token of a message from a client without stream management, which gets
-    /// no acknowledgements.
+    /// Creates the delivery token for a message from a client without stream management. The server
+    /// sends that client no acknowledgements.
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
         let number = {
             let mut count = self.lock();

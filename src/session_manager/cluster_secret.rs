@@ -1,6 +1,8 @@
-//! The cluster secret. Decoy credentials for accounts that do not exist are derived from it, so
-//! that a login attempt does not reveal which accounts exist. For that, the secret must be the same
-//! on all nodes and never change.
+//! The cluster secret, which must be the same on all nodes and never change. The server uses the
+//! secret for these purposes:
+//! - To derive decoy credentials, so that a login attempt does not reveal which accounts exist.
+//! - To derive the ids of occupants in chat rooms (XEP-0421).
+//! - To authenticate upload slots, and the ids of requests that are delegated to components.
 //!
 //! The cookie is the shared key with which nodes authenticate each other. In a new cluster, the
 //! node whose name sorts first derives the secret from the cookie, and writes the secret into the

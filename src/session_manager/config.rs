@@ -22,7 +22,7 @@ pub struct Config {
     pub offline_bytes_max: Size,
 }
 
-/// What happens to a full JID that is bound twice (RFC 6120 §7.7.2.2).
+/// What happens when a client binds a full JID that is already in use (RFC 6120 §7.7.2.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConflictPolicy {

@@ -38,10 +38,10 @@ use crate::xmpp::stanza::Stanza;
 /// Type codes of the requests that tell another node to read slowly from a sender, or to return to
 /// full speed.
 pub mod topic {
-    /// Tells a node to start or stop slowing down one of its clients.
+    /// Type code of the notice that tells a node to slow down or release one of its clients.
     pub const SESSION: u8 = 17;
-    /// Tells a node to start or stop slowing down the remote server or component with a given
-    /// domain.
+    /// Type code of the notice that tells a node to slow down or release a remote server or a
+    /// component.
     pub const DOMAIN: u8 = 50;
 }
 
@@ -78,13 +78,14 @@ const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// slowed down: with so many senders, each one can have sent only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// Determines a sender's share of a crowded outbox: how many bytes it may add before it must wait.
-/// 1 / `SHARE` of the free space is divided equally among the senders. The rest stays free for
-/// stanzas that are already on their way from other nodes. This is an unmeasured default.
+/// Divisor for the free space of a crowded outbox. The senders share a quarter (1 / `SHARE`) of the
+/// free space equally. A sender must wait once it has added more bytes than its share. The rest of
+/// the space stays free for stanzas that are already on their way from other nodes. This is an
+/// unmeasured default.
 const SHARE: usize = 4;
 
-/// Number of bytes that each sender may add to a crowded outbox without having to wait, however
-/// little space is left. So a short message or a picture does not slow its sender down.
+/// Number of bytes that each sender may add to a crowded outbox without having to wait, even if the
+/// outbox is nearly full. So a short message or a picture does not slow its sender down.
 const FREE_BYTES: usize = 64 << 10;
 
 /// The crowded outboxes of this node, and the clients of this node that must wait.
@@ -92,9 +93,10 @@ const FREE_BYTES: usize = 64 << 10;
 pub struct Congestion {
     /// Sends requests to the other nodes.
     pub cluster: Arc<Cluster>,
-    /// The domains of this server's accounts and chat rooms. A client in these domains is slowed
-    /// individually, and a chat room is never slowed. A sender in any other domain is slowed
-    /// together with its whole domain.
+    /// The domains of this server's accounts and chat rooms. When a sender fills a crowded outbox,
+    /// the sender's domain decides who is slowed:
+    /// - In these domains, only the sending client is slowed. A chat room is never slowed.
+    /// - In any other domain, all senders of that domain are slowed.
     own_domains: BTreeSet<Box<str>>,
     /// For each crowded outbox, the senders that are filling it. The key is the number of the
     /// session or server link that owns the outbox. Sessions and links never share a number.
@@ -105,20 +107,22 @@ pub struct Congestion {
     throttled_count: AtomicUsize,
     /// Servers and components that are read slowly.
     pub throttled_domains: Arc<ThrottledDomains>,
-    /// Keeps notices in order. If a notice to wait arrived after its release, the sender would
-    /// needlessly wait for [`WAIT_TIME_MAX`]. The lock is held from the decision to slow or
-    /// release a sender until the notice is sent.
+    /// Lock that keeps notices in order. It is held from the decision to slow or release a client
+    /// or domain until the notice is sent. Without the lock, a notice to release could overtake an
+    /// earlier notice to wait. The client or domain would then needlessly wait for
+    /// [`WAIT_TIME_MAX`].
     ///
     /// The periodic repetitions of a notice need no lock. They are sent by the task that also
     /// releases the senders, so they cannot be reordered with a release.
     notice_order: Mutex<()>,
 }
 
-/// A client from which the server reads slowly, because it has filled a crowded outbox.
+/// A client that must wait, because the client sends too much to a recipient with a crowded outbox.
 #[derive(Debug)]
 struct ThrottledClient {
     until: Instant,
-    /// When the server last read from the client during the wait. `None` if it has not read yet.
+    /// Time of the last read from the client since the wait began. This node still reads from a
+    /// waiting client once per `READ_INTERVAL`. `None` before the first of these reads.
     last_read: Option<Instant>,
 }
 
@@ -135,10 +139,11 @@ enum StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// While this is set, the outbox makes no sender wait. It is set in two cases:
-    /// - The recipient has read nothing for `STALL_TIME_MAX`. It is cleared if reading resumes.
-    /// - The outbox is no longer crowded. Callers that still hold this `OutboxSenders` must not
-    ///   slow a sender, because no release would follow.
+    /// Whether the outbox has stopped making senders wait. The flag is set in two cases:
+    /// - The recipient has read nothing for `STALL_TIME_MAX`. The flag is cleared when the
+    ///   recipient reads again.
+    /// - The outbox is no longer crowded, so this `OutboxSenders` is being discarded. A task may
+    ///   still hold a reference, but must not slow a sender, because no release would follow.
     is_stalled: AtomicBool,
 }
 
@@ -155,7 +160,8 @@ struct SenderUsage {
 pub struct SessionThrottleNotice {
     /// The session of the client to slow down or release.
     pub session: SessionNumber,
-    /// Whether the node must read slowly. If `false`, it may read at full speed.
+    /// Whether the node that gets this notice must read slowly from the client. `false` releases
+    /// the client.
     pub waits: bool,
 }
 
@@ -163,7 +169,8 @@ pub struct SessionThrottleNotice {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct DomainThrottleNotice {
     domain: Box<str>,
-    /// Whether the node must read slowly. If `false`, it may read at full speed.
+    /// Whether the node that gets this notice must read slowly from the domain's streams. `false`
+    /// releases the domain.
     waits: bool,
 }
 
@@ -253,10 +260,12 @@ impl Congestion {
         congestion
     }
 
-    /// Counts a stanza towards its sender's share of the crowded outbox `queue`, and slows the
-    /// sender down if the share is used up. Must be called for each stanza that is added to a
-    /// crowded outbox of this node. `number` identifies the session or server link that owns the
-    /// outbox.
+    /// Counts the bytes that a stanza's sender adds to the crowded outbox `queue`. Slows the sender
+    /// down once its total exceeds both `FREE_BYTES` and a fraction of the free space (see
+    /// `SHARE`).
+    ///
+    /// Must be called for each stanza that is added to a crowded outbox of this node. `number`
+    /// identifies the session or server link that owns the outbox.
     pub fn note_stanza(
         self: &Arc<Self>,
         (number, queue): (u64, Arc<impl OutboxLevel + 'static>),
@@ -427,8 +436,10 @@ impl Congestion {
         }
     }
 
-    /// Slows down or releases a domain on this node. Returns whether this has started, extended or
-    /// ended the slowing. If so, a notice that comes from this node must go to the other nodes too.
+    /// Slows down or releases a domain on this node, as the given notice says.
+    ///
+    /// Returns `true` if the domain's wait has started, was extended or has ended. If this node
+    /// created the notice, the caller must then send the notice to the other nodes.
     fn apply_domain_notice(
         &self,
         DomainThrottleNotice { domain, waits }: &DomainThrottleNotice,
@@ -439,8 +450,8 @@ impl Congestion {
         }
     }
 
-    /// Ends the slow reading from a client, because it need not wait any more or its session has
-    /// ended.
+    /// Lets this node read from a client at full speed again. Called when the client's wait or
+    /// session has ended.
     pub(super) fn release_client(&self, session: SessionNumber) {
         if self.throttled_count.load(Ordering::Relaxed) > 0
             && self.throttled.remove(&session).is_some()
@@ -490,8 +501,8 @@ async fn release_expired(congestion: Weak<Congestion>) {
 }
 
 /// Whether `stanza` is a message from an account's bare JID to a session of the same account.
-/// Carbon copies (XEP-0280) are addressed like this. Messages that a client sends are not, because
-/// their `from` is a full JID.
+/// Carbon copies (XEP-0280) are addressed like this. The result is always `false` for a message
+/// that a client sends, because its `from` is a full JID.
 pub fn is_from_own_account(stanza: &Stanza) -> bool {
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
     let is_to_session = to.resource().is_some() && from.resource().is_none();

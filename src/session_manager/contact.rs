@@ -57,11 +57,11 @@ impl Contact {
         self.subscription.state.has_to()
     }
 
-    /// Adds what shared groups define for this contact to the account's own record of it.
+    /// Merges two records of the same contact. `self` is the account's own record, and `shared`
+    /// comes from shared groups.
     ///
-    /// Shared groups are server-defined groups whose members are contacts automatically. `shared`
-    /// is the contact as they define it. The result has the roster groups and subscriptions of both
-    /// records. A name in `self` takes precedence.
+    /// Shared groups are server-defined groups whose members are contacts automatically. The result
+    /// has the roster groups and subscriptions of both records. A name in `self` takes precedence.
     #[must_use]
     pub fn merged_with(mut self, shared: Self) -> Self {
         let state = self.subscription.state.merged_with(shared.subscription.state);

@@ -66,11 +66,12 @@ impl PresenceContacts {
         self.merge_shared_accounts(account, Contact::is_subscriber, shared, is_selected)
     }
 
-    /// Returns everyone whose presence goes to `account`, the owner of these contacts:
+    /// Returns everyone whose presence goes to `account`:
     /// - `account` itself.
-    /// - Its own contacts to which it is subscribed.
-    /// - The contacts that it sees through shared groups and for which `is_selected` returns
-    ///   `true`.
+    /// - The account's own contacts, if the account is subscribed to them.
+    /// - The contacts that the account sees through shared groups, if `is_selected` accepts them.
+    ///
+    /// `self` must hold the contacts of `account`.
     pub fn watched(
         &self,
         account: &BareJid,
@@ -249,8 +250,8 @@ impl ContactStore {
         }
     }
 
-    /// One contact as the account's shared groups define it. `None` if no shared group lets the
-    /// account or the contact see the other's presence.
+    /// Returns the record of `contact` that results from the account's shared groups. Returns
+    /// `None` if neither of the two sees the other's presence through a shared group.
     pub fn shared_contact(&self, account: &BareJid, contact: &BareJid) -> Option<Contact> {
         self.groups.view(account)?.contact(contact)
     }
@@ -301,7 +302,8 @@ impl ContactStore {
     }
 
     /// Like [`Self::save`], but fails if another node changes the contact at the same time. Use
-    /// this function if the new contact `after` was computed from the old one, `before`.
+    /// this function if the contact's new state (`after`) was computed from its old state
+    /// (`before`).
     ///
     /// # Errors
     /// [`ChangeError::Conflict`] if another node has changed the contact at the same time: the

@@ -24,7 +24,7 @@ const HELD_BACK_MAX: usize = 500;
 /// output queue, so the stanzas fit there when they are sent.
 const HELD_BACK_BYTES_MAX: usize = 256 << 10;
 
-/// Whether a client is connected, and whether its user looks at it.
+/// Whether a client is active, inactive or disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CsiState {
     /// The user may be looking at the client.
@@ -117,9 +117,9 @@ impl CsiBuffer {
 /// Returns who wrote a message, and whether the message contains only a chat state. For a carbon
 /// copy, both results describe the message inside the copy.
 ///
-/// The first result is the sender's part of a key of `held_back`. Normally it is the `from`
-/// address. For a `sent` carbon copy, the `to` address is appended, because the user may have a
-/// different chat state in each conversation.
+/// The first result identifies the sender, so that a later chat state from the same sender replaces
+/// an earlier one. Normally this result is the `from` address. For a `sent` carbon copy, the `to`
+/// address is appended, because the user may have a different chat state in each conversation.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

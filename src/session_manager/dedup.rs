@@ -7,8 +7,9 @@ use std::collections::VecDeque;
 use hashbrown::HashTable;
 
 /// Maximum number of deduplication ids that are remembered for a session. Recent ids are enough,
-/// because only the last messages before a broken connection are sent again. This is an unmeasured
-/// default, chosen to be more messages than a session receives in one second of a busy chat.
+/// because a node resends only its last messages when its connection to a peer breaks. This is an
+/// unmeasured default, chosen to exceed the number of messages that a session receives per second
+/// in a busy chat.
 const DEDUP_IDS_MAX: usize = 512;
 
 /// Deduplication id of a message. It stays the same when the message is sent again on another
@@ -50,9 +51,9 @@ impl DedupWindow {
 
     /// Forgets the id of a message, so that the message is accepted if it arrives again.
     ///
-    /// This is needed when a client resumes its stream, and the old session forwards its
-    /// undelivered messages to the new session. A forwarded message may come back to the old
-    /// session, which must not drop it as a duplicate.
+    /// When a client resumes its stream, the old session forwards its undelivered messages to the
+    /// new session. If forwarding fails, a message may be routed to the old session again. The old
+    /// session must not drop that message as a duplicate.
     pub fn remove(&mut self, dedup_id: DedupId) {
         if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
             found.remove();

@@ -90,9 +90,9 @@ fn to_bare(kind: Kind, candidates: &[DeliveryCandidate<'_>]) -> DeliveryPlan {
     }
 }
 
-/// Plans the delivery of a stanza to a full JID that no session has (RFC 6121 §8.5.3.2). Messages
-/// of type `normal` are treated like those of type `chat`, because many clients and bots omit the
-/// type. Other servers do the same.
+/// Plans the delivery of a stanza to a full JID that no session has (RFC 6121 §8.5.3.2). Like other
+/// servers, this server treats a message of type `normal` as `chat` here. The reason is that many
+/// clients and bots omit the type.
 fn to_missing_session(kind: Kind, candidates: &[DeliveryCandidate<'_>]) -> DeliveryPlan {
     match kind {
         Kind::Message(MessageType::Chat | MessageType::Normal) => {
@@ -121,8 +121,10 @@ fn all_available(candidates: &[DeliveryCandidate<'_>]) -> DeliveryPlan {
 }
 
 /// Selects the best session for a message, among the available sessions with a non-negative
-/// priority. A connected session is preferred to a disconnected one. Ties are broken by the highest
-/// priority, and then by the latest session. Returns `None` if no session qualifies.
+/// priority. Returns `None` if no session qualifies.
+///
+/// A connected session is preferred to one that has lost its connection and waits for resumption.
+/// Next, the highest priority wins, and then the session that was bound last.
 fn most_available(candidates: &[DeliveryCandidate<'_>]) -> Option<DeliveryPlan> {
     let rank = |candidate: &DeliveryCandidate<'_>| {
         Some((!candidate.is_disconnected, candidate.priority.filter(|p| *p >= 0)?))

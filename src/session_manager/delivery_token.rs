@@ -53,12 +53,12 @@ impl TokenWatch {
 #[derive(Debug)]
 struct SharedToken {
     duty: Duty,
-    /// The most serious [`TokenEnd`] of any holder so far.
+    /// The worst [`TokenEnd`] of any holder so far.
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
-    /// Decides when the sender can be acknowledged early, before the token ends. It counts the
-    /// events that still have to happen, and the sender is acknowledged at 0. The events are:
+    /// Number of events that must still happen before the sender gets an early acknowledgement,
+    /// without waiting for the token to end. The events are:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
     /// - An archive is sure to get the message even if this node crashes. There is one such event
     ///   for each archive that the message goes to.
@@ -69,42 +69,47 @@ struct SharedToken {
 /// waiting for the delivery of the message, or a wrapped token, which then ends too.
 #[derive(Debug)]
 pub enum Duty {
-    /// The node that has sent the message. It keeps the message until it gets an acknowledgement.
-    /// The second value is the message's deduplication id.
+    /// The duty to acknowledge the message to the sending node. That node keeps the message until
+    /// the acknowledgement arrives. The variant also holds the message's deduplication id.
     Ack(AckDuty, DedupId),
-    /// The offline store. It still has the message, and removes it after the delivery.
+    /// The duty to remove the message from the offline store after the delivery.
     OfflineStore(OfflineDelivery),
-    /// The client that has sent the message.
+    /// The duty to acknowledge the message to the sending client.
     Client(ClientToken),
     /// Adds a deduplication id to a wrapped token. The wrapped token ends in the same way as the
     /// outer token.
     WithDedupId(DedupId, DeliveryToken),
-    /// The offline store, which keeps a copy of the message while the receiving client has not
-    /// acknowledged it. If that client acknowledges the message, the copy is removed. Otherwise the
-    /// copy is kept for another session.
+    /// The duty to remove a copy of the message from the offline store once the receiving client
+    /// acknowledges the message. Without that acknowledgement, the copy is kept for another
+    /// session.
     OfflineCopy(Arc<OfflineCopy>),
     /// The message waits in a queue of this node, and no client or other node would send it again.
     /// If the token is abandoned, this node itself routes the message again.
     Queue(QueueDuty),
-    /// The message is on its way to the recipient's archive. The `FlowGuard` keeps messages in
-    /// order: while it exists, later messages for that archive may have to wait. When the token
-    /// with this duty ends, the guard is dropped and the wrapped token ends.
+    /// The message is on its way to the recipient's archive. While the `FlowGuard` exists, later
+    /// messages for that archive may have to wait, so that they stay in order. When the token with
+    /// this duty ends, the guard is dropped and the wrapped token ends.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// The message is on its way to the sender's archive. The `FlowGuard` keeps the messages for
-    /// that archive in order. When the token with this duty ends, the guard is dropped and the
-    /// wrapped token ends. Delivery to the recipient does not depend on the sender's archive.
+    /// A copy of the message is on its way to the sender's archive. The original goes to the
+    /// recipient separately, and does not wait for the archive.
+    ///
+    /// The `FlowGuard` keeps the messages for that archive in order. The wrapped token is a share
+    /// of the original's token. When the token with this duty ends, the guard is dropped and the
+    /// wrapped token ends.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive. The wrapped token ends when that
     /// is done.
     LocalArchive(DeliveryToken),
-    /// The stanza is on its way to one of the connected instances of a component. The `FlowGuard`
-    /// keeps the stanzas of a flow in order: while it exists, later ones wait if they would go to
-    /// another instance. When the token with this duty ends, the guard is dropped and the wrapped
-    /// token ends.
+    /// The stanza is on its way to one of the connected instances of a component.
+    ///
+    /// A flow is a sequence of stanzas that must stay in order. While the `FlowGuard` exists, later
+    /// stanzas of the same flow cannot go to another instance, and wait instead. When the token
+    /// with this duty ends, the guard is dropped and the wrapped token ends.
     Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
 }
 
-/// How a holder has ended its token, ordered by seriousness.
+/// How a holder has ended its token. The variants are ordered from the best outcome to the worst.
+/// If a token has several holders, the worst outcome counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 enum TokenEnd {
@@ -124,14 +129,17 @@ impl DeliveryToken {
         })))
     }
 
-    /// Returns the token for a further holder, which must end it as well.
+    /// Creates another handle to this token, for one more holder. The new holder must end its
+    /// handle too.
     pub fn share(&self) -> Self {
         Self(self.0.clone())
     }
 
-    /// Wraps this token in a new one, so that the caller can [`Self::watch`] the holders of the new
-    /// token without those of the wrapped one. When the new token ends, the wrapped token ends in
-    /// the same way.
+    /// Wraps this token in a new one. When the new token ends, the wrapped token ends in the same
+    /// way.
+    ///
+    /// With [`Self::watch`], the caller can then see when the new token has ended, even if the
+    /// wrapped token still has other holders.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -153,8 +161,8 @@ impl DeliveryToken {
         self.end(TokenEnd::Stored);
     }
 
-    /// Ends the token: the message was returned to its sender as an error, or the rules of XMPP
-    /// forbid an error.
+    /// Ends the token: the message was returned to its sender as an error, or was discarded because
+    /// XMPP forbids an error reply.
     pub fn returned(self) {
         self.end(TokenEnd::Delivered);
     }
@@ -164,7 +172,7 @@ impl DeliveryToken {
         self.end(TokenEnd::Delivered);
     }
 
-    /// Who is notified of the end of the token. `None` if the token is empty.
+    /// The token's duty: what the token notifies when it ends. `None` if the token is empty.
     pub fn duty(&self) -> Option<&Duty> {
         self.0.as_deref().map(|token| &token.duty)
     }
@@ -198,8 +206,9 @@ impl DeliveryToken {
 
     /// Returns a token that keeps a stanza from being lost while it waits in a queue.
     ///
-    /// A token that has a duty already does so, and is returned unchanged. An empty token is
-    /// replaced by a new one. If the new token is abandoned, this node routes the stanza again.
+    /// If `self` has a duty, the stanza is already protected, and the result is `self`. If `self`
+    /// is empty, the result is a new token. If that new token is abandoned, this node routes the
+    /// stanza again.
     pub fn with_queue_duty(self, recovery: &RecoverySender, stanza: &Stanza) -> Self {
         match self.duty() {
             Some(_) => self,
@@ -207,9 +216,8 @@ impl DeliveryToken {
         }
     }
 
-    /// Frees the client or node that sent the message from waiting for the delivery. To do so, this
-    /// function ends the token early. It returns a new token that has the same deduplication id but
-    /// notifies nothing.
+    /// Ends the token early, so that the sending client or node need not wait for the delivery. The
+    /// result is a new token that has the same deduplication id but notifies nothing.
     ///
     /// If the token's duty is to the offline store, the token is returned unchanged.
     pub fn without_sender_duty(self) -> Self {
@@ -240,9 +248,9 @@ impl DeliveryToken {
 
     /// Delays the acknowledgement to the sender until an archive can no longer lose the message.
     ///
-    /// Call this before sending the message to the archive. Then wrap this token in a new one with
-    /// the duty [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The delay is over when the
-    /// new token ends, or when [`Self::note_replicated`] is called on it.
+    /// Call this function before sending the message to the archive. Then wrap `self` in an outer
+    /// token with the duty [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The delay is over
+    /// when the outer token ends, or when [`Self::note_replicated`] is called on the outer token.
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
@@ -255,8 +263,8 @@ impl DeliveryToken {
         }
     }
 
-    /// Shares the token with an archive on this node. The archive must end the returned token when
-    /// it has stored the message.
+    /// Creates another handle to this token, for an archive on this node. The archive must end its
+    /// handle once the message is stored.
     ///
     /// The sender is not acknowledged until the archive has stored the message. It is not enough
     /// that a session on another node has the message too: that node would not archive the message
@@ -339,8 +347,12 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Records that one of the events counted in `awaited_events` has happened. After the last one,
-    /// a sending client is acknowledged, or the wrapped token is notified.
+    /// Records one of the events that an early acknowledgement waits for: two nodes have the
+    /// message, or an archive can no longer lose the message.
+    ///
+    /// After the last event, the token's duty decides what happens:
+    /// - If the duty is to the sending client, that client gets its acknowledgement.
+    /// - If the duty wraps another token, the progress is recorded in the wrapped token.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

@@ -30,22 +30,22 @@ const ACCOUNTS_MAX: usize = 4_096;
 /// client address and reason. At this limit, a new record replaces the least recently updated one.
 const CAUSES_MAX: usize = 4;
 
-/// How long a `FailedLogins` record is continued after its last failure, in milliseconds. A later
-/// failure begins a new record, even if it has the same client address and reason.
+/// Maximum gap between two failures in the same `FailedLogins` record, in milliseconds. After a
+/// longer gap, a failure begins a new record, even with the same IP address and reason.
 const COUNTED_TIME: u64 = 86_400_000;
 
-/// Failed logins of one account from the same address and for the same reason.
+/// Failed logins of one account from the same IP address and for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedLogins {
-    /// Address of the client.
+    /// IP address of the client.
     pub address: IpAddr,
     /// The reason why the logins failed, as in the log.
     pub reason: String,
     /// Number of failed logins.
     pub count: u64,
-    /// When the first of these logins failed, in milliseconds since 1970.
+    /// Time of the first failed login in this record, in milliseconds since 1970.
     pub first: u64,
-    /// When the last of these logins failed, in milliseconds since 1970.
+    /// Time of the latest failed login in this record, in milliseconds since 1970.
     pub last: u64,
 }
 

@@ -37,9 +37,9 @@ use crate::xmpp::jid::BareJid;
 /// account's address followed by this suffix.
 const KEY_SUFFIX: &[u8] = b"directory";
 
-/// Keeps the response time of a refused login from revealing whether the account exists. The
-/// refusal is delayed until the login has taken a multiple of this time. This is an unmeasured
-/// default, chosen to be longer than a directory needs to answer.
+/// Step for the response time of a refused login. The response time is rounded up to a multiple of
+/// the step, so that it does not reveal whether the account exists. This is an unmeasured default,
+/// chosen to be longer than a directory needs to answer.
 const REFUSAL_TIME_STEP: Duration = Duration::from_millis(250);
 
 /// After a service has reported that an account is unknown, the account is not looked up again for
@@ -59,9 +59,8 @@ const LOOKUPS_MAX: usize = 2;
 /// running. After this time, the lookup fails. This is an unmeasured default.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Limits how often logins with the same password rewrite an account's cache row. The row is not
-/// rewritten until `ExternalAccountRow::accepted` is this many seconds old. This is an unmeasured
-/// default.
+/// Minimum number of seconds before the cache records again that the service has accepted the same
+/// password. A new password is recorded at once. This is an unmeasured default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
 /// Minimum number of seconds between checks that a logged-in account still exists in its external
@@ -106,7 +105,7 @@ pub enum ForwardError {
     /// The password is empty or too long. The service was not asked.
     #[error(transparent)]
     Password(#[from] InvalidPassword),
-    /// The service has answered, but this server cannot store its own row for the account.
+    /// The service has answered, but this server cannot write the account's row.
     #[error(transparent)]
     Command(#[from] AccountCommandError),
 }
@@ -247,7 +246,8 @@ impl AccountStore {
         }
     }
 
-    /// Accepts an account that has authenticated, unless an operator has banned it.
+    /// Returns an error if an operator has disabled the account, or if this node cannot read the
+    /// account's row. Called after a successful authentication.
     fn check_enabled(&self, account: &BareJid) -> Result<(), SaslRefusal> {
         match self.credentials(account).map_err(unreadable)? {
             Some(credentials) if credentials.is_disabled => {
@@ -351,9 +351,10 @@ impl AccountStore {
     /// Whether the account has disappeared from its external service. Called for accounts with open
     /// sessions.
     ///
-    /// Returns `false` without asking the service if it has confirmed the account within the last
-    /// `SESSION_CHECK_INTERVAL`, or if its clients log in with signed tokens. Also returns `false`
-    /// if the answer cannot be determined.
+    /// Returns `false` if the answer cannot be determined. Also returns `false`, without asking the
+    /// service, in these cases:
+    /// - The service has confirmed the account within the last `SESSION_CHECK_INTERVAL`.
+    /// - The account's clients log in with signed tokens.
     pub async fn has_gone(&self, account: &BareJid) -> bool {
         let Some(service) = self.auth_service(account) else { return false };
         let Ok(row) = self.external_row(account) else { return false };
@@ -392,11 +393,12 @@ impl AccountStore {
         })
     }
 
-    /// Returns the credentials on which an account's login tokens depend: when they change, the
-    /// tokens become invalid. Returns `None` if the account does not exist.
+    /// Returns the credentials to which an account's login tokens are bound. A change of these
+    /// credentials invalidates the tokens. Returns `None` if the account does not exist.
     ///
-    /// Normally these are the account's stored credentials. If an external service manages the
-    /// account, they are the keys of the last password that the service accepted.
+    /// Normally the result is the account's stored credentials. If an external service manages the
+    /// account, the keys come from the cache instead. They belong to the last password that the
+    /// service accepted.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.

@@ -28,15 +28,15 @@ use crate::store::{Table, key_of};
 use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
-/// Marks a row as holding a device's tokens. The row's key consists of the account's address, this
-/// prefix, and a hash of the device's name.
+/// Label in the key of each row with a device's tokens. The key consists of the account's address,
+/// this label, and a hash of the device's name.
 const PREFIX: &[u8] = b"token ";
 
 /// Number of random bytes in a token.
 const TOKEN_BYTES: usize = 24;
 
-/// How long a login waits for a write that it can do without, such as that of a new token. After
-/// this time, the login continues without the result. This is an unmeasured default.
+/// How long a login waits for an optional write, such as storing a new token. After this time, the
+/// login continues without the result. This is an unmeasured default.
 const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of devices per account that can hold a token. When one more device gets a token,
@@ -68,8 +68,8 @@ struct LoginToken {
     /// When the token was issued, in seconds since 1970. The field `expires` has the same unit.
     issued: u64,
     expires: u64,
-    /// Makes a password change invalidate the token. Holds the fingerprint of the credentials that
-    /// the account had when the token was issued.
+    /// Fingerprint of the account's credentials from the time when the token was issued. A new
+    /// password has another fingerprint, and so invalidates the token.
     password: Vec<u8>,
     /// The highest login counter (`count` in XEP-0484) that the client has sent with this token.
     /// `None` if it has sent none. A proof with the same or a lower counter is refused, because it
@@ -90,8 +90,8 @@ pub struct IssuedLoginToken {
 #[derive(Debug, PartialEq, Eq)]
 struct MatchedToken {
     secret: String,
-    /// Whether this login has changed the device's tokens or their counter, so that the device's
-    /// row must be written back.
+    /// Whether the device's row must be written back, because this login has changed the stored
+    /// tokens. Updating a token's login counter, which protects against replays, is also a change.
     is_changed: bool,
     /// Whether the token is so old that the device must get a new one (`RENEWED_AFTER`).
     is_due: bool,

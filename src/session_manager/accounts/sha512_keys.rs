@@ -1,6 +1,6 @@
-//! Stores the accounts' keys for SCRAM-SHA-512. They are not in the table `accounts`, because older
-//! versions of this server could not decode its rows then. Like login tokens, they are in the table
-//! named `last`, in rows that are indexed by the account's address.
+//! Stores the accounts' keys for SCRAM-SHA-512. The keys are not in the table `accounts`, because
+//! older versions of the server could not decode a row that contains them. Like login tokens, the
+//! keys are in the table named `last`, in rows that are indexed by the account's address.
 //!
 //! If `[sasl]` enables SCRAM-SHA-512 ([`AccountStore::with_sha512_keys`]), the server derives the
 //! keys when it sees the password. That happens when the password is set, and when a client logs in
@@ -35,8 +35,8 @@ impl AccountStore {
         }
     }
 
-    /// The account's credentials, with the keys for SCRAM-SHA-512 if the account has any, even if
-    /// `[sasl]` does not enable this mechanism. `None` if the account does not exist.
+    /// Returns the account's credentials, or `None` if the account does not exist. Stored keys for
+    /// SCRAM-SHA-512 are included even if `[sasl]` does not enable that mechanism.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
@@ -109,8 +109,8 @@ impl AccountStore {
 /// `credentials` has no such keys.
 ///
 /// For a new account, apply this change only after the account has been created, in a later
-/// transaction. The store assigns each row to the incarnation of the account that already exists,
-/// so the new account would not see a row that was written too early.
+/// transaction. The store tags each row with the account's incarnation at the time of the write. So
+/// the new account would not see a row that was written too early.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
@@ -131,8 +131,8 @@ fn key(account: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), SHA512_KEYS)
 }
 
-/// Returns the table key of the row that holds SCRAM-SHA-512 keys obtained during a login. The
-/// table key contains the fingerprint of `credentials`, so each password has its own row.
+/// Returns the row key under which a login stores SCRAM-SHA-512 keys. The row key contains the
+/// fingerprint of `credentials`, so each password has its own row.
 fn login_key(account: &BareJid, credentials: &Credentials) -> Vec<u8> {
     key_of(account.as_str(), &[SHA512_KEYS, b" ", &credentials.fingerprint()].concat())
 }

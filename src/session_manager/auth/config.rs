@@ -23,8 +23,9 @@ pub struct Config {
     /// How long this server keeps accepting a password without asking the service again. The time
     /// counts from when the service last accepted the password.
     pub cache_time: Span,
-    /// Like `cache_time`, but applies while the service does not answer. A value below `cache_time`
-    /// counts as `cache_time`.
+    /// How long this server keeps accepting a password while the service does not answer. The time
+    /// counts from when the service last accepted the password. A value below `cache_time` is
+    /// raised to `cache_time`.
     pub outage_time: Span,
     /// How long the service may take to answer a request.
     pub timeout: Span,
@@ -32,7 +33,7 @@ pub struct Config {
     pub ldap: Option<LdapConfig>,
     /// Settings for an HTTP service.
     pub http: Option<HttpAuthConfig>,
-    /// Settings for signed tokens (JWT), with which clients log in instead of a password.
+    /// Settings for signed tokens (JWT), which clients send instead of a password.
     pub jwt: Option<JwtConfig>,
     /// Settings for a program that checks passwords.
     pub program: Option<AuthProgramConfig>,
@@ -214,7 +215,7 @@ pub fn shared(section: &Config) -> impl Serialize + use<> {
 
 /// Validates all `[[auth]]` sections, and returns a configuration key and a message for each error.
 /// `served` lists the domains of this server. `is_plain_allowed` tells whether the SASL mechanism
-/// PLAIN is enabled, which external services require.
+/// PLAIN is enabled. Accounts of external services need PLAIN to log in.
 pub fn faults(
     sections: &[Config],
     served: &[Domain],

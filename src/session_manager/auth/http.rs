@@ -179,8 +179,7 @@ impl AuthBackend for HttpBackend {
     }
 }
 
-/// Takes an idle connection that is still open from the pool. Returns `None` if there is no such
-/// connection.
+/// Takes an open, idle connection from the pool. Returns `None` if the pool has none.
 async fn open_idle_connection(slot: &PoolSlot<HttpAuthConnection>) -> Option<HttpAuthConnection> {
     loop {
         let mut idle = slot.take_idle()?;

@@ -389,8 +389,11 @@ impl LdapDirectory {
 }
 
 /// Searches the directory with `filter` and returns at most eight entries, each with only the given
-/// `attribute`. Eight is enough, because callers only need to know whether there are no matches,
-/// one match or several.
+/// `attribute`.
+///
+/// Callers only need to tell no match, one match and several matches apart. The limit is higher
+/// than two because the directory may also return entries with similar names, which the caller
+/// discards.
 async fn search_first(
     connection: &mut LdapConnection,
     base: &str,

@@ -45,8 +45,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Minimum interval between two log lines about the same outage of a service.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum interval between a log line about one outage and the first log line about the next
-/// outage. Without it, a service that keeps failing and recovering would fill the log.
+/// Minimum time after the last log line about an outage before a new outage is logged. Without this
+/// limit, a service that keeps failing and recovering would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The time limit for a directory search is the configured `timeout` multiplied by this factor,
@@ -186,15 +186,15 @@ pub struct AuthService {
     /// How long a password is cached after the service has accepted it. During this time, logins
     /// with the password succeed without a request to the service.
     pub cache_time: Duration,
-    /// Like `cache_time`, but applies while the service does not answer. Never less than
+    /// How long a cached answer stays valid while the service does not answer. Never less than
     /// `cache_time`.
     pub outage_time: Duration,
     own_accounts: BTreeSet<String>,
     health: Mutex<ServiceHealth>,
 }
 
-/// Records whether a service answers. A failing service gets fewer requests, and its outages are
-/// logged.
+/// The record of a service's recent answers and failures. The record determines when this node
+/// pauses its requests to the service, and when it logs an outage.
 #[derive(Debug, Default)]
 struct ServiceHealth {
     /// Number of consecutive failed requests; `FAILURES_MAX` of them pause the requests. A failed
@@ -400,8 +400,10 @@ impl AuthService {
         Some(self.search(&search).await)
     }
 
-    /// Runs a search. A failed search does not count towards pausing the requests to the service,
-    /// because logins may still work.
+    /// Searches the service's directory.
+    ///
+    /// When other requests fail repeatedly, this node pauses all requests to the service. Failed
+    /// searches cause no pause, because logins may still work.
     async fn search_in(
         &self,
         search: &DirectorySearch,

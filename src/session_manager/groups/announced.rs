@@ -16,13 +16,13 @@ use crate::xmpp::jid::BareJid;
 /// The state of the shared groups that each client of this node knows.
 #[derive(Debug, Default)]
 pub struct AnnouncedGroups {
-    /// The latest state of the groups that all clients of this node know.
+    /// The latest state that every client of this node knows.
     known_to_all: RwLock<Arc<GroupSnapshot>>,
-    /// For each session, the state of the groups at the time of its last roster request. Contains
-    /// only states that are newer than `known_to_all`.
+    /// The state that each session's client received with its last roster request. A session has an
+    /// entry only if that state is newer than `known_to_all`.
     roster_snapshots: SessionGroupSnapshots,
-    /// For each session, the state of the groups that was used to choose the recipients of its
-    /// presence. Contains only states that are newer than `known_to_all`.
+    /// The state according to which each session has sent its presence to group members. A session
+    /// has an entry only if that state is newer than `known_to_all`.
     presence_snapshots: SessionGroupSnapshots,
 }
 
@@ -68,7 +68,7 @@ impl GroupUpdate {
 }
 
 impl AnnouncedGroups {
-    /// The latest state of the groups that all clients of this node know.
+    /// The latest state that every client of this node knows.
     pub fn known_to_all(&self) -> Arc<GroupSnapshot> {
         Arc::clone(&self.known_to_all.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -91,8 +91,11 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns the changes of the groups since the recipients of the session's presence were
-    /// chosen, up to and including `update`. Returns `None` if there are none.
+    /// Returns the changes that the session's presence does not reflect yet, or `None` if there are
+    /// none.
+    ///
+    /// The session has sent its presence to group members according to some state of the groups.
+    /// The result leads from that state to the state after `update`.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -109,20 +112,22 @@ impl AnnouncedGroups {
 }
 
 impl SharedGroups {
-    /// The record of which state of the groups each client of this node knows.
+    /// Returns the record that tracks, for each client of this node, the state of the groups that
+    /// the client knows.
     pub fn announced(&self) -> &AnnouncedGroups {
         &self.announced
     }
 
-    /// Records that a session requests its roster, which contains the current groups.
+    /// Records that the session's client knows the current state of the groups. Called when the
+    /// client requests its roster.
     pub fn note_roster_request(&self, session: u64) {
         if let Some(groups) = self.unannounced() {
             self.announced.roster_snapshots.insert(session, groups);
         }
     }
 
-    /// Records that a session sends its first presence, to the accounts that may see it according
-    /// to the current groups.
+    /// Records that the current state of the groups determines who gets the session's first
+    /// presence.
     pub fn note_first_presence(&self, session: u64) {
         if let Some(groups) = self.unannounced() {
             self.announced.note_presence(session, groups);
@@ -135,12 +140,12 @@ impl SharedGroups {
         (now.number() != self.announced.known_to_all().number()).then_some(now)
     }
 
-    /// Returns the accounts that have received a session's presence, but may no longer see it
-    /// because a shared group has changed. Until that change is announced, they still consider the
-    /// session available, so they must be told if it ends.
+    /// Returns the accounts that have received a session's presence, but have lost the right to see
+    /// it because a shared group has changed. Until that change is announced, these accounts still
+    /// consider the session available. So they must be told if the session ends.
     ///
-    /// `session` belongs to `account`. The accounts in `current` may see the presence now, and are
-    /// left out of the result.
+    /// `session` belongs to `account`. `current` lists the accounts that are allowed to see the
+    /// presence now. They are left out of the result.
     pub fn former_watchers(
         &self,
         session: u64,
