@@ -29,7 +29,8 @@ pub struct RosterSummary {
     sum: u64,
 }
 
-/// The cached summary of each account, and the change counters for which it is valid.
+/// Cache of the roster summaries, by account. Each summary is stored with the account's counters of
+/// roster changes. The summary is outdated once a counter has increased.
 #[derive(Debug, Default)]
 pub(super) struct RosterSummaries(
     DashMap<Box<str>, (RosterChangeCounters, RosterSummary), DefaultHashBuilder>,
@@ -110,12 +111,12 @@ impl RosterSummaries {
         self.0.insert(account.into(), (counters, summary));
     }
 
-    /// Updates the cached summary for a change of one contact. `before` is the old contact, and
-    /// `after` is the new one. `from` holds the account's old change counters, and `to` its new
-    /// ones.
+    /// Updates the account's cached summary after one contact has changed from the state `before`
+    /// to the state `after`. The change has advanced the account's change counters from `from` to
+    /// `to`.
     ///
-    /// Does nothing if the cached summary does not have the old counters. In that case, another
-    /// task or node has changed the roster too.
+    /// Does nothing if the counters in the cache differ from `from`. In that case, another task or
+    /// node has changed the roster too.
     pub(super) fn change(
         &self,
         account: &str,

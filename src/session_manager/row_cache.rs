@@ -16,7 +16,7 @@ use crate::store::engine::StoreError;
 #[derive(Debug)]
 pub struct AccountRowCache<T> {
     accounts: DashMap<Box<str>, CachedRows<T>, DefaultHashBuilder>,
-    /// Capacity of the cache. Each cached row and each cached account counts as one.
+    /// Limit for the number of cached rows plus the number of cached accounts.
     rows_max: usize,
     rows_count: AtomicUsize,
     /// Locked while [`Self::evict`] runs.
@@ -27,17 +27,17 @@ pub struct AccountRowCache<T> {
 #[derive(Debug)]
 struct CachedRows<T> {
     rows: Arc<[T]>,
-    /// Detects that `rows` are outdated: they are valid only while the account's change counter has
-    /// this value.
+    /// The value of the account's change counter when `rows` were cached. The rows are outdated
+    /// once the counter has another value.
     changes: u64,
-    /// Whether the rows were used since they were read, or since the last call of
-    /// [`AccountRowCache::evict`].
+    /// Whether the rows were used after they entered the cache. [`AccountRowCache::evict`] resets
+    /// this flag.
     was_used: AtomicBool,
 }
 
 impl<T> AccountRowCache<T> {
-    /// Creates an empty cache with the capacity `rows_max`. Each cached row and each cached account
-    /// counts as one.
+    /// Creates an empty cache. `rows_max` limits the number of cached rows plus the number of
+    /// cached accounts.
     pub fn new(rows_max: usize) -> Self {
         Self {
             accounts: DashMap::default(),
@@ -83,8 +83,8 @@ impl<T> AccountRowCache<T> {
     /// Applies one change to the account's cached rows, so that they need not be read again. `from`
     /// is the old value of the account's change counter, and `to` is the new one.
     ///
-    /// Does nothing if the cached rows do not have the old value. In that case, another node or
-    /// task has changed the rows too.
+    /// Does nothing unless the rows were cached with the counter value `from`. Any other value
+    /// means that another node or task has changed the rows too.
     pub fn change(
         &self,
         account: &str,

@@ -40,8 +40,10 @@ pub const CARBONS: u8 = 2;
 pub const BLOCKING: u8 = 4;
 
 /// Flag of a session row: the connection is lost, and the client may resume the stream (XEP-0198
-/// §5). While no client of the account is connected, messages that can be stored go to the offline
-/// store instead of this session.
+/// §5).
+///
+/// If all receiving sessions of an account have this flag, storable messages go to the offline
+/// store instead of those sessions.
 pub const DISCONNECTED: u8 = 8;
 
 /// Maximum number of addresses to which a session may send directed presence. Presence to any
@@ -50,9 +52,9 @@ pub const DISCONNECTED: u8 = 8;
 /// be higher than the number of chat rooms that a user joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
-/// After a client has changed its account's data, its queries go to the account's home node for
-/// this long. The home node makes all changes to the account, so it has the new data at once. The
-/// client's own node may get the data later.
+/// How long a client's queries go to the account's home node after the client has changed the
+/// account's data. The home node makes all changes to the account, so it has the new data at once.
+/// The client's own node may get the data later.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
@@ -83,8 +85,10 @@ pub struct BoundSession {
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,
     sent_presence: Mutex<SentPresence>,
-    /// Sessions of this server's domains that have sent directed presence to this session. While
-    /// this lock is held, callers lock `lost_sessions` and write to the session.
+    /// Sessions of this server's domains that have sent directed presence to this session.
+    ///
+    /// Lock order: take this lock before locking `lost_sessions`, and before writing to this
+    /// session.
     directed_from: Mutex<BTreeSet<FullJid>>,
     /// Other sessions that were reported to this client as unavailable because their node was lost,
     /// and that have not come back since. No other lock is taken while this one is held.
@@ -179,7 +183,7 @@ impl BoundSession {
     }
 
     /// Other sessions that were reported to this client as unavailable because their node was lost.
-    /// Such a session is not reported as unavailable again until it has come back.
+    /// The set prevents a second report. A session is removed from the set when it comes back.
     pub fn lost_sessions(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
         lock(&self.lost_sessions)
     }
@@ -195,8 +199,9 @@ impl BoundSession {
         lock(&self.pep_interests)
     }
 
-    /// Returns the source of delivery tokens for messages that the client sends without stream
-    /// management (XEP-0198). The first call creates this source with `new`.
+    /// Returns the object that issues delivery tokens for this client's messages if the client does
+    /// not use stream management (XEP-0198). The first call runs the closure `new` to create the
+    /// object.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
@@ -212,7 +217,8 @@ impl BoundSession {
         self.account_changed.store(millis + 1, Ordering::Relaxed);
     }
 
-    /// Whether the client has sent a stanza that changes its account's data within the last `span`.
+    /// Whether, within the last `span`, the client has sent a stanza that changes the account's
+    /// data.
     pub fn account_changed_within(&self, span: Duration) -> bool {
         let Some(changed) = self.account_changed.load(Ordering::Relaxed).checked_sub(1) else {
             return false;
@@ -365,8 +371,9 @@ impl BoundSession {
         [waiting, held_back]
     }
 
-    /// Closes the outbox and returns all queued stanzas in two lists, as [`Self::take_split`] does:
-    /// first the stanzas that are ready to be written, then the messages that are held back.
+    /// Closes the outbox and returns all queued stanzas in two lists, as [`Self::take_split`] does.
+    /// The first list contains the stanzas that are ready to be written. The second contains new
+    /// messages that were held back so that offline messages are delivered first.
     pub fn close_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
         let [mut waiting, mut held_back] = self.take_split();
         let [last, last_held_back] = self.outbox.close_separately();

@@ -294,7 +294,7 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Checks for conflicts with the sessions of other nodes that `changes` adds or updates. A
+    /// Checks whether the remote sessions in `changes` conflict with sessions of this node. A
     /// session of this node is closed if a newer session has the same full JID, or if its account
     /// has too many sessions.
     pub fn check_changes(&self, changes: &[RowChange]) {
@@ -340,7 +340,8 @@ impl SessionRegistry {
         session.end(error);
     }
 
-    /// The session of this node with this number. `None` if it has ended.
+    /// Looks up a session of this node by the session's number. Returns `None` if the session has
+    /// ended.
     pub fn local(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.local.get(&number).map(|session| Arc::clone(&session))
     }
@@ -380,8 +381,10 @@ impl SessionRegistry {
     }
 }
 
-/// Returns the approximate time at which a session was bound, in milliseconds since 1970. `stamp`
-/// is the field `bound` of the session's row.
+/// Converts a bind stamp to the time at which the session was bound, in milliseconds since 1970.
+///
+/// A bind stamp (`SessionRow::bound`) is a number that orders the sessions of an account. The time
+/// is approximate, because stamps keep increasing even if the clocks of the nodes differ.
 pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }

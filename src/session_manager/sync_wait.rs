@@ -38,8 +38,9 @@ pub(super) type UnsyncedNodes = BTreeMap<NodeId, u64>;
 /// Tracks how long this node has been waiting for the rows of each other node.
 #[derive(Debug, Default)]
 pub(super) struct SyncWait {
-    /// When the wait began for each node whose rows are missing. The time is paired with the node's
-    /// `ClusterMember::arrival`, so that the wait begins anew if the node rejoins the cluster.
+    /// The nodes whose rows are missing. Each node maps to a number that identifies its latest join
+    /// (`ClusterMember::arrival`), and to the start of the wait. If the node rejoins the cluster,
+    /// the number changes and the wait begins anew.
     since: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 

@@ -8,8 +8,8 @@ use crate::session_manager::delivery_token::DeliveryToken;
 /// What happened to a stanza that a session has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionWriteOutcome {
-    /// The stanza is queued for the client. Presence and chat states may be held back from an
-    /// inactive client (XEP-0352).
+    /// The stanza is queued for the client. Presence and chat states may be held back while the
+    /// client is inactive (XEP-0352).
     Written,
     /// The stanza is a message, and is queued until the disconnected client resumes its session.
     /// Contains a copy of the message, which the caller reports to extensions such as push
@@ -30,11 +30,10 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds `item`, a new stanza that was not written, to this error, so that the caller gets it
-    /// back.
+    /// Adds the unwritten stanza `item` to this error, so that the caller gets the stanza back.
     ///
-    /// Before a session writes a new stanza, it writes the stanzas that it has held back from an
-    /// inactive client (XEP-0352). `self` is the error from writing the held-back stanzas.
+    /// A session holds back some stanzas while its client is inactive (XEP-0352), and writes them
+    /// ahead of `item`. `self` is the error from that earlier write.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

@@ -96,8 +96,8 @@ impl DurableCore {
         );
     }
 
-    /// Returns the answer to a request for checksums from the node `from`, which is running a
-    /// comparison with this node. Returns `None` if the request is malformed.
+    /// Builds the answer to a request for this node's checksums. `from` is the requesting node,
+    /// which is running a comparison with this node. Returns `None` if the request is malformed.
     pub(super) fn answer_comparison_request(
         &mut self,
         at: ClockReading,

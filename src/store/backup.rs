@@ -34,7 +34,7 @@ use crate::store::{DurableTables, Table, owner_of};
 /// The first line of a backup.
 const HEADER: &[u8] = b"jabiru backup 1\n";
 
-/// The beginning of the first line of a backup, which is the same in all versions.
+/// The bytes with which every backup begins, whatever its format version.
 const HEADER_PREFIX: &[u8] = b"jabiru backup ";
 
 /// Maximum number of rows of the durable tables that are written to one part of a backup.
@@ -133,14 +133,18 @@ pub struct BackupRow {
     pub(super) value: Bytes,
     /// When the row was written, in milliseconds since 1970.
     ///
-    /// If the row belongs to an account, this time is never earlier than the account's creation.
-    /// Otherwise a restore would mistake the row for one of a removed account of the same name.
+    /// For a row of an account, this time is never earlier than the account's creation. With an
+    /// earlier time, a restore would take the row for a leftover of a removed account with the same
+    /// name.
     pub(super) time: u64,
 }
 
 impl BackupRow {
     /// Creates a row for a backup. `time` is when the row was written, in milliseconds since 1970.
-    /// If the row belongs to an account, `time` must not be earlier than the account's creation.
+    ///
+    /// For a row of an account, the caller must raise `time` to at least the account's creation
+    /// time. With an earlier time, a restore would take the row for a leftover of a removed account
+    /// with the same name.
     pub fn new(table: Table, key: Vec<u8>, value: Bytes, time: u64) -> Self {
         Self { table, key, value, time }
     }
@@ -315,8 +319,12 @@ fn write_backup(
 /// Whether a row is a login token or the stored answer of an authentication service. Backups leave
 /// such rows out.
 ///
-/// They are recognised by exclusion: every row of `Table::Last` is such a row, except an account's
-/// last activity, the addresses that it has written to, and its credentials for SCRAM-SHA-512.
+/// Both kinds are stored in `Table::Last`. The function returns `true` for all rows of that table
+/// except these:
+///
+/// - an account's last activity,
+/// - the addresses that an account has written to,
+/// - an account's credentials for SCRAM-SHA-512.
 fn is_login_row(table: Table, key: &[u8]) -> bool {
     let rest = key.get(owner_of(key).len() + 1..);
     let is_kept = |rest: &[u8]| rest.starts_with(CONTACTED_PREFIX) || rest.starts_with(SHA512_KEYS);

@@ -1,6 +1,7 @@
-//! Tells whether this node has caught up with the other nodes. It has caught up with a node if it
-//! has fetched all of that node's durable rows since the node last joined or rejoined the cluster.
-//! Operations that need all rows of an account wait until this node has caught up.
+//! Tells whether this node has caught up with the other nodes. To catch up with a peer, this node
+//! fetches all of the peer's durable rows that it lacks. It must catch up again whenever the peer
+//! rejoins the cluster. Operations that need all rows of an account wait until this node has caught
+//! up.
 //!
 //! Nodes whose clocks are too far from cluster time (the time of day that the nodes agree on)
 //! exchange no rows with the others.
@@ -13,15 +14,14 @@ use crate::store::core::DurableCore;
 use crate::store::events::DurableEvent;
 
 impl DurableCore {
-    /// Whether this node has fetched all rows of `node` since that node joined or returned to the
-    /// cluster.
+    /// Whether this node has finished fetching all rows of `node`. A fetch counts only if it took
+    /// place after `node` last joined or rejoined the cluster.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.comparisons.caught_up_with.contains(&node)
     }
 
-    /// Whether this node has fetched all rows of each other member of the cluster since that member
-    /// joined or returned. Members whose clocks are too far from cluster time do not count, because
-    /// they exchange no rows with this node.
+    /// Whether this node has caught up with every other member of the cluster. Members whose clocks
+    /// are too far from cluster time do not count, because they exchange no rows with this node.
     pub fn has_caught_up(&self) -> bool {
         let deviations = self.clock.deviations();
         let is_deviating = |id| deviations.iter().any(|(deviating, _)| *deviating == id);
@@ -31,8 +31,8 @@ impl DurableCore {
 }
 
 impl DurableTables {
-    /// Whether this node has fetched all rows of `node` since that node joined or returned to the
-    /// cluster.
+    /// Whether this node has finished fetching all rows of `node`. A fetch counts only if it took
+    /// place after `node` last joined or rejoined the cluster.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         // the core may not know yet that the node was lost and has come back
         let members = self.cluster.members();

@@ -55,12 +55,14 @@ impl ChangeReplication {
     /// reads the row from that disk. If this node has stopped being a home node
     /// (`has_lost_home_role`), it is enough that another node has stored the rows.
     ///
-    /// Second, all other nodes must have answered. But once enough disks have the rows, a node's
-    /// answer is not awaited in any of these cases:
+    /// Second, all other nodes must have answered. There are exceptions once `DISKS_MIN` disks have
+    /// the rows, or all working disks if there are fewer. A node's answer is then not awaited in
+    /// any of these cases:
     ///
     /// - `ACKNOWLEDGE_TIME_MAX` has passed.
     /// - The node was recently late (`slow_nodes`).
-    /// - The node is still joining the cluster, and `DISKS_MIN` disks have the rows.
+    /// - The node is still joining the cluster. This case always requires the full `DISKS_MIN`
+    ///   disks, because the joining node may have the only other disk.
     pub(super) fn has_ended(
         &self,
         at: ClockReading,
@@ -91,8 +93,9 @@ impl ChangeReplication {
     /// How many disks must have the rows before the change is confirmed. This is `DISKS_MIN`, or
     /// the number of working disks if that is lower.
     ///
-    /// The local disk always counts as working. The disk of another node counts unless that node is
-    /// in the state `Joining`, which is also what a node with a failing disk reports.
+    /// The local disk always counts as working. The disk of another node counts unless that node
+    /// reports the state `Joining`. Both joining nodes and nodes with a failing disk report that
+    /// state.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();

@@ -163,8 +163,9 @@ impl BucketChecksums {
     /// commit.
     ///
     /// - `self` must hold the checksums from before the planned commit.
-    /// - `last` is how the planned commit changes the checksums.
-    /// - `as_of` is the number of the commit after the planned one.
+    /// - `last` holds the changes that the planned commit makes to the checksums.
+    /// - `as_of` is the number of the planned commit plus 1. It marks the first commit that the
+    ///   saved values do not include.
     pub fn encode_group(&self, group: u8, last: &ChecksumDelta, as_of: u64) -> [StoreWrite; 2] {
         let added = |bucket| last.buckets.get(&bucket).copied().unwrap_or(0);
         let buckets = (u16::from(group) << 8..=u16::MAX).zip(self.group(group));

@@ -12,16 +12,15 @@ use std::time::Duration;
 use crate::cluster::node::NodeId;
 use crate::store::row::hlc_from_millis;
 
-/// How far a row's timestamp may be ahead of cluster time. Rows with a later timestamp are refused,
-/// because later changes could not replace them.
+/// How far a row's timestamp may be ahead of cluster time. Rows that are further ahead are refused,
+/// because new changes could not replace them.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How far in the future a refused row's timestamp must be for the row to get a new timestamp. This
-/// is an unmeasured default.
+/// Threshold for replacing a timestamp that lies in the future. This is an unmeasured default.
 ///
-/// Nodes refuse rows that are more than `AHEAD_MAX` in the future. If a refused row is also beyond
-/// `RESTAMP_AHEAD_MIN`, its sender gives it a new timestamp. Otherwise the row keeps its timestamp,
-/// and is accepted once enough time has passed.
+/// Nodes refuse rows that are more than `AHEAD_MAX` in the future. If a refused row is further
+/// ahead than this threshold, its sender gives it a new timestamp. Otherwise the row keeps its
+/// timestamp, and is accepted once enough time has passed.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
 /// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the

@@ -17,8 +17,9 @@ pub struct CommitOverlay<'a> {
     store: &'a dyn StoreReader,
     writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     delta: ChecksumDelta,
-    /// Lets [`Self::is_absent`] skip reads of the store. Holds the last range of keys that was
-    /// found to be empty there. The start is inclusive, and the end is exclusive.
+    /// The most recently found range of keys in which the store has no rows. The start is
+    /// inclusive, and the end is exclusive. For keys in this range, [`Self::is_absent`] need not
+    /// read the store.
     gap: Option<(Vec<u8>, Vec<u8>)>,
     /// Buckets in which a damaged row was replaced. Their checksums must be recomputed from
     /// scratch, because the damaged row's original hash is unknown and cannot be subtracted.

@@ -34,10 +34,10 @@ use crate::store::{Table, owner_of};
 /// 1,024 journal entries.
 const COMMITS_PER_GROUP: u64 = 4;
 
-/// Size limit in bytes for the newer rows that this node sends back to a node that has sent
-/// outdated versions of them.
+/// Size limit for the rows in one answer to a peer, in bytes.
 ///
-/// Rows beyond the limit are listed by key only. The first row is always sent in full.
+/// If a peer sends outdated rows, this node answers with its newer versions. Rows beyond the limit
+/// are listed by key only. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
 /// Minimum number of rows in a received batch for which the planner uses range scans to find out
@@ -50,18 +50,19 @@ const RANGE_ROWS_MIN: usize = 16;
 pub struct CommitPlanner {
     me: NodeId,
     field_codecs: &'static [FieldCodec],
-    /// How long a row remembers when each of its fields was last written (`fields`).
+    /// How long a row keeps the time of the last write to each field (`fields`).
     field_times_kept: Duration,
     journal_extent: JournalExtent,
-    /// Whether the next commit must write the layout version, because the store is empty or has an
-    /// older version.
+    /// Whether the store is empty or has an older on-disk format. If so, the next commit writes the
+    /// number of the current format.
     has_old_layout: bool,
     /// The latest timestamp of any changed row that this node has sent to other nodes. Rows are
     /// sent before they are written to the local disk. If that write fails,
-    /// [`Self::record_unwritten`] raises `time_min` above this timestamp.
+    /// [`Self::record_unwritten`] makes all new timestamps later than this one, so that no
+    /// timestamp is used twice.
     sent_time_max: u64,
-    /// Lower bound for the timestamps that this node assigns. It prevents the reuse of a timestamp
-    /// whose row was sent to other nodes, but could not be written to the local disk.
+    /// Lower bound for the timestamps that this node assigns. A row may reach other nodes although
+    /// the local write fails. The bound keeps that row's timestamp from being used again.
     time_min: u64,
 }
 
@@ -74,16 +75,17 @@ pub struct CommitPlan {
     pub outcomes: Vec<IntentOutcome>,
     /// The commit's changes to the bucket checksums and to the number of rows.
     pub delta: ChecksumDelta,
-    /// Which commits the stored checksums and the stored journal will include after this commit.
+    /// The commits that the saved checksums and the journal will cover once this plan is written.
     journal_extent: JournalExtent,
     /// The latest timestamp that the plan gives to a changed row, or 0 if the plan changes no row.
     latest_time: u64,
 }
 
 impl CommitPlan {
-    /// Takes the changed rows out of the plan, so that they can be sent to other nodes. `numbers`
-    /// identifies the planned intents, in the order in which they were planned. The result has one
-    /// entry for each intent that changed rows: the intent's number and its rows.
+    /// Takes the changed rows out of the plan, so that they can be sent to other nodes.
+    ///
+    /// `numbers` must contain one id for every planned intent, in the order of planning. The result
+    /// has one entry for each intent that changed rows: the intent's id and its rows.
     pub fn take_changed_rows(&mut self, numbers: &[u64]) -> Vec<(u64, StoredRows)> {
         let outcomes = numbers.iter().zip(&mut self.outcomes);
         let made = outcomes.filter_map(|(number, outcome)| match outcome {
@@ -100,7 +102,8 @@ impl CommitPlanner {
     /// Reads the planner's state and the checksums of the rows from a store.
     ///
     /// # Errors
-    /// [`StoreError`], also if another version has written the store.
+    /// [`StoreError`] if the store cannot be read, or if this version of the server does not
+    /// support the store's format.
     pub fn read(
         me: NodeId,
         reader: &dyn StoreReader,
@@ -136,11 +139,11 @@ impl CommitPlanner {
         Self { field_codecs, ..self }
     }
 
-    /// Sets how long a row remembers when each of its fields was last written. After a network
-    /// split, these times decide which side's value of a field wins.
+    /// Sets the retention period for field times to `tombstones_kept`, the retention period for the
+    /// records of removed rows. The period is at least `FIELD_TIMES_KEPT_MIN`.
     ///
-    /// `tombstones_kept` is how long the records of removed rows are kept. Field times are kept
-    /// equally long, but at least for `FIELD_TIMES_KEPT_MIN`.
+    /// A field time is the time of the last write to one field of a row. After a network split,
+    /// these times decide which side's value of a field wins.
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
         Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }
@@ -154,7 +157,8 @@ impl CommitPlanner {
     /// unknown whether the store contains that write.
     ///
     /// # Errors
-    /// [`StoreError`], also if another version has written the store.
+    /// [`StoreError`] if the store cannot be read, or if this version of the server does not
+    /// support the store's format.
     pub fn reload(&mut self, reader: &dyn StoreReader) -> Result<BucketChecksums, StoreError> {
         let (planner, checksums) = Self::read(self.me, reader)?;
         self.record_unwritten();
@@ -167,9 +171,9 @@ impl CommitPlanner {
         Ok(checksums)
     }
 
-    /// Remembers the latest timestamp in `plan`. Call this when the plan's rows are sent to other
-    /// nodes, which happens before the local write. If that write fails, the timestamps of these
-    /// rows must not be used again.
+    /// Records that the rows of `plan` are being sent to other nodes. Call this before the local
+    /// write. The planner remembers the rows' latest timestamp, so that it does not reuse their
+    /// timestamps if that write fails.
     pub fn record_sent(&mut self, plan: &CommitPlan) {
         self.sent_time_max = self.sent_time_max.max(plan.latest_time);
     }

@@ -31,9 +31,10 @@ use crate::util::supervision;
 /// as if the disk had failed.
 const QUEUED_INTENTS_MAX: usize = 16_384;
 
-/// Maximum total size of the rows in all queued intents, in bytes. An empty queue accepts an intent
-/// of any size. This is an unmeasured default, chosen to be four times the size of the fetched rows
-/// that `anti_entropy` may queue.
+/// Maximum total size of the rows in all queued intents, in bytes. This is an unmeasured default:
+/// four times the limit that `anti_entropy` has for unwritten rows.
+///
+/// An empty queue accepts an intent of any size.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 
 /// Maximum number of intents in one commit. This is an unmeasured default. Syncing this many
@@ -60,7 +61,7 @@ const RETRY_PAUSE_FACTOR: u32 = 10;
 /// The size in bytes of a test write that must succeed before a store that failed is used again.
 const PROBE_BYTES: usize = 256 << 10;
 
-/// The number of each intent in a commit, and the intent's result.
+/// The results of a commit: for each intent, its id and its result.
 type IntentResults = Vec<(u64, Result<IntentOutcome, StoreError>)>;
 
 /// Handle to the commit thread.
@@ -259,9 +260,11 @@ impl CommitThread {
     }
 
     /// Executes changes while the local store is failing: sends the changed rows to the other
-    /// nodes, and writes nothing locally. Changes still arrive from nodes that have not learned of
-    /// the failure yet. A change with a precondition is refused, because this node cannot check the
-    /// precondition.
+    /// nodes, and writes nothing locally. A change with a precondition is refused, because this
+    /// node cannot check the precondition.
+    ///
+    /// The function is needed because other nodes keep sending changes until they learn of the
+    /// failure.
     fn replicate_only(
         &mut self,
         numbers: &[u64],

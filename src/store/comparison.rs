@@ -1,5 +1,6 @@
-//! State of a running comparison, in which this node finds and fetches the rows that it lacks from
-//! another node. `anti_entropy` runs comparisons, and `comparison_schedule` decides when.
+//! State of a running comparison with another node. In a comparison, this node finds out which rows
+//! it lacks, and fetches them. `anti_entropy` runs comparisons, and `comparison_schedule` decides
+//! when.
 //!
 //! Rows are divided into **buckets** by a hash of their keys. The nodes compare the checksums of
 //! their buckets, and this node fetches the rows of the differing buckets in pages.
@@ -46,8 +47,9 @@ pub(super) struct Comparison {
     /// again.
     pub(super) is_copying: bool,
     pub(super) fetched_rows: usize,
-    /// The keys of the offline messages and archived messages that were fetched. They are reported
-    /// to the rest of the server when the comparison ends, so that clients get the messages.
+    /// The keys of the offline messages and archived messages that this comparison has copied from
+    /// the other node. When the comparison ends, the keys are reported to the rest of the server,
+    /// so that clients get the messages.
     pub(super) announcement: RowAnnouncement,
     pub(super) discarded_rows: usize,
 }
@@ -84,14 +86,14 @@ impl Comparison {
     }
 }
 
-/// Notifies the rest of the server of the offline messages and archived messages that the
-/// comparison has fetched, so that clients receive them.
+/// Tells other modules which offline messages and archived messages the comparison has fetched, so
+/// that clients receive the messages.
 pub(super) fn announce_new_rows(comparison: &mut Comparison, out: &mut Vec<DurableAction>) {
     announce_keys(comparison.announcement.take(), out);
 }
 
-/// Notifies the rest of the server of newly fetched rows, so that clients receive any offline
-/// messages and archived messages among them. `keys` are the keys of the rows.
+/// Tells other modules about newly fetched rows, so that clients receive any offline messages and
+/// archived messages among them. `keys` are the keys of the rows.
 pub(super) fn announce_keys(keys: Vec<Vec<u8>>, out: &mut Vec<DurableAction>) {
     if !keys.is_empty() {
         out.push(DurableAction::AnnounceNewRows(keys));

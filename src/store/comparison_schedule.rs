@@ -20,7 +20,8 @@ pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 /// is an unmeasured default.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
-/// The times of the next comparisons with all other nodes, and the running comparison.
+/// The schedule of this node's comparisons. It records when the next comparison with each other
+/// node is due, and which comparison is running.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonSchedule {
     /// For each other node, when the next comparison with it is due, in milliseconds of the
@@ -31,12 +32,12 @@ pub(super) struct ComparisonSchedule {
     /// rows since it began.
     pub(super) must_repeat: bool,
     pub(super) serial: u64,
-    /// The nodes from which this node has fetched all missing rows. A node is removed from the set
-    /// when it leaves the cluster. If this node finds that it has missed rows, the whole set is
-    /// cleared.
+    /// The nodes from which this node has fetched all rows that it lacked. A node is removed from
+    /// the set when it leaves the cluster. A failed write to the local disk clears the whole set,
+    /// because the write may have held rows of any node.
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// Detects that another member has left the cluster and returned, so that a new comparison is
-    /// due. Holds each member's last known [`ClusterMember::arrival`], which changes on a return.
+    /// The last known [`ClusterMember::arrival`] of each other member. This number changes when the
+    /// member leaves the cluster and returns. A new comparison with the member is then due.
     arrivals: BTreeMap<NodeId, u64>,
     /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
     /// more often, because the rows become acceptable as time passes. Becomes `false` again when
@@ -78,8 +79,8 @@ impl ComparisonSchedule {
         self.cancel_running(|comparison| comparison.node == node, out);
     }
 
-    /// Whether this node has fetched all rows of a member since that member last joined or returned
-    /// to the cluster.
+    /// Whether this node has finished fetching all rows of `member`. A fetch counts only if it took
+    /// place after `member` last joined or rejoined the cluster.
     pub(super) fn has_caught_up_with_member(&self, member: &ClusterMember) -> bool {
         self.caught_up_with.contains(&member.node.id)
             && self.arrivals.get(&member.node.id) == Some(&member.arrival)

@@ -48,11 +48,12 @@ pub(super) const QUICK_ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// comparison runs at a time, so a lost request delays all other comparisons by this long.
 pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Determines how far a node's clock may be from cluster time.
+/// Divisor for computing how far a node's clock may be from cluster time.
 ///
 /// The allowed difference is the setting `tombstones_kept` divided by this number, but at least
-/// `AHEAD_MAX`. With the default settings, that is 42 hours. A node whose clock differs by more
-/// exchanges no rows with other nodes, because removed rows could be mistaken for new ones.
+/// `AHEAD_MAX`. The default settings allow 42 hours. If a node's clock is further off, the node
+/// exchanges no rows with other nodes. With such a clock, removed rows could be mistaken for new
+/// ones.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 
 /// Timeout of two kinds of requests to other nodes:
@@ -88,12 +89,13 @@ pub struct DurableCore {
     pub(super) replications: BTreeMap<u64, ChangeReplication>,
     pub(super) damaged_keys: BTreeSet<Vec<u8>>,
     /// Nodes that may have missed rows from this node, and so must be asked to start a comparison.
-    /// Each node maps to the time at which it will next be asked (`ClockReading::steady`).
+    /// Each node maps to the time of the next such request, on the monotonic clock
+    /// (`ClockReading::steady`).
     pub(super) nodes_behind: BTreeMap<NodeId, u64>,
     pub(super) late_acks: BTreeMap<NodeId, u64>,
     /// Nodes that recently acknowledged a change too late. Each node maps to the time until which
-    /// it counts as slow (`ClockReading::steady`). A change that is on enough disks does not wait
-    /// for slow nodes.
+    /// it counts as slow, on the monotonic clock (`ClockReading::steady`). A change that is on
+    /// enough disks does not wait for slow nodes.
     pub(super) slow_nodes: BTreeMap<NodeId, u64>,
     pub(super) history_saved_at: Option<u64>,
     pub(super) expired_horizon: Option<u64>,
@@ -132,8 +134,8 @@ impl DurableCore {
         }
     }
 
-    /// For each other node, the number of changes that it has failed to acknowledge in time since
-    /// this node started. Missing acknowledgements and refusals to store the rows count too.
+    /// For each other node, the number of changes that it acknowledged late, never acknowledged, or
+    /// refused to store. The counts begin when this node starts.
     pub fn late_acks(&self) -> &BTreeMap<NodeId, u64> {
         &self.late_acks
     }
@@ -292,17 +294,20 @@ impl DurableCore {
         if is_in_sync(&home) { home } else { backup().unwrap_or(self.me) }
     }
 
-    /// Whether this node has told the cluster that it cannot be a home node. It does so while one
-    /// of its stores fails or hangs, or while its clock is too far from cluster time
-    /// (`store_health`).
+    /// Whether this node has told the cluster that it cannot be a home node. There are two possible
+    /// reasons (`store_health`):
+    ///
+    /// - The store of the durable tables or of the archives fails, hangs, or has only just
+    ///   recovered.
+    /// - This node's clock is too far from cluster time.
     pub(super) fn has_lost_home_role(&self) -> bool {
         let state = self.members.get(self.me).map(|me| me.state).unwrap_or_default();
         self.members.announced_state() != state
     }
 
-    /// Forwards the changes that are waiting for the local disk to their new home nodes. Called
-    /// when this node stops being a home node, since its disk may then be unresponsive for a long
-    /// time.
+    /// Takes the changes that are waiting for the local disk, and forwards them to their new home
+    /// nodes. Called when this node stops being a home node, because the local disk may then be
+    /// unresponsive for a long time.
     fn reroute_waiting_changes(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let is_elsewhere = |change: &CallerChange| {
             let owner = change.changes.first().map(|first| owner_of(&first.key));
@@ -356,8 +361,10 @@ impl DurableCore {
         self.send_request(request, home, topic::CHANGE, body, HOME_TIME_MAX, out);
     }
 
-    /// Handles the answer of the home node to the request to make a change. If `answer` is `None`,
-    /// the request has failed, and the change is tried again elsewhere.
+    /// Handles the home node's answer to a forwarded change.
+    ///
+    /// If `answer` is `None`, the request has failed. This node then makes the change itself, or
+    /// forwards it to the new home node if there is one.
     fn handle_change_answer(
         &mut self,
         at: ClockReading,
@@ -517,8 +524,8 @@ fn tries_max(change: &CallerChange) -> u32 {
     TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
 }
 
-/// The error for a change that cannot take effect, because another node has a version of the row
-/// whose timestamp is too far in the future to be superseded.
+/// The error for a change that cannot replace another node's version of a row. The timestamp of
+/// that version is too far in the future.
 fn future_row_error() -> ChangeError {
     ChangeError::Store(
         "another node has a row with a timestamp in the future: check the clocks of all nodes"

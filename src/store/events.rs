@@ -50,8 +50,8 @@ pub enum DurableEvent {
     Change {
         /// Identifies the change in [`DurableAction::FinishChange`].
         number: u64,
-        /// Identifies the change in the rows that it writes. It stays the same when the change is
-        /// retried.
+        /// The id that is stored with the written rows. A retry of the change has the same id, and
+        /// so recognises the rows of an earlier attempt.
         change_id: u64,
         /// The rows to write or remove. They must all belong to the same owner, such as an account,
         /// so that one node can make the whole change.
@@ -150,9 +150,10 @@ pub enum DurableAction {
         /// The result of the change.
         answer: Result<ChangeConfirmation, ChangeError>,
     },
-    /// Notify the rest of the server of the offline messages and archived messages among these
-    /// rows, which have arrived from other nodes and are now on the disk. Contains the rows' keys
-    /// in the store.
+    /// Tell other modules about new offline messages and archived messages.
+    ///
+    /// Contains the store keys of rows that have arrived from other nodes and are now on the disk.
+    /// Rows that hold no such message are ignored.
     AnnounceNewRows(Vec<Vec<u8>>),
     /// Write this message to the log.
     Log(DurableLogMessage),
@@ -173,7 +174,8 @@ pub enum DurableLogMessage {
     /// This node has discarded rows that other nodes removed while this node was away. It was away
     /// for so long that the tombstones of those rows had expired.
     Discarded {
-        /// The other node of the comparison, which no longer has the discarded rows.
+        /// The node with which this node has compared its rows. That node had already removed the
+        /// rows.
         from: NodeId,
         /// How many rows were discarded.
         rows: usize,
@@ -190,13 +192,13 @@ pub enum DurableLogMessage {
     Restamped {
         /// The node that refused the rows.
         by: NodeId,
-        /// How many rows are to get a new timestamp. The number includes rows that will be skipped
-        /// because they have changed since the refusal.
+        /// How many rows the node `by` has refused for being far in the future. Each row gets a new
+        /// timestamp unless it has changed in the meantime.
         rows: usize,
     },
-    /// A damaged row was found and requested from the other nodes.
+    /// This node has found a damaged row, and has asked the other nodes for an intact copy.
     RowDamaged {
-        /// The number of nodes that were asked for the row.
+        /// How many other nodes this node has asked for a copy of the damaged row.
         others: usize,
     },
     /// Rows of another node could not be written.

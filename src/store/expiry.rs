@@ -16,8 +16,8 @@ use crate::store::layout::{
 /// This is an unmeasured default, chosen so that a commit takes a few milliseconds.
 const EXPIRE_ROWS: usize = 1_024;
 
-/// Number of entries that `discard_stale_rows` reads at a time from the store's index of rows by
-/// bucket.
+/// Number of index entries that `discard_stale_rows` reads from the store at a time. Each entry
+/// names one row to check.
 const READ_ROWS: usize = 256;
 
 /// Discards the rows in `range` that other nodes removed while this node was away. Returns the

@@ -47,21 +47,23 @@ use crate::store::row::DurableRow;
 /// period, such a value may win over a later change that was made on that node.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
-/// Maximum number of fields in a row that each keep their own time.
+/// Maximum number of separate field times per row.
 ///
-/// If more fields were written, the least recently written ones share one time. If such a field is
-/// changed on both sides of a network split, the earlier change may win.
+/// If more fields were written, the least recently written ones share one time. If both sides of a
+/// network split change such a field, the earlier change may wrongly win.
 ///
 /// The limit is high enough for all fields that one stanza can change: a stanza of 512 KiB can set
 /// 14,500 affiliations in a chat room. It is low enough for the largest row and its times to fit
 /// into one request between nodes. At 17 bytes per field, the times take at most 272 KiB.
 pub(super) const TIMES_MAX: usize = 16_384;
 
-/// Mixed into the checksum of the field times, so that the end of an ordinary value is not mistaken
-/// for field times.
+/// Salt for the checksum that follows the field times. A valid checksum shows that a value has
+/// field times. The salt keeps other data at the end of a value from being mistaken for field
+/// times.
 pub(super) const CHECKSUM_SALT: u64 = 0x6a61_6269_7275_2e66;
 
-/// Size in bytes of the footer after the field times, which holds their length and their checksum.
+/// Size in bytes of the footer that follows the field times. The footer holds their length and
+/// their checksum.
 const FOOTER_BYTES: usize = 4 + 8;
 
 /// The fields of a value by name. Fields that are not set are absent.
@@ -93,16 +95,18 @@ pub struct FieldCodec {
 pub(super) struct FieldTimes {
     /// When the row was created; 0 if a version of the program without field times created it.
     pub(super) incarnation: u64,
-    /// Identifies the removed rows that had the same key, such as former accounts of the same name.
-    /// Each entry is the tag ([`incarnation_tag`]) of one such row: a hash of its creation time.
+    /// The tags of this row's earlier incarnations, such as removed accounts of the same name. A
+    /// tag ([`incarnation_tag`]) is a hash of the creation time. The tags serve to recognise the
+    /// rows that a removed account has left in other tables.
     pub(super) former_tags: BTreeSet<u32>,
     /// The time that applies to every field without an entry in `fields`. It is the latest time at
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// Marks a value as a change to individual fields that has not been applied yet. The changed
-    /// fields are those whose time in `fields` equals `edit_time`. It is 0 in all other values,
-    /// including every stored row.
+    /// The time of a pending edit, or 0 if the value is not an edit. It is 0 in every stored row.
+    ///
+    /// An edit is a request to change only some fields of a row. It marks each changed field by
+    /// giving it this time in `fields`.
     pub(super) edit_time: u64,
     /// A time at which this row is known to have existed. It protects the row in a merge with an
     /// older tombstone: a removal before this time must refer to a former row with the same key.
@@ -181,9 +185,11 @@ impl FieldTimes {
         value.into()
     }
 
-    /// Caps all field times at `time`, the timestamp of the row, and resets `edit_time` to 0. A
-    /// field time can exceed the row's timestamp if that timestamp was in the future and has since
-    /// been corrected.
+    /// Caps all field times at `time`, which must be the row's timestamp. A field time can exceed
+    /// that timestamp if the timestamp was in the future and has since been corrected.
+    ///
+    /// Also clears `edit_time`, which marks a change that is not applied yet. A stored row must not
+    /// have that mark.
     pub(super) fn no_later_than(mut self, time: u64) -> Self {
         self.edit_time = 0;
         self.default_time = self.default_time.min(time);
@@ -238,9 +244,10 @@ impl LiveRow {
     }
 
     /// Merges two versions of a row by taking the newer value of each field. If the row was removed
-    /// and created again between the two versions, all fields come from the later incarnation. The
-    /// result keeps at most [`TIMES_MAX`] individual field times, even if the two versions together
-    /// have more.
+    /// and created again between the two versions, all fields come from the later incarnation.
+    ///
+    /// At most [`TIMES_MAX`] fields of the result keep their own time. Beyond that limit, the least
+    /// recently written fields share one time.
     pub(super) fn merged(&self, other: &Self) -> Self {
         let (one, other) = (self.with_incarnation_of(other), other.with_incarnation_of(self));
         match one.times.incarnation.cmp(&other.times.incarnation) {
@@ -267,8 +274,8 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row, with the incarnation of `other` if this row is an update of
-    /// `other` by an older server version. Any other row is copied unchanged.
+    /// Returns a copy of this row. If an older version of the server wrote this row as an update of
+    /// `other`, the copy gets the incarnation of `other`. Otherwise the copy is unchanged.
     ///
     /// Older versions write no field times, and so no incarnation. A row without field times counts
     /// as an update of `other` if it was written after `other` was created.

@@ -14,8 +14,9 @@ use crate::store::row::{hlc_from_millis, millis_from_hlc};
 
 /// Number of bits below the tag in a change id. They distinguish two changes to the same row.
 ///
-/// The highest of these bits starts as 0, and the others are random. So the rows of one change can
-/// get consecutive ids without overflowing into the tag.
+/// In a newly generated id, the highest of these bits is 0, and the others are random. If a change
+/// writes several rows, the id is incremented for each further row. The 0 bit keeps these
+/// increments from overflowing into the tag.
 const RANDOM_BITS: u32 = 40;
 
 /// Width of the checksum in a **removal id**, in bits. A removal id is the id of a change that
@@ -23,9 +24,13 @@ const RANDOM_BITS: u32 = 40;
 /// time. The checksum distinguishes removal ids from other change ids.
 const CHECK_BITS: u32 = 16;
 
-/// The latest creation time that a removal id can contain, in milliseconds since 1970 (in the year
-/// 2109). The limit helps to tell removal ids from the random ids that older versions choose: only
-/// one random id in 4 million has both a time within the limit and a valid checksum.
+/// Limit for the account creation time in a removal id, in milliseconds since 1970. The limit lies
+/// in the year 2109.
+///
+/// A removal id is the id of a change that removes an account. It consists of the account's
+/// creation time and a checksum of that time. The limit helps to tell removal ids from the random
+/// ids that older versions of the server choose. Only one random id in 4 million has both a time
+/// within the limit and a valid checksum.
 const CREATED_MILLIS_MAX: u64 = (1 << 42) - 1;
 
 /// Returns the tag of an incarnation: a hash of the time when the account was created. The id of

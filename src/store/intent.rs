@@ -20,8 +20,8 @@ pub enum Intent {
         /// higher one.
         change_id: u64,
         /// Lower bound for the timestamps of the written rows, in the format of
-        /// [`RowTimestamp::time`]. It is the time at which the change was requested or last
-        /// retried.
+        /// [`RowTimestamp::time`]. The bound is the time at which the current attempt at the change
+        /// began.
         time_min: u64,
         /// The rows to write or remove.
         changes: Vec<DurableChange>,
@@ -32,14 +32,15 @@ pub enum Intent {
     /// Gives a new timestamp to rows that another node refused because their timestamps were in the
     /// future. Skips rows that no longer have the refused timestamp.
     Restamp {
-        /// The rows that get a new timestamp: their keys in the store, and the refused timestamps.
+        /// The rows that get a new timestamp. Each entry has the row's key in the store, and the
+        /// timestamp that another node refused as too far in the future.
         rows: Vec<(Vec<u8>, RowTimestamp)>,
-        /// The new timestamp of the rows ([`RowTimestamp::time`]).
+        /// The new timestamp of the rows, in the format of [`RowTimestamp::time`].
         time: u64,
     },
     /// Removes expired tombstones.
     Expire {
-        /// Tombstones with an earlier timestamp ([`RowTimestamp::time`]) have expired.
+        /// The time before which tombstones have expired, in the format of [`RowTimestamp::time`].
         horizon: u64,
     },
     /// Stores the record of when this node was running, and when it last had the same rows as other
@@ -47,43 +48,46 @@ pub enum Intent {
     SaveHistory(SyncHistory),
 }
 
-/// Rows of another node, and conditions for storing them.
+/// Rows received from another node, with the time limits that decide which of them are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IncomingRows {
     /// The encoded rows, by their keys in the store.
     pub rows: StoredRows,
-    /// Maximum for the timestamps of the rows ([`RowTimestamp::time`]). Rows with later timestamps
-    /// are refused.
+    /// Maximum for the timestamps of the rows, in the format of [`RowTimestamp::time`]. Rows with
+    /// later timestamps are refused.
     pub time_max: u64,
-    /// The expiry cutoff for tombstones ([`RowTimestamp::time`]). An incoming tombstone that is
-    /// older than this is ignored, unless this node has a row with the same key.
+    /// The time before which tombstones have expired, in the format of [`RowTimestamp::time`]. An
+    /// incoming tombstone from before this time is ignored, unless this node has a row with the
+    /// same key.
     pub horizon: u64,
     /// Whether the sending node was away for longer than tombstones are kept.
     ///
-    /// Such a node may send rows that were removed while it was away. So if an incoming row is
-    /// older than `horizon` and this node does not have it, the row is ignored.
+    /// Such a node may send rows that were removed while it was away. So this node ignores an
+    /// unknown row if the row dates from before `horizon`, the expiry cutoff for tombstones.
     pub is_sender_stale: bool,
     /// The range in which to discard outdated local rows. Set only if this node was away for longer
     /// than tombstones are kept.
     pub discard: Option<DiscardRange>,
 }
 
-/// Says which local rows to check against a page of rows fetched from another node.
+/// A range of local rows to check for removals that this node has missed.
 ///
 /// After being away for longer than tombstones are kept, this node may have rows that the other
-/// nodes have removed. To find them, it checks its rows in the range that the page covers. A row is
-/// discarded if it is missing from the page and older than `horizon`.
+/// nodes have removed. To find them, it fetches a peer's rows, one range at a time. A local row is
+/// discarded if the peer lacks it and it was written before `horizon`. The peer's tombstones from
+/// before that time have expired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardRange {
-    /// The buckets whose rows this node has requested from the other node, in ascending order.
+    /// The buckets that the range is limited to, in ascending order. This node has requested the
+    /// rows of these buckets from a peer.
     pub buckets: Vec<u16>,
-    /// The position at which the page of rows from the other node begins.
+    /// The position at which the range begins (inclusive).
     pub from: BucketCursor,
-    /// The position at which the page ends (exclusive). `None` if the page extends to the end of
-    /// the last bucket.
+    /// The position at which the next range begins, and so the exclusive end of this range. `None`
+    /// if this range extends to the end of the last bucket.
     pub next: Option<BucketCursor>,
-    /// The other node's expiry cutoff for tombstones ([`RowTimestamp::time`]). That node has no
-    /// tombstones from before this time.
+    /// The time before which tombstones have expired on the peer that sent the rows. It has the
+    /// format of [`RowTimestamp::time`].
     pub horizon: u64,
 }
 
@@ -113,14 +117,17 @@ pub enum IntentOutcome {
 pub struct MergeOutcome {
     /// How many rows of the other node were stored.
     pub stored_rows: usize,
-    /// The keys of the stored rows whose values are new to this node. Tombstones are not included.
+    /// The keys of the rows that this merge has added, or whose values it has changed. Tombstones
+    /// are not included.
     pub new_value_keys: Vec<Vec<u8>>,
     /// The rows that were refused because their timestamps are too far in the future: their keys in
     /// the store, and the timestamps.
     pub future_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// Rows to send back to the other node, because it lacks these versions. Either this node's
-    /// version was newer, or the two versions were merged. Once the list reaches a size limit,
-    /// further entries have only a key and an empty row.
+    /// Newer versions of the received rows, to be sent back to their sender. Each is either this
+    /// node's own version or the result of merging both versions.
+    ///
+    /// Once the list reaches a size limit, further rows are sent as a key with empty bytes. Such an
+    /// entry tells the sender only that its row is outdated.
     pub later_rows: StoredRows,
     /// How many rows of this node were discarded, because other nodes had removed them while this
     /// node was away.

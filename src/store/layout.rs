@@ -40,8 +40,8 @@ pub const FORMAT_KEY: &[u8] = &[METADATA, b'f'];
 /// The key of this node's [`SyncHistory`](super::sync_history::SyncHistory).
 pub const HISTORY_KEY: &[u8] = &[METADATA, b'm'];
 
-/// The key under which the number of rows is saved. The value also holds the number of the first
-/// commit that this count does not include.
+/// The key under which the row count is saved. The value also holds the sequence number of the
+/// first commit that the count does not include.
 pub const COUNT_KEY: &[u8] = &[METADATA, b'c'];
 
 /// The key of a test row. After a failure, the store is used again only if this row can be written
@@ -64,7 +64,7 @@ pub fn row_key(table: Table, key: &[u8]) -> Vec<u8> {
     [&[table.prefix()], key].concat()
 }
 
-/// Whether `stored_key` is the key of a row in a table that this version knows.
+/// Whether `stored_key` is the key of a row in a table that this version of the server knows.
 pub fn is_row(stored_key: &[u8]) -> bool {
     stored_key.first().is_some_and(|prefix| Table::of_prefix(*prefix).is_some())
 }
@@ -80,12 +80,12 @@ pub fn group_of(bucket: u16) -> u8 {
     (bucket >> 8) as u8
 }
 
-/// The key prefix that all entries of `bucket` share in the index of rows by bucket.
+/// The key prefix that all entries of `bucket` share in the bucket index.
 pub fn bucket_prefix(bucket: u16) -> Vec<u8> {
     [&[INDEX][..], &bucket.to_be_bytes()].concat()
 }
 
-/// The key of a row in the index of rows by bucket.
+/// Converts a row's key in the store to the key of the row's entry in the bucket index.
 pub fn index_key(stored_key: &[u8]) -> Vec<u8> {
     [&bucket_prefix(bucket_of(stored_key))[..], stored_key].concat()
 }

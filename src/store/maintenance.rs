@@ -1,6 +1,6 @@
-//! Regular maintenance of the durable tables: removes expired tombstones (the records of removed
-//! rows), replaces damaged rows and records that this node is running. Periodic work is done on
-//! each **tick**, a timer event that `driver` sends.
+//! Regular maintenance of the durable tables. It removes expired tombstones (the records of removed
+//! rows) and replaces damaged rows. It also saves the time at which this node was last running.
+//! Periodic work is done on each **tick**, a timer event that `driver` sends.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::store::intent::{IncomingRows, Intent};
 use crate::store::pending::{PendingIntent, PendingRowRequest};
 use crate::store::requests::topic;
 
-/// Maximum number of damaged rows for which intact copies are requested at the same time. A row
-/// beyond the limit is skipped. Its copy is requested when the row is read again.
+/// Maximum number of damaged rows for which intact copies are requested at the same time. At the
+/// limit, a further damaged row is not repaired until a later read finds it again.
 const DAMAGED_ROWS_MAX: usize = 1_024;
 
 /// Maximum interval between [`DurableEvent::Tick`]s while this node is waiting for other nodes to
@@ -26,7 +26,8 @@ const DAMAGED_ROWS_MAX: usize = 1_024;
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum interval between [`DurableEvent::Tick`]s while no change and no write is in progress.
+/// Maximum interval between [`DurableEvent::Tick`]s while this node is idle. Idle means that it
+/// waits neither for other nodes to acknowledge a change nor for its own disk.
 ///
 /// It equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`). So if a change
 /// begins in an idle period, the next tick comes no later than the end of that wait.
@@ -49,9 +50,10 @@ impl DurableCore {
         pause.unwrap_or(longest).min(longest)
     }
 
-    /// Handles a tick: runs the maintenance and starts the row comparisons with other nodes that
-    /// are due. Also confirms the changes that have waited long enough for slow nodes. Must be
-    /// called regularly.
+    /// Handles a tick. Must be called regularly.
+    ///
+    /// Runs the maintenance, and starts the next comparison of rows with another node if one is
+    /// due. If a change has waited too long for slow nodes, confirms the change without them.
     pub(super) fn tick(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let tombstones_kept = self.settings.tombstones_kept;
         self.history

@@ -20,8 +20,10 @@ use crate::store::fields::{
 use crate::store::incarnation::removed_incarnation;
 use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis, millis_from_hlc};
 
-/// Merges two versions of a row. Without a codec, the later version wins. With a codec, the later
-/// value of each field wins, and a removal wins over all changes of the removed row.
+/// Merges two versions of a row. Without a codec, the later version wins.
+///
+/// With a codec, the later value of each field wins. A removal wins even over later changes to the
+/// row, unless the row was created again.
 pub(super) fn merge(
     codec: Option<&FieldCodec>,
     one: &DurableRow,
@@ -69,8 +71,8 @@ pub(super) fn merge(
     merged.unwrap_or_else(|| late.clone())
 }
 
-/// Decides whether the row `live` survives a merge with the tombstone `removed`. It survives if the
-/// tombstone refers to an earlier row with the same key.
+/// Decides whether the row `live` survives a merge with a tombstone (`removed`). The row survives
+/// if the tombstone refers to an earlier row with the same key.
 ///
 /// Returns `Some(Some(row))` if the row survives, and `Some(None)` if it does not. Returns `None`
 /// if the value of `live` cannot be parsed.
@@ -91,8 +93,8 @@ fn survivor(
     Some(survives.then_some(live))
 }
 
-/// Returns the cutoff time of the tombstone `removed`. The tombstone removes only rows that were
-/// created at or before this time. When two tombstones are merged, the later cutoff wins.
+/// Returns a tombstone's cutoff time. The tombstone applies to a row only if the row was created at
+/// or before this time. When two tombstones are merged, the later cutoff wins.
 fn removal_covers_until(removed: &DurableRow) -> u64 {
     removed_incarnation(removed.change_id).unwrap_or_else(|| removed_at(removed))
 }
@@ -100,8 +102,8 @@ fn removal_covers_until(removed: &DurableRow) -> u64 {
 /// Returns the time of the removal that the tombstone `row` records.
 ///
 /// This is normally the time in the tombstone's timestamp. But a merge may give a tombstone a later
-/// timestamp. The merge then saves the original time in the timestamp's node id (`removal_node`),
-/// and this function reads it from there.
+/// timestamp. The merge then reuses the timestamp's field for the node id to hold the original time
+/// (`removal_node`).
 fn removed_at(row: &DurableRow) -> u64 {
     let time = row.stamp.node.generation;
     match row.stamp.node == removal_node(time, row.change_id) {
@@ -110,20 +112,21 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Builds a fake node id that preserves `time`, the original time of a removal, when a merge gives
-/// the tombstone a later timestamp.
+/// Encodes `time`, the original time of a removal, as a fake node id. `change_id` is the id of the
+/// change that removed the row. It goes into a checksum that tells the fake id from a real one.
 ///
-/// A timestamp consists of a time and a node id. The merged tombstone's timestamp gets this fake
-/// id, from which `removed_at` recovers the original time.
+/// A timestamp consists of a time and a node id. When a merge gives a tombstone a later time, the
+/// timestamp gets this fake id. `removed_at` recovers the original time from the id.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
 }
 
-/// Merges two versions of a row that belongs to an account. `account` holds the field times of the
-/// current account's own row. If only one version belongs to the current account, and the other to
-/// a removed account of the same name, the current account's version wins. Otherwise the later
-/// version wins.
+/// Merges two versions of a row that belongs to an account, such as a roster item.
+///
+/// An account can be removed and created again with the same name. If only one version belongs to
+/// the existing account, that version wins. Otherwise the later version wins. `account` identifies
+/// the existing account: it holds the field times of its row in `Table::Accounts`.
 pub(super) fn merge_owned(
     account: &FieldTimes,
     one: &DurableRow,
@@ -157,9 +160,9 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
 
 /// Maximum number of existing field times that are sent to the home node with a change.
 ///
-/// If a row has more, only the times of the changed fields are sent, to keep the change small. A
-/// home node normally takes the other times from its stored row. Only the first release of this
-/// server loses them, because it stores the received value unmodified.
+/// If a row has more, only the times of the changed fields are sent, to keep the change small. The
+/// home node takes the omitted times from its stored row. But a home node that runs the first
+/// version of the server stores the received value unmodified, and so loses the omitted times.
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
@@ -186,9 +189,9 @@ pub(super) fn encode_edit(
     Some(times.append_to((codec.join)(&new)?))
 }
 
-/// Returns the value to write when a row is restored from a backup. `value` is the row's value in
-/// the backup, and `time` is when the row was last written. If `value` has field times, they are
-/// kept. Otherwise every field gets `time`.
+/// Returns the value to write when a row is restored from a backup. `value` and `time` both come
+/// from the backup: they are the row's value and the time of its last write. If `value` has field
+/// times, they are kept. Otherwise every field gets `time`.
 pub(super) fn restored_value(value: Bytes, time: u64) -> Bytes {
     let (content, times) = split_field_times(&value);
     let times = times.unwrap_or(FieldTimes {

@@ -144,8 +144,8 @@ struct WriteOverlay {
     /// divided by that size.
     blocks: BTreeMap<u64, Vec<u8>>,
     len: u64,
-    /// Simulates a truncation of the real file, which must not be changed. Only this many bytes at
-    /// its start are read from it.
+    /// Number of bytes at the start of the real file that are still valid. The real file must not
+    /// be changed, so a truncation is simulated by ignoring all later bytes.
     ///
     /// [`WriteOverlay::set_len`] lowers this number and never raises it. So if the length grows
     /// again, the bytes that were cut off read as zeros.
@@ -381,8 +381,9 @@ pub(super) mod tests {
         dirty: BTreeSet<usize>,
         /// How many of the next syncs fail.
         pub(in crate::store::engine) failures: usize,
-        /// Index of the first bad page, or `None` if there is none. This page and all later ones
-        /// cannot be written. A sync writes the good pages, and fails if it has to write a bad one.
+        /// Index of the page at which a simulated disk fault begins, or `None` for no fault. A sync
+        /// fails if it has to write this page or a later one. The sync still writes the earlier
+        /// pages.
         pub(in crate::store::engine) bad_from: Option<usize>,
         /// How often the file was opened.
         pub(in crate::store::engine) opened: usize,
