@@ -16,8 +16,7 @@ use crate::config::Config;
 use crate::units::Span;
 
 /// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.
-/// Before it ends, that process waits up to `THREADS_TIME_MAX` for its own threads, so this limit
-/// is longer.
+/// Longer than `THREADS_TIME_MAX`, which that process may spend waiting for its own threads.
 const END_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time limit for the node's answer to a readiness check. This is an unmeasured default.
@@ -41,7 +40,7 @@ pub struct DrainArgs {
     deadline: Option<Span>,
 }
 
-/// Asks the node at the HTTP path `/readyz` whether it is ready, and prints the answer.
+/// Requests `/readyz` over HTTP to learn whether the node is ready, and prints the answer.
 pub fn ready(load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let config = match load() {
         Ok(config) => config,

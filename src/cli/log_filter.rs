@@ -21,7 +21,7 @@ pub(super) fn log_filter(level: &str) -> Result<EnvFilter, ParseError> {
 
 /// Makes a log filter work even if it uses former module names. For each directive with a former
 /// name, adds an equivalent directive with the present name. The original directives are kept,
-/// because some of the former names are still in use.
+/// because some former names still name a module.
 fn with_present_modules(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')

@@ -29,8 +29,8 @@ type SourceLine = (Option<&'static str>, Option<u32>);
 #[derive(Debug, Clone, Default)]
 pub(super) struct LogLimiter(Arc<Mutex<HashMap<SourceLine, RepeatedLine>>>);
 
-/// Counts the warnings and errors of one log statement in the current period. `count` includes
-/// those that were left out of the log.
+/// Count of the warnings and errors that one log statement has produced in the current `PERIOD`.
+/// `count` includes those that were left out of the log.
 #[derive(Debug, Default)]
 struct RepeatedLine {
     count: u64,
@@ -79,7 +79,8 @@ impl<S: Subscriber> Layer<S> for LogLimiter {
     }
 }
 
-/// Copies the text of an event, without its other fields.
+/// Visitor that copies the message of a `tracing` event into the wrapped string. Other fields of
+/// the event are ignored.
 struct MessageVisitor<'a>(&'a mut String);
 
 impl Visit for MessageVisitor<'_> {

@@ -24,7 +24,8 @@ fn is_stream(file: impl AsFd, stream: &str) -> bool {
     fstat(file).is_ok_and(|file| format!("{}:{}", file.st_dev, file.st_ino) == stream)
 }
 
-/// The prefix of log lines of this level; empty if standard error is not the journal.
+/// Returns the prefix for log lines of this level. The prefix is empty unless standard error goes
+/// to the systemd journal.
 pub(super) fn level_prefix(level: Level) -> &'static str {
     if *IS_JOURNAL { journal_prefix(level) } else { "" }
 }
@@ -38,8 +39,8 @@ fn journal_prefix(level: Level) -> &'static str {
     }
 }
 
-/// Sends the log to standard error. Each log event gets its own [`LineWriter`], because lines for
-/// the journal begin with the event's level.
+/// Sends the log to standard error. Each log message gets its own [`LineWriter`], which holds the
+/// prefix for the message's level.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LogOutput;
 

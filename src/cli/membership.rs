@@ -20,7 +20,8 @@ const JOIN_LEAVE_TIME_MAX: Duration = Duration::from_secs(180);
 /// must restart before it can join again.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Pause between two attempts of `join` to reach a node that restarts.
+/// Pause between two attempts of `join` to reach the local node while that node restarts. A node
+/// that was removed from the cluster must restart before it can join again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of events that `jabiru events` shows without `--limit`.
@@ -31,7 +32,7 @@ const EVENTS_SHOWN: usize = 100;
 pub struct JoinArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// The address of any node of the other cluster: name:4369.
+    /// The address of any node of the cluster to join, such as host:4369.
     seed: String,
 }
 

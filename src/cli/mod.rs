@@ -160,8 +160,8 @@ enum CliCommand {
     /// Add this running node to the cluster of another node. The data of both is merged. Also
     /// brings back a node that was removed.
     Join(membership::JoinArgs),
-    /// Start a new cluster with this new node, without waiting for the other nodes in its list of
-    /// seeds. Needed only if `jabiru status` says so.
+    /// Make this node the first member of a new cluster, without waiting for its seed nodes. Needed
+    /// only if `jabiru status` says so.
     Bootstrap(control_socket::SocketArgs),
     /// Remove a node from the cluster permanently. If the node is running, it hands over its data
     /// and stops. If it is gone, the other nodes forget it.
@@ -353,8 +353,8 @@ fn check_config(config: &Config) -> Exit {
     }
 }
 
-/// Starts the log with the filter `level`. The returned function replaces the filter while the
-/// process runs.
+/// Starts logging, and uses `level` as the log filter. The returned function replaces the filter
+/// while the process runs.
 fn start_log(level: &str, format: LogFormat, limiter: LogLimiter) -> SetLogLevel {
     let log = tracing_subscriber::fmt()
         .with_env_filter(log_filter(level).unwrap_or_default())

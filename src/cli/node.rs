@@ -106,8 +106,8 @@ pub struct RestoreArgs {
     /// Also replace data that has changed since the backup: the newer values are lost.
     #[arg(long)]
     overwrite: bool,
-    /// Restore everything, including data that was deleted since the backup and the offline
-    /// messages that the backup contains.
+    /// Restore everything: also the backup's offline messages, and data that was deleted after the
+    /// backup.
     #[arg(long)]
     all: bool,
 }
@@ -123,7 +123,7 @@ pub struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 enum UserCommand {
-    /// Create an account, or all accounts of a list.
+    /// Create an account, or all accounts that are listed in a file.
     Add(UserAddArgs),
     /// Remove an account with all its data, and end its sessions.
     Remove {

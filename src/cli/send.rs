@@ -15,7 +15,7 @@ use crate::config::Config;
 pub struct SendArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// The sender: an account or a domain of this service.
+    /// The sender: a domain of this server, or an account on such a domain.
     #[arg(required_unless_present = "stanza")]
     from: Option<String>,
     /// The recipient: an account, one of its sessions, or a domain. The recipient may be on another
@@ -38,7 +38,7 @@ pub struct SendArgs {
 pub struct AnnounceArgs {
     #[command(flatten)]
     socket: SocketArgs,
-    /// Send only to users of this domain of the service.
+    /// Send only to the users of this domain.
     #[arg(long)]
     domain: Option<String>,
     /// The subject of the message.

@@ -55,8 +55,10 @@ pub fn status(status: &ClusterStatus) -> String {
     format!("{}\n{}", format_columns(&rows), lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Returns the informational notes of a cluster status, one per line. If an alarm has the same text
-/// as a note, the alarm's advice to the operator is appended to that note.
+/// Returns one line for each entry of `status.notes`, the remarks that are not faults.
+///
+/// Some remarks are also listed in `status.alarms`, together with advice for the operator. That
+/// advice is appended to the line.
 fn notes(status: &ClusterStatus) -> impl Iterator<Item = String> {
     status.notes.iter().map(|note| {
         let alarm = status.alarms.iter().find(|alarm| alarm.words == *note);

@@ -32,11 +32,11 @@ pub struct AckDuty {
     number: u64,
     body: Bytes,
     tries: u8,
-    /// Tells `acknowledge` whether upper modules are still handling the event that brought this
-    /// delivery. If they are, the acknowledgement is sent at once.
+    /// Sequence number of the `ClusterEvent` that passed this delivery to upper modules, or 0 while
+    /// the event is still queued. [`ClusterEvents`] numbers its events from 1.
     ///
-    /// Holds the sequence number of that event, or 0 while the event is still queued.
-    /// [`ClusterEvents`] numbers its events from 1.
+    /// `acknowledge` uses the number to tell whether the delivery was processed immediately, before
+    /// upper modules asked for the next event.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,
@@ -63,12 +63,12 @@ impl AckDuty {
 
     /// Acknowledges the delivery after it was processed, so that the sending node may forget it.
     ///
-    /// If this is called while the event that brought the delivery is still being handled, the
-    /// acknowledgement is sent at once, because the sending node may be waiting for it. For
-    /// example, a chat room waits until its backup node has a copy of each change.
+    /// If upper modules call this before they ask for the next `ClusterEvent`, the acknowledgement
+    /// is sent at once. A sending node that waits for such quick processing is then not delayed.
+    /// For example, a chat room waits until its backup node has a copy of each change.
     ///
-    /// If this is called later, the acknowledgement may wait a few milliseconds to be sent with
-    /// others.
+    /// A later call counts as not urgent: the acknowledgement may wait a few milliseconds to be
+    /// sent with others.
     pub fn acknowledge(mut self) {
         self.is_done = true;
         self.queue_ack(self.event == self.cluster.events.current());
@@ -77,8 +77,8 @@ impl AckDuty {
     /// Acknowledges the delivery early, before this node has processed it. The sending node then
     /// need not keep its copy while a slow client holds up processing.
     ///
-    /// The message is lost if this node fails. It is also not passed to upper modules again if
-    /// processing fails. So use this only for messages whose loss is acceptable.
+    /// Unlike a normal delivery, a released one is not retried if processing fails. It is also lost
+    /// if this node fails. So release only messages whose loss is acceptable.
     pub fn release(&self) {
         if !self.is_released.swap(true, Ordering::Relaxed) {
             self.cluster.unacknowledged.fetch_sub(1, Ordering::Relaxed);

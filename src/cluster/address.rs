@@ -19,18 +19,20 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::seeds;
 
-/// Interval between two checks that this host still has the announced address, while another node
-/// is silent or lost. At other times, `REST_INTERVAL` is added. This is an unmeasured default,
-/// chosen to be about the time that other nodes need to notice a lost connection.
+/// Shortest interval between two checks that this host still has the announced address. This is an
+/// unmeasured default: about the time that other nodes need to notice a lost connection.
+///
+/// The interval applies while another node is silent or lost. Otherwise the checks are
+/// `CHECK_INTERVAL` plus `REST_INTERVAL` apart.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Extra pause between two checks of the announced address, while all other nodes are responding.
-/// The pause ends early if a node falls silent. This is an unmeasured default, chosen to be long
-/// because each check costs several system calls.
+/// Pause that is added to `CHECK_INTERVAL` between two address checks while all other nodes are
+/// responding. The pause ends early if a node falls silent. This is an unmeasured default, chosen
+/// to be long because each check costs several system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Dummy destination, used to ask the kernel for the local address of the default route. This node
-/// announces that local address if it finds no other one towards its seeds or other nodes.
+/// announces that local address if no route except loopback leads to a seed or another node.
 ///
 /// The destination is reserved for documentation (RFC 5737), so only the default route matches it.
 /// No packet is sent there.

@@ -32,10 +32,10 @@ const OTHERS_TIME_MAX: Duration = Duration::from_millis(300);
 /// may belong to this node's previous process, which has just died. The cluster notices such a
 /// death within a second.
 const NAME_TAKEN_TIME_MAX: Duration = Duration::from_secs(3);
-/// Pause between two requests while another node has the name of this node.
+/// Pause between two requests for admission while another node has the name of this node.
 const NAME_TAKEN_PAUSE: Duration = Duration::from_millis(200);
 
-/// Whether this node may join the cluster, according to the nodes at its seeds.
+/// Combined answer of the seeds: whether this node may join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
     /// This node may join the cluster.
@@ -107,12 +107,12 @@ async fn ask_seeds(
     admission
 }
 
-/// Merges one seed's answer into `current`, the result so far, and returns whichever takes
-/// precedence. `verdict` is the answer, and `by` is the address of the seed.
+/// Returns the answer with the higher precedence: `current` (the result so far) or `verdict` (the
+/// answer of one more seed). `by` is the address of that seed.
 ///
-/// `NameTaken` (another node has this node's name) has the highest precedence, because the other
-/// node may be connected to only one of the seeds. `Admitted` takes precedence over `Removed`,
-/// because a seed may not know yet that the removal was revoked.
+/// `NameTaken` (another node has this node's name) has the highest precedence, because perhaps only
+/// one seed knows the other node. `Admitted` takes precedence over `Removed`, because a seed may
+/// not know yet that the removal was revoked.
 fn stronger_answer(
     current: Admission,
     by: SocketAddr,

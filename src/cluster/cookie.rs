@@ -87,8 +87,8 @@ impl Cookie {
         Ok(Self(Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes).into_bytes())))
     }
 
-    /// Creates a cookie from `text`, without surrounding white space. Fails if fewer than 16 bytes
-    /// remain.
+    /// Creates a cookie from `text`, trimming white space at both ends. Fails if fewer than 16
+    /// bytes remain.
     pub fn new(text: &str) -> Result<Self, CookieError> {
         let text = text.trim();
         if text.len() < BYTES_MIN {
@@ -97,8 +97,10 @@ impl Cookie {
         Ok(Self(Zeroizing::new(text.as_bytes().to_vec())))
     }
 
-    /// Returns the text of the cookie file at `path`, which may contain two cookies. Fails if other
-    /// users can read the file.
+    /// Returns the text of the cookie file at `path`. Fails if other users can read the file.
+    ///
+    /// The file has one cookie, or two while the operator changes the cookie: the old and the new
+    /// one.
     ///
     /// # Errors
     /// [`CookieError`].

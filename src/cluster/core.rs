@@ -46,9 +46,8 @@ pub struct ClusterCore {
     heartbeat_last: Moment,
     heartbeat_next: Moment,
     digest_next: Moment,
-    /// Determines which node gets the next [`FramePayload::Digest`], a summary of this node's copy
-    /// of the ephemeral rows. Digests go to the other nodes in turn, in the order of their ids, and
-    /// this is the node that got the latest one.
+    /// The node to which this node sent its latest [`FramePayload::Digest`], a summary of its copy
+    /// of the ephemeral rows. Digests go to the other nodes in turn, in the order of their ids.
     digest_sent_to: NodeId,
     /// Whether this node has left the cluster, and has told the other nodes so. The core then
     /// ignores all events.
@@ -204,10 +203,13 @@ impl ClusterCore {
         self.reliable_delivery.next_ack().map_or(self.tick_next, |ack| ack.min(self.tick_next))
     }
 
-    /// Whether the next wake-up ([`Self::next_wakeup`]) will soon send acknowledgements anyway, so
-    /// that a new one need not cause a flush. That is the case if this node has sent an
-    /// acknowledgement within the last [`ACK_INTERVAL`], and the wake-up is at most that interval
-    /// away.
+    /// Whether the next wake-up ([`Self::next_wakeup`]) will soon send acknowledgements anyway. If
+    /// so, a new acknowledgement needs no flush of its own.
+    ///
+    /// True if both conditions hold:
+    ///
+    /// - This node has sent an acknowledgement within the last [`ACK_INTERVAL`].
+    /// - The wake-up is at most that interval away.
     pub(super) fn is_ack_planned(&self, now: Moment) -> bool {
         self.next_wakeup() <= now.after(ACK_INTERVAL) && self.reliable_delivery.was_just_acked(now)
     }
@@ -247,8 +249,8 @@ impl ClusterCore {
         self.membership.is_pending_member(id)
     }
 
-    /// Whether a neighbour reports a link with any node that this node has not accepted as a member
-    /// yet.
+    /// Whether any node is about to become a member. Such a node has a link with a neighbour, but
+    /// is not yet in this node's list of members.
     pub fn has_pending_members(&self) -> bool {
         self.membership.has_pending_members()
     }
@@ -287,8 +289,8 @@ impl ClusterCore {
             && self.replicator.is_settled()
     }
 
-    /// Checks all time limits, and repeats requests and envelopes that may be lost. Also sends a
-    /// digest (a summary of this node's copy of the ephemeral rows) if one is due.
+    /// Checks all time limits, and resends requests and envelopes that may have been lost. Also
+    /// sends a digest (a summary of this node's copy of the ephemeral rows) if one is due.
     fn do_periodic_work(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         self.membership.close_silent_links(now, out);
         self.update_membership(now, out);
@@ -516,13 +518,13 @@ impl ClusterCore {
         }
     }
 
-    /// Handles the arrival of a heartbeat, by aligning this node's heartbeats with those of the
-    /// member with the lowest id. All nodes do this, so their heartbeats arrive at about the same
-    /// time, and an idle node wakes only once for several of them.
+    /// Aligns this node's heartbeats with those of the member with the lowest id. All nodes align
+    /// in this way, so their heartbeats arrive at about the same time. An idle node then wakes only
+    /// once for several heartbeats.
     ///
-    /// Does nothing unless the sender, `from`, is the member with the lowest id. If it is, this
-    /// node sends its own heartbeats now, unless it sent them less than half a heartbeat interval
-    /// ago.
+    /// Called for each received heartbeat, but acts only if the sender `from` is that member. This
+    /// node then sends its own heartbeats at once, provided that its last ones are at least half a
+    /// heartbeat interval old.
     pub(super) fn follow_heartbeat(
         &mut self,
         now: Moment,
@@ -604,8 +606,8 @@ impl ClusterCore {
     /// Handles an outgoing frame that exceeds the size limit.
     ///
     /// If the frame contains an envelope that this node created, the envelope is returned to the
-    /// module that sent it. Any other payload is dropped. If that payload had ephemeral rows, the
-    /// node that was to receive them requests them again.
+    /// module that sent it. Any other payload is dropped. If ephemeral rows are dropped, the peer
+    /// notices that its copy is out of date and requests the missing rows.
     pub(super) fn handle_oversized_frame(
         &mut self,
         now: Moment,

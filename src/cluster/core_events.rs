@@ -39,9 +39,11 @@ pub enum DialFailure {
 /// Event that the driver passes to the core.
 #[derive(Clone, Debug)]
 pub enum CoreEvent {
-    /// Time has passed. The driver must send this event when the time
-    /// [`next_tick`](super::core::ClusterCore::next_tick) has come. It may also send it earlier: a
-    /// tick that is more than half a `tick_interval` early acts only as a [`CoreEvent::Flush`].
+    /// Time has passed: the core does the periodic work that is due. The driver must send this
+    /// event at the time that [`next_tick`](super::core::ClusterCore::next_tick) returns.
+    ///
+    /// The driver may also send ticks earlier. Up to half a `tick_interval` early, a tick has its
+    /// full effect. An even earlier tick acts only as a [`CoreEvent::Flush`].
     Tick,
     /// The driver has no more events at the moment: the core sends the collected row changes and
     /// envelopes.
@@ -108,17 +110,18 @@ pub enum CoreEvent {
         /// Number of the row, as in [`CoreEvent::PutRow`].
         number: u64,
     },
-    /// Send `body` reliably: repeat it until the receiving node acknowledges it. If it cannot be
-    /// delivered, return it to upper modules ([`CoreAction::Returned`]).
+    /// Asks the core to send `body` reliably. The core resends `body` until the receiving node
+    /// acknowledges it. If the delivery fails, the core returns `body` to upper modules
+    /// ([`CoreAction::Returned`]).
     Deliver {
         /// The receiving node.
         to: NodeId,
         /// The payload; not empty.
         body: Bytes,
-        /// Delivery token: an observer that is told what happens to `body`.
+        /// Holds the observer, if any, that is told what happens to `body`.
         token: EnvelopeToken,
     },
-    /// Send `body` without acknowledgement; it may be lost.
+    /// Asks the core to send `body` without acknowledgement, so `body` may get lost.
     SendUnacked {
         /// The receiving node.
         to: NodeId,
@@ -128,18 +131,18 @@ pub enum CoreEvent {
         /// The payload.
         body: Bytes,
     },
-    /// Upper modules have processed a delivery of another node: acknowledge it.
+    /// Upper modules have processed a delivery from another node: the core acknowledges it.
     DeliveryProcessed {
         /// The sending node.
         from: NodeId,
         /// Sequence number of the delivery's envelope, assigned by the sending node.
         number: u64,
     },
-    /// Another node may be waiting for an acknowledgement: send it at the next
-    /// [`CoreEvent::Flush`]. Without this event, the core may delay the acknowledgement by some
-    /// milliseconds, so that it covers several deliveries.
+    /// Asks the core to send its pending acknowledgement to a node at the next
+    /// [`CoreEvent::Flush`], because that node may be waiting. Without this event, the core may
+    /// wait some milliseconds, so that one acknowledgement covers several deliveries.
     AckAwaited {
-        /// The node that may be waiting for an acknowledgement.
+        /// The node by which the acknowledgement is awaited: the sender of the delivery.
         by: NodeId,
     },
     /// This node has a new state: announce it to the other nodes.
@@ -200,7 +203,7 @@ pub enum CoreAction {
         /// The connection.
         link: LinkId,
     },
-    /// Pass a delivery of another node to upper modules. When they have processed it, answer with
+    /// Pass a delivery from another node to upper modules. When they have processed it, answer with
     /// [`CoreEvent::DeliveryProcessed`].
     Delivery {
         /// The sending node.
@@ -216,7 +219,7 @@ pub enum CoreAction {
         to: NodeId,
         /// The payload.
         body: Bytes,
-        /// The delivery token of [`CoreEvent::Deliver`].
+        /// The `token` that was passed in [`CoreEvent::Deliver`].
         token: EnvelopeToken,
         /// Why the delivery failed.
         reason: ReturnReason,
@@ -246,7 +249,8 @@ pub enum CoreAction {
     /// through a third node. Requests and answers that were in transit between the two nodes
     /// ([`CoreEvent::SendUnacked`]) may have been lost.
     PathChanged {
-        /// The node whose path has changed or was lost.
+        /// The node that this node now reaches in a different way (directly, or through a third
+        /// node), or no longer reaches.
         to: NodeId,
     },
     /// The set of cluster members, or the state of a member, has changed.
@@ -281,16 +285,16 @@ pub enum CoreAction {
     QueueBlocked {
         /// The node for which the envelopes in the queue are meant.
         node: ClusterNode,
-        /// Number of envelopes in the blocked queue whose receipt `node` has not confirmed.
+        /// Number of queued envelopes that `node` has not yet confirmed as received.
         waiting: usize,
-        /// Number of blocked queues to other nodes, including the one that this action reports.
+        /// Number of nodes for which this node's queue of envelopes is blocked, including `node`.
         blocked: usize,
     },
-    /// A queue of envelopes that was blocked is empty or makes progress again.
+    /// A blocked queue of envelopes has emptied, or is making progress again.
     QueueUnblocked {
         /// The node for which the envelopes in the queue are meant.
         node: ClusterNode,
-        /// Number of queues to other nodes that are still blocked.
+        /// Number of nodes for which this node's queue of envelopes is still blocked.
         blocked: usize,
     },
     /// Ephemeral rows that belong to current members have changed.

@@ -15,20 +15,23 @@ use std::time::Duration;
 /// round trips well under 50 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreSettings {
-    /// Interval at which the core checks its timeouts while it is unsure whether some node is
-    /// alive. This is an unmeasured default.
+    /// Interval at which the core checks its timeouts while any other node may have failed or may
+    /// be new. This is an unmeasured default.
     ///
-    /// While all nodes are responding, the checks are less frequent. They run at each heartbeat if
-    /// the core is waiting for a reply from another node, and otherwise once per `digest_interval`.
+    /// While all nodes are responding, the core checks less often:
+    ///
+    /// - at each heartbeat, if it is waiting for a reply from another node;
+    /// - otherwise once per `digest_interval`.
     pub tick_interval: Duration,
     /// Interval at which heartbeats are sent on each link. The default of 100 ms never made a live
     /// node look dead in measurements on a fully loaded two-core machine.
     pub heartbeat_interval: Duration,
-    /// How long a link counts as working after data was last received on it. This node reports only
-    /// working links to its neighbours. The default is three heartbeat intervals.
+    /// How long a link counts as fresh (known to work) after data was last received on it. The
+    /// default is three heartbeat intervals. This node sends its neighbours a list of its links,
+    /// and includes only the fresh ones.
     ///
-    /// This is also the maximum age at which this node accepts an envelope, unless slow links raise
-    /// that maximum (see `envelope_age_max`).
+    /// The value is also the age limit for received envelopes, unless slow links raise that limit
+    /// (see `envelope_age_max`).
     pub fresh_max: Duration,
     /// After this time without data on a link, this node asks in gossip whether the other node is
     /// alive. Default: two heartbeat intervals.
@@ -42,8 +45,9 @@ pub struct CoreSettings {
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// How long gossip must have heard nothing from a peer before refused connections prove that
-    /// the peer is dead. The default is one and a half gossip intervals (not measured).
+    /// Wait before this node declares a peer dead after the peer's host has refused a connection.
+    /// Gossip must hear nothing from the peer for this long. The default is one and a half gossip
+    /// intervals (not measured).
     ///
     /// This wait applies only if this node has no neighbour besides the peer. Otherwise the
     /// neighbours serve as confirmation: if the peer were alive, they would report a link with it.
@@ -51,9 +55,9 @@ pub struct CoreSettings {
     /// Shortest gap between two events, including timer events, that counts as a stall: a time in
     /// which this process did not run.
     ///
-    /// A shorter stall goes unnoticed, so it must not make a working link look silent. A working
-    /// link is normally silent for up to 1.25 heartbeat intervals. That time plus `stall_min` must
-    /// therefore be less than `fresh_max`.
+    /// The value plus 1.25 heartbeat intervals must be less than `fresh_max`, the silence after
+    /// which a link no longer counts as working. Heartbeats arrive up to 1.25 intervals apart, and
+    /// an unnoticed stall adds up to `stall_min` to that gap.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
     /// node dead. The default is three heartbeat intervals.
@@ -65,8 +69,9 @@ pub struct CoreSettings {
     /// node returns within this time, only the missed changes are transferred. This is an
     /// unmeasured default.
     pub purge_after: Duration,
-    /// Interval at which this node sends a digest (versions and a checksum of ephemeral rows) to
-    /// one of the other nodes in turn. The receiver requests the changes that it has missed.
+    /// Interval at which this node sends one digest (versions and a checksum of ephemeral rows).
+    /// Each digest goes to a single node, and the other nodes take turns. The receiver requests the
+    /// changes that it has missed.
     pub digest_interval: Duration,
     /// Pause after the first failed attempt to connect to another node. Each further failure
     /// doubles the pause until it reaches `redial_max`. This is an unmeasured default.
@@ -74,12 +79,16 @@ pub struct CoreSettings {
     /// Longest pause between two attempts to connect to another node. Until their connection is
     /// restored, the two nodes communicate through a third node. This is an unmeasured default.
     pub redial_max: Duration,
-    /// How long this node waits for an acknowledgement before it sends a probe: the first
-    /// unconfirmed envelope, sent again. The reply shows which envelopes have arrived. This is an
-    /// unmeasured default, chosen to be longer than a round trip on a fast link.
+    /// How long this node waits for a peer to confirm receipt of envelopes before it sends a probe.
+    /// This is an unmeasured default, chosen to be longer than a round trip on a fast link.
     ///
-    /// The time applies only if envelopes may have been lost: a third node relays them, or an
-    /// earlier probe (for example after a change of route) is unanswered.
+    /// A probe is a copy of the oldest unconfirmed envelope. The peer's reply shows which envelopes
+    /// have arrived.
+    ///
+    /// The timeout causes a probe only if envelopes may have been lost:
+    ///
+    /// - A third node relays the envelopes.
+    /// - Or an earlier probe (sent after a new connection, for example) is still unanswered.
     pub probe_after: Duration,
     /// Maximum number of other nodes; further ones are refused and counted in
     /// [`CoreCounts::nodes_refused`]. The gossip library has its own limit of about 1,180 nodes.
@@ -134,15 +143,17 @@ impl Default for CoreSettings {
 /// Counters of the cluster core since its start. Tests and the simulation check them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounts {
-    /// How often this node had no room for another node. This counts two cases:
+    /// Number of times that this node hit a limit on the number of other nodes. There are two
+    /// cases:
     ///
-    /// - The node was refused because of [`CoreSettings::nodes_max`].
-    /// - The node was admitted without its ephemeral rows because of
+    /// - Another node was refused because of [`CoreSettings::nodes_max`].
+    /// - Another node was admitted without its ephemeral rows because of
     ///   [`OWNERS_MAX`](super::row_owners::OWNERS_MAX).
     pub nodes_refused: u64,
-    /// How often another node ceased to be a member.
+    /// Number of times that this node has hidden another node, which means dropping it from the
+    /// list of members.
     pub hidden: u64,
-    /// How often a node that had ceased to be a member became one again without a restart.
+    /// Number of times that a former member became a member again without a restart.
     pub shown_again: u64,
     /// Detected stalls of this process. One stall may count twice, because the driver and the core
     /// each detect it.

@@ -21,14 +21,14 @@ use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::metrics;
 
 /// Time limit for connecting to a host. A host that takes longer counts as unreachable. The limit
-/// is far longer than a round trip within any site (not measured).
+/// is far longer than a round trip within a data centre (not measured).
 const DIAL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of attempts to connect to a node if the connection breaks during the handshake.
 ///
-/// A broken connection does not show whether the node is alive: while a process is being killed,
-/// the kernel may still accept a connection for it and then reset the connection. In that case the
-/// next attempt is refused, which shows that the process has ended.
+/// A broken connection does not show whether the node is alive. While the node's process is being
+/// killed, the kernel of its host may still accept a connection and then reset it. That kernel
+/// refuses the next attempt, which shows that the process has ended.
 const DIAL_TRIES: usize = 4;
 /// Pause after an attempt whose connection broke during the handshake.
 const DIAL_PAUSE: Duration = Duration::from_millis(5);

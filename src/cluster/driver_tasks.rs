@@ -39,9 +39,11 @@ const HANDSHAKES_MAX: usize = 256;
 /// of a busy machine.
 const STALL_MIN: Duration = Duration::from_millis(100);
 
-/// Time after a flush during which this node counts as busy. While it is busy, [`flush_on_request`]
-/// yields to other tasks before it flushes, so that a single write can carry the frames of several
-/// tasks. This is an unmeasured default; for comparison, a write takes about 10 µs.
+/// How long this node counts as busy after a flush. This is an unmeasured default; for comparison,
+/// a write takes about 10 µs.
+///
+/// While the node is busy, [`flush_on_request`] yields to other tasks before it flushes. A single
+/// write can then carry the frames of several tasks.
 const BUSY_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Runs the tasks that accept and open connections, poll gossip, follow address changes and contact

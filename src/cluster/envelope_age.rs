@@ -19,8 +19,8 @@ use super::moment::Moment;
 /// addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// If any link is slow, the age limit of envelopes is raised by this many round-trip times of the
-/// slowest link.
+/// Multiplier for the round-trip time of the slowest link. The product is added to the age limit of
+/// envelopes if that round trip is longer than `QUICK_ANSWER`.
 ///
 /// The extra time allows for the retransmission of lost packets. It also allows for envelopes
 /// relayed by a third node, which get only half of the limit for each of their two hops.
@@ -50,11 +50,12 @@ impl RoundTrip {
         self.quickest = Some(self.quickest.map_or(age, |quickest| quickest.min(age)));
     }
 
-    /// How long the link may be silent before it is closed. A slow link gets enough time for two
-    /// retransmissions.
+    /// Returns how long the link may be silent before it is closed. A slow link gets enough time
+    /// for two TCP retransmissions.
     ///
-    /// Until a round trip has been measured, the highest possible limit applies: the link may be
-    /// slow, and the other node's first heartbeat may take a whole round trip to arrive.
+    /// Until a round trip has been measured, the link gets as much time as the slowest link could
+    /// get (normally `envelope_age_max`). The reason is that the peer's first heartbeat may take a
+    /// whole round trip to arrive.
     pub(super) fn silence_max(&self, settings: &CoreSettings) -> Duration {
         if self.window_start.is_none() {
             return settings.silence_max.max(settings.envelope_age_max);
@@ -81,8 +82,9 @@ pub(super) struct EnvelopeAgeLimit {
     /// The previous age limit in milliseconds. It still applies to envelopes that were sent before
     /// their sender learned of the current limit.
     announced_before: u64,
-    /// Stamp of the first heartbeat that announced the current limit. An envelope with an older
-    /// `echo` is judged by the previous limit.
+    /// Stamp of the first heartbeat that announced the current limit. Each envelope comes with the
+    /// stamp of the latest heartbeat that its sender had received. If that stamp is older than
+    /// `since`, the previous limit applies.
     since: u64,
 }
 
@@ -131,12 +133,12 @@ impl EnvelopeAgeLimit {
     }
 }
 
-/// Maximum age at which a peer may still accept envelopes, according to the limits that it has
-/// announced.
+/// Age of the oldest envelope that a peer may still accept. The value comes from the limits that
+/// the peer has announced.
 ///
 /// If the peer raises its limit, this value follows at once. If the peer lowers its limit, it still
-/// accepts envelopes that were sent under the old one. The old limit is therefore kept for
-/// `CoreSettings::envelope_age_max` after the peer last announced it.
+/// accepts envelopes that were sent under the old one. This node therefore keeps the old limit
+/// until `CoreSettings::envelope_age_max` has passed since its last announcement.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,

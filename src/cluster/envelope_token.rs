@@ -10,9 +10,9 @@ use std::sync::Arc;
 /// Observer that is told what happens to one delivery to another node. The delivery ends in one of
 /// three ways:
 ///
-/// - The receiving node has processed it: `on_processed` is called.
-/// - It is undeliverable: the cluster hands the observer back to the module that sent it.
-/// - It is abandoned: the observer is just dropped.
+/// - The receiving node has processed the delivery: `on_processed` is called.
+/// - The delivery has failed: the sending module gets it back, together with the observer.
+/// - The delivery is abandoned: the observer is just dropped.
 ///
 /// The methods may be called while the mutex in `Cluster` is locked, so they must not call methods
 /// of `Cluster`.

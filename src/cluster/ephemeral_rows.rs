@@ -38,13 +38,14 @@ pub struct SessionRow {
 pub struct ComponentRow {
     /// The component's domain.
     pub domain: Box<str>,
-    /// Name that distinguishes the component's stream from other streams of the same domain.
+    /// Name of the component instance. Several instances may serve one domain, each with its own
+    /// stream.
     pub instance: Box<str>,
-    /// The stream's weight in load balancing, never 0. The streams of a domain share its traffic in
-    /// proportion to their weights.
+    /// Weight of this component instance in load balancing, never 0. The instances of a domain
+    /// share the domain's traffic in proportion to their weights.
     pub weight: u8,
-    /// Whether an operator is draining the component's stream. A draining stream gets only the
-    /// stanzas that no other stream of the same domain can take.
+    /// Whether an operator is draining this component instance. A draining instance gets only the
+    /// stanzas that no other instance of the same domain can take.
     pub is_draining: bool,
     /// When the component connected, in microseconds since 1970 on the clock of the node that owns
     /// the row.
@@ -58,13 +59,14 @@ pub struct ComponentRow {
     /// - `f` for a feature, or `i` for an identity;
     /// - the feature, or the identity's category, type and name, separated by tabs.
     pub nested: Box<str>,
-    /// Unknown fields from a node that runs a newer version, each preceded by a separator. This
-    /// version does not interpret these fields, but keeps them, because all copies of the row must
-    /// have the same checksum.
+    /// Unknown fields from a newer version of the server, each preceded by a separator. This node
+    /// does not interpret the fields. It keeps them because all copies of the row must have the
+    /// same checksum.
     pub later_fields: Box<str>,
 }
 
-/// Wire format of a [`ComponentRow`]: the domain, and all other fields in one text.
+/// Wire format of a [`ComponentRow`]. It has two strings: `domain`, and `rest` with all other
+/// fields of the row.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct WireComponentRow {
     domain: Box<str>,
@@ -75,7 +77,7 @@ struct WireComponentRow {
 /// character.
 const FIELD_END: char = '\0';
 
-/// A stream from a local domain to a domain of another server, at the node that owns the row.
+/// A stream that the row's owner has to another server, from one local domain to one remote domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct S2sLinkRow {
     /// The local domain.
@@ -147,7 +149,7 @@ pub struct PackedRow {
     pub small: [u8; 3],
 }
 
-/// Maximum size of a row in a frame in bytes, not counting its text.
+/// Maximum number of bytes that an encoded row takes in addition to its strings.
 pub(super) const ROW_OVERHEAD_BYTES_MAX: usize = 32;
 
 /// A type of rows that a table can store.

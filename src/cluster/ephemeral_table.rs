@@ -3,6 +3,9 @@
 //! owners are currently members of the cluster. A snapshot is a copy of all rows of one owner,
 //! which is sent to another node in parts. Versions and replication are in `replicator`.
 //!
+//! A row's key is a bare JID or a domain, and its position is a hash of that key. Its row number is
+//! an id that the owner assigns.
+//!
 //! In a measurement with the same rows, this table needed half the memory of dashmap. The writer
 //! waits only for the readers of one of the 512 shards.
 
@@ -36,9 +39,9 @@ pub struct TableEntry<R> {
     pub row: R,
 }
 
-/// Decides a row's shard, and the order of the rows in a snapshot. It is computed from the row's
-/// key (a bare JID or a domain) and a secret of this process. The same row therefore has a
-/// different position on each node.
+/// Position of a row: a hash of the row's key and a secret of this process. The position determines
+/// the row's shard, and the order of the rows in a snapshot. Because of the secret, the same row
+/// has a different position on each node.
 pub(super) type RowPosition = u64;
 
 /// A row that was removed or replaced. `hash` is what the row contributed to the checksum over all
@@ -80,8 +83,8 @@ impl<R: PackableRow> EphemeralTable<R> {
         found.filter_map(|row| self.entry(row)).collect()
     }
 
-    /// The numbers of the rows that `owner` has under this key. Empty if `owner` is not a member of
-    /// the cluster.
+    /// Returns the row numbers (ids) that `owner` has assigned to its rows with this key. Empty if
+    /// `owner` is not a member of the cluster.
     pub fn numbers_of(&self, owner: NodeId, key: &str) -> SmallVec<[u64; 2]> {
         let position = self.position_of(stable_hash(key.as_bytes()));
         let shard = self.read(position);
@@ -179,8 +182,8 @@ impl<R: PackableRow> EphemeralTable<R> {
         old.map(removed_row::<R>)
     }
 
-    /// Removes the obsolete rows of the owner `slot` from the given `shards`, and passes each
-    /// removed row to `out`.
+    /// Removes one owner's obsolete rows from the given `shards`, and passes each removed row to
+    /// `out`. `slot` identifies the owner.
     ///
     /// A row is obsolete if `is_obsolete` returns true for the row's snapshot mark. That mark is a
     /// number that distinguishes the rows of the owner's latest snapshot from older rows (see
@@ -200,12 +203,12 @@ impl<R: PackableRow> EphemeralTable<R> {
         self.note_change();
     }
 
-    /// Collects one part of a snapshot of the rows that belong to the owner `slot`. Appends the
-    /// rows to `out`, each with its row number, in order of position. The part begins at the
-    /// position `from`.
+    /// Appends one part of a snapshot to `out`, as pairs of row number and row. `slot` identifies
+    /// the owner of the rows. The rows are ordered by position (the hash of their key), starting at
+    /// `from`.
     ///
     /// Each row's size is subtracted from `bytes_left`, and the part ends when that reaches 0. The
-    /// part may be somewhat larger, because rows with the same position stay in one part.
+    /// part may be somewhat larger, because rows with the same key hash stay in one part.
     ///
     /// Returns the position at which the next part begins, or `None` if no rows are left.
     pub(super) fn snapshot_part(
@@ -250,9 +253,11 @@ impl<R: PackableRow> EphemeralTable<R> {
         TableEntry { owner, number: row.number, row: R::unpack(row.packed(), owner) }
     }
 
-    /// Maps the stable hash of a key to the position of its rows. The position depends on a secret
-    /// of this process, so that an attacker cannot choose names that all belong to one shard. The
-    /// multiplication by the golden ratio spreads similar hashes over all positions.
+    /// Computes a row's position, which selects its shard, from the `stable_hash` of its key.
+    ///
+    /// A secret of this process is mixed in, so that an attacker cannot choose keys that all fall
+    /// into one shard. The multiplication by the golden ratio spreads similar hashes over all
+    /// positions.
     fn position_of(&self, key_hash: u64) -> RowPosition {
         let wide = u128::from(key_hash ^ self.secret) * 0x9e37_79b9_7f4a_7c15;
         (wide >> 64) as u64 ^ wide as u64
@@ -272,9 +277,9 @@ impl<R: PackableRow> EphemeralTable<R> {
 }
 
 impl EphemeralTable<SessionRow> {
-    /// Whether `account` has a session that has the bit `flag` set in [`SessionRow::flags`]. The
-    /// session with the full JID `except` is ignored, and so are sessions on nodes that are not
-    /// members of the cluster.
+    /// Whether `account` has another session with the bit `flag` set in [`SessionRow::flags`]. The
+    /// argument `except` is the full JID of the session to ignore. Sessions count only if their
+    /// node is a member of the cluster.
     pub fn has_other_with_flag(&self, account: &str, flag: u8, except: &str) -> bool {
         let position = self.position_of(stable_hash(account.as_bytes()));
         let shard = self.read(position);
@@ -287,13 +292,14 @@ impl EphemeralTable<SessionRow> {
     }
 }
 
-/// Returns the index of the shard that holds this position. The index is the upper bits of the
-/// position, so that iterating over the shards visits positions in ascending order.
+/// Returns the index of the shard for a row's position (the hash of its key). The index is the
+/// upper bits of the position, so that iterating over the shards visits positions in ascending
+/// order.
 fn shard_of(position: RowPosition) -> usize {
     (position >> (64 - SHARD_BITS)) as usize
 }
 
-/// Converts a position to the hash that is used inside a shard's hash table.
+/// Rotates a row's position (the hash of its key), for use as the hash in a shard's hash table.
 ///
 /// The hash table needs hashes whose highest bits vary. The highest bits of a position select the
 /// shard, so they are equal within one shard. The rotation puts other bits in their place.

@@ -30,7 +30,7 @@ pub struct EphemeralTables {
     pub(super) owners: Arc<RowOwners>,
 }
 
-/// Location of a row: its table, and the stable hash of its key.
+/// Location of a row: its table, and the hash of its key. The hash is the same on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RowLocation {
     pub(super) kind: EphemeralTableKind,
@@ -43,8 +43,9 @@ impl RowLocation {
     }
 }
 
-/// Where a part of a snapshot begins: a table, and a position in that table. The upper two bits are
-/// the table's index in `KINDS`. The other 62 bits are a `RowPosition` without its two lowest bits.
+/// Starting point of one part of a snapshot: a table, and a position in that table. The upper two
+/// bits are the table's index in `KINDS`. The other 62 bits are a `RowPosition`, shifted right by
+/// two.
 type SnapshotCursor = u64;
 
 const KINDS: [EphemeralTableKind; 3] =
@@ -63,9 +64,9 @@ impl EphemeralTables {
         }
     }
 
-    /// Inserts a row for the owner `slot`, and returns the row that it replaces, if any.
-    /// `snapshot_mark` is the mark of the owner's latest snapshot, and is stored with the row. Also
-    /// updates `sum`, the checksum of the owner's rows.
+    /// Inserts a row, and returns the row that it replaces, if any. `slot` identifies the row's
+    /// owner. `snapshot_mark` is the mark of the owner's latest snapshot, and is stored with the
+    /// row. Also updates `sum`, the checksum of the owner's rows.
     pub(super) fn put(
         &self,
         slot: OwnerSlot,
@@ -105,9 +106,9 @@ impl EphemeralTables {
         old.map(|old| self.unpack_removed(slot, kind, old, sum).1)
     }
 
-    /// Removes the obsolete rows of the owner `slot` from a range of shards, and passes each
-    /// removed row and its number to `out`. A row is obsolete if `is_obsolete` returns true for its
-    /// snapshot mark. Also updates `sum`, the checksum of the owner's rows.
+    /// Removes one owner's obsolete rows from a range of shards, and passes each removed row and
+    /// its number to `out`. `slot` identifies the owner. A row is obsolete if `is_obsolete` returns
+    /// true for its snapshot mark. Also updates `sum`, the checksum of the owner's rows.
     pub(super) fn sweep(
         &self,
         shards: Range<usize>,
@@ -131,9 +132,11 @@ impl EphemeralTables {
         });
     }
 
-    /// Returns one part of a snapshot of the rows that belong to the owner `slot`. The part starts
-    /// at `cursor` and holds about `bytes_left` bytes of rows, each with its row number. The second
-    /// result is the cursor of the next part, or `None` if no rows are left.
+    /// Returns one part of a snapshot of one owner's rows. `slot` identifies the owner. The part
+    /// starts at `cursor` and holds about `bytes_left` bytes of rows. Each row comes with the id
+    /// that the owner has assigned to it.
+    ///
+    /// The second result is the cursor of the next part, or `None` if no rows are left.
     pub(super) fn snapshot_part(
         &self,
         slot: OwnerSlot,

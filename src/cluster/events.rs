@@ -40,7 +40,7 @@ pub enum ClusterEvent {
         /// been processed.
         ack_duty: AckDuty,
     },
-    /// A delivery of this node failed, for example because the receiving node is gone.
+    /// A delivery that this node sent has failed, for example because the receiving node is gone.
     Returned {
         /// The node that should have received the delivery.
         to: NodeId,
@@ -95,9 +95,8 @@ pub struct ClusterEvents {
 struct EventBacklog {
     count: AtomicUsize,
     below_limit: Notify,
-    /// Tells whether upper modules have moved on to a later event. It counts the calls of
-    /// [`ClusterEvents::next`], so it is the number of the event that they are handling or waiting
-    /// for.
+    /// Sequence number of the event that upper modules are handling or waiting for. Each call of
+    /// [`ClusterEvents::next`] increases it by one.
     current: AtomicU64,
 }
 
@@ -119,8 +118,8 @@ impl ClusterEventSender {
     }
 
     /// Sequence number of the event that upper modules are currently handling or waiting for,
-    /// starting at 1. [`AckDuty::acknowledge`] uses the number to find out whether upper modules
-    /// have moved on to a later event since they received the delivery.
+    /// starting at 1. With this number, [`AckDuty::acknowledge`] tells whether it is called during
+    /// the event that brought its delivery.
     pub(super) fn current(&self) -> u64 {
         self.backlog.current.load(Ordering::Relaxed)
     }

@@ -31,20 +31,22 @@ const HEADER_BYTES_MAX: usize = 128;
 
 /// Maximum size of the body of an [`Envelope`] or a [`FramePayload::UnackedMessage`]. A body of
 /// this size fits into a frame in every protocol version, whether the frame is sent directly or
-/// relayed. A larger delivery is returned to its sender at once.
+/// relayed. A larger delivery is returned at once to the module that sent it.
 pub const ENVELOPE_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 
 const _: () = assert!(STANZA_BYTES_MAX * 3 < ENVELOPE_BYTES_MAX);
 
-/// Maximum uncompressed size of a frame in bytes. A larger frame is neither sent nor accepted.
+/// Maximum size of a frame in bytes before compression. A larger frame is neither sent nor
+/// accepted.
 ///
-/// The value is four times [`FRAME_BYTES_MAX`]. That is enough because rows compress to about a
-/// third of their size.
+/// The value is four times [`FRAME_BYTES_MAX`], the limit after compression. Rows compress to about
+/// a third of their size, so a frame of rows normally reaches `FRAME_BYTES_MAX` first.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 
-/// Frames with rows are compressed if they are larger than this. For smaller frames, compression
-/// costs more than it saves (in measurements, it took 58 ns per row and reduced the rows to about a
-/// third of their size).
+/// Size in bytes above which a frame with rows is compressed. For a smaller frame, the few saved
+/// bytes are not worth the time.
+///
+/// Measured cost of compression: 58 ns per row. Measured gain: rows shrink to about a third.
 const PACK_BYTES_MIN: usize = 4 << 10;
 
 /// Compression level: the fastest regular level of zstd. In measurements, it reduced the ephemeral
@@ -66,9 +68,10 @@ pub enum MeshFrame {
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
-        /// Lets the receiver compute how old this frame is at most. Holds the latest
-        /// [`Heartbeat::stamp`] that the sender has got from the receiver. That stamp is a time on
-        /// the receiver's own clock, and the frame cannot have been sent before it.
+        /// The [`Heartbeat::stamp`] of the latest heartbeat that came in the opposite direction.
+        ///
+        /// The stamp is a time on the clock of this frame's receiver, and the frame cannot have
+        /// been sent earlier. The receiver thus has an upper bound for the frame's age.
         echo: u64,
         /// The payload.
         payload: FramePayload,
@@ -76,8 +79,9 @@ pub enum MeshFrame {
     /// Payload between two nodes that have no link with each other. A third node, which has links
     /// with both, relays it.
     Relay {
-        /// Like `echo` of a `Direct` frame, but for the current hop only. The relaying node
-        /// replaces it with the latest [`Heartbeat::stamp`] that it has received from `to`.
+        /// The [`Heartbeat::stamp`] of the latest heartbeat that came in the opposite direction on
+        /// this link. It gives the next node an upper bound for the time that the frame has spent
+        /// on this hop. The relaying node sets a new value for the second hop.
         echo: u64,
         /// The node that sent the payload.
         from: NodeId,
@@ -89,7 +93,8 @@ pub enum MeshFrame {
 }
 
 /// First frame on a link. The node that opened the connection sends its `Hello` first. The other
-/// node answers with a `Hello` that has the same `order`, and the link is then ready for use.
+/// node answers with a `Hello` that has the same link number (the field `order`). The link is then
+/// ready for use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Number of the link, greater than those of all earlier links between the two nodes. If two
@@ -97,7 +102,8 @@ pub struct Hello {
     pub order: u64,
     /// Milliseconds on the sender's clock, as in [`Heartbeat::stamp`].
     pub stamp: u64,
-    /// Maximum age in milliseconds at which the sender accepts envelopes.
+    /// Age limit for envelopes, in milliseconds. The node that sends this `Hello` refuses older
+    /// envelopes.
     pub age_millis_max: u64,
     /// State of the sender.
     pub state: NodeState,
@@ -109,12 +115,14 @@ pub struct Heartbeat {
     /// Milliseconds on the sender's clock. The receiver returns the stamp as `echo`, so that the
     /// sender knows which of its heartbeats arrived last.
     pub stamp: u64,
-    /// Latest stamp that the sender has received from the receiver of this heartbeat, or 0 if it
-    /// has received none yet.
+    /// The `stamp` (time of sending) of the latest heartbeat that came in the opposite direction,
+    /// or 0 if none has come yet.
     pub echo: u64,
-    /// Maximum age in milliseconds at which the sender of this heartbeat accepts envelopes. The
-    /// limit takes effect once the other node has received this heartbeat: it applies to frames
-    /// whose `echo` is at least this heartbeat's `stamp`.
+    /// Age limit for envelopes, in milliseconds. The node that sends this heartbeat refuses older
+    /// envelopes.
+    ///
+    /// The limit applies to the envelopes that the peer sends after receiving this heartbeat. Their
+    /// frames carry this heartbeat's `stamp`, or a later one, in the field `echo`.
     pub age_millis_max: u64,
     /// Version of the sender's own ephemeral rows: the number of changes to them since it started.
     pub version: u64,
@@ -129,9 +137,9 @@ pub enum FramePayload {
     Envelope(Envelope),
     /// Acknowledgement of envelopes.
     Ack(EnvelopeAck),
-    /// A request or answer between two nodes (`node_request`), sent without acknowledgement. Such
-    /// payloads arrive in order as long as the route between the two nodes stays the same. They may
-    /// be lost when the route changes.
+    /// A request or answer between two nodes (`node_request`), sent without acknowledgement. These
+    /// payloads arrive in order as long as they use the same connections. They may be lost when the
+    /// nodes reconnect, or switch between a direct link and relaying by a third node.
     UnackedMessage {
         /// Identifies the kind of content, for example a request or an answer. The values are
         /// defined in `node_request`.
@@ -150,12 +158,15 @@ pub enum FramePayload {
     /// is missing rows. Contains the version of each node's rows, and the checksum of the sender's
     /// own rows.
     Digest {
-        /// For each node, the version of its ephemeral rows that the sender has.
+        /// For each owner of rows, the version of the sender's copy. A version is the number of
+        /// changes that the owner has made to its rows.
         clock: VClock<NodeId>,
-        /// Checksum of the sender's own rows at the version in `clock`.
+        /// Checksum of the sender's own rows. It covers as many changes as the sender's entry in
+        /// the vector clock `clock` counts.
         sum: EphemeralChecksum,
     },
-    /// Asks the receiver for changes to its own ephemeral rows that the sender has missed.
+    /// Request for missed updates. The sender's copy of the receiver's ephemeral rows is out of
+    /// date.
     Pull(Pull),
     /// A part of a snapshot of the sender's own rows.
     SnapshotPart(SnapshotPart),
@@ -259,7 +270,7 @@ pub struct SnapshotPart {
     pub version: u64,
     /// Checksum of all rows of the owner at `version`.
     pub sum: EphemeralChecksum,
-    /// The rows in this part, each with its number.
+    /// The rows in this part, each with the id that the owner has assigned to it.
     pub rows: Vec<(u64, EphemeralRow)>,
 }
 

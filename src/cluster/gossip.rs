@@ -27,15 +27,15 @@ use crate::xmpp::jid::NORMALISER;
 /// cookies.
 const CLUSTER: &str = "jabiru";
 
-/// Maximum length in bytes of the address that a node announces in gossip for connections of other
-/// nodes. A node with a longer address is ignored.
+/// Maximum length in bytes of a node's address in gossip. Other nodes open their connections to
+/// that address. A node with a longer address is ignored.
 const VALUE_BYTES_MAX: usize = 1024;
 
 /// Interval of gossip while no node seems to be lost or new. Once per interval, chitchat sends its
-/// messages, and this node reads the results from chitchat.
+/// messages, and this node reads from chitchat which nodes are alive.
 ///
-/// This node reads the results earlier if a link is lost, if an unknown node sends a message, or if
-/// this node's state changes.
+/// This node reads earlier if a link is lost, if an unknown node sends a message, or if this node's
+/// state changes.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
@@ -52,14 +52,15 @@ const DOUBTFUL_ASKED_MAX: usize = 32;
 const OTHERS_ASKED: usize = 3;
 
 mod key {
-    /// Key for the release of this program. Nodes that run the first release do not announce this
-    /// key, which is how they are recognised.
+    /// Gossip key under which a node announces a number for its version of the server. The first
+    /// version does not announce this key, and is recognised by its absence.
     pub(super) const RELEASE: &str = "release";
     pub(super) const MESH: &str = "mesh";
-    /// Key for the state of the node, such as serving. It is needed only by nodes of older
-    /// versions, which do not know [`STATE_SINCE`].
+    /// Gossip key whose value is the node's state, such as `serving`. Only older versions of the
+    /// server need it, because they do not know [`STATE_SINCE`].
     pub(super) const STATE: &str = "state";
-    /// State of the node, and the time at which the node began to announce it.
+    /// Gossip key whose value has two parts: the node's state (such as `serving`), and the time at
+    /// which the node began to announce that state.
     pub(super) const STATE_SINCE: &str = "state-since";
     pub(super) const SOFTWARE: &str = "software";
     pub(super) const NORMALISER: &str = "normaliser";
@@ -122,11 +123,11 @@ impl Gossip {
         Ok(Self { chitchat, me: me.id, addresses, liveness })
     }
 
-    /// Returns all other nodes that gossip reports alive.
+    /// Returns all other nodes that are alive according to gossip.
     ///
-    /// A node counts as dead if it stays silent for too long. Silence counts only while this node
-    /// is probing other nodes with `ask`, so the caller passes `asked_for`: the time spent probing
-    /// since the previous call of `peers`.
+    /// A node counts as dead if this node has probed it for too long without a sign of life. This
+    /// node probes (with `ask`) only when in doubt, for example after a link has fallen silent.
+    /// `asked_for` is the time spent probing since the previous call of `peers`.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -145,8 +146,8 @@ impl Gossip {
         peers.into_iter().map(|(_, peer)| peer).collect()
     }
 
-    /// Whether gossip has learned of a node without knowing yet whether it is alive. This node must
-    /// contact such a node to find out.
+    /// Whether gossip has learned of a node without knowing yet whether it is alive. To find out,
+    /// the caller must probe with `ask`.
     pub(super) fn has_undecided(&self) -> bool {
         self.liveness().undecided().next().is_some()
     }
@@ -248,8 +249,8 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
     })
 }
 
-/// Formats a node's state and the time at which the node entered it as a single gossip value, so
-/// that other nodes receive both together.
+/// Formats one gossip value from a node's state and the time at which that state began. With a
+/// single value, other nodes receive both together.
 fn write_state_since(state: NodeState, since: u64) -> String {
     format!("{state} {since}")
 }

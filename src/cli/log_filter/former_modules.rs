@@ -1,8 +1,8 @@
 //! Names that modules had in the released version (commit 4ab93df), for log filters that were
 //! written for that version.
 
-/// Pairs of a former module name and the present log target that emits that module's messages. A
-/// module that was split has several pairs.
+/// Former module names, each paired with the log target under which the module's messages now
+/// appear. A module that was split has several pairs.
 ///
 /// A module needs no entry if its present name begins with its former name, because filters match
 /// targets by prefix. For a module in one of the [`MOVED_FOLDERS`], only the part of the name after
@@ -107,14 +107,13 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Log targets to which a directive with a former module name applies only if the directive enables
-/// debug messages.
-///
-/// These targets emit the debug messages of a former module, but also warnings and other messages
-/// that were never in that module. Without this exception, `FORMER=error` would hide those
+/// Log targets that mix the debug messages of a former module with unrelated messages, such as
 /// warnings.
 ///
-/// For `jabiru::component` and `jabiru::s2s`, the other messages come from submodules, to which a
-/// directive also applies.
+/// A directive with the former name applies to these targets only if it enables debug messages.
+/// Otherwise `FORMER=error` would hide the unrelated warnings.
+///
+/// In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from submodules. A
+/// directive for a module also covers its submodules.
 pub(super) const MIXED_TARGETS: [&str; 4] =
     ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];

@@ -109,8 +109,8 @@ fn run_loop(
     }
 }
 
-/// Starts the threads that read the terminal, wait for signals, and ask the node. Returns the queue
-/// of their events.
+/// Starts three threads: one reads the terminal, one waits for signals, and one polls the node for
+/// the cluster's status. Returns the queue of their events.
 fn start_threads(socket: &Path, signals: EndSignals) -> Receiver<TopEvent> {
     let (sender, events) = sync_channel(TOP_EVENTS_MAX);
     let event_sender = TopEventSender(sender.clone());

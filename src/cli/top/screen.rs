@@ -75,8 +75,8 @@ pub(super) struct Screen {
     /// Set while the polled node does not answer. Holds the time of the first failed request, in
     /// milliseconds since 1970, and the reason why the latest request failed.
     node_failure: Option<(u64, String)>,
-    /// When each alarm that may be transient was first seen, in milliseconds since 1970, by the
-    /// alarm's text. Used to hide such an alarm until it has lasted for
+    /// Map from the text of each possibly transient alarm to the time of its first appearance, in
+    /// milliseconds since 1970. These alarms stay hidden until they have lasted for
     /// `TRANSIENT_ALARM_MILLIS_MIN`.
     transient_alarms: BTreeMap<String, u64>,
     sort_column: TopColumn,
@@ -146,7 +146,7 @@ impl Screen {
         KeyAction::Stay
     }
 
-    /// Chooses the next node (`by` is 1) or the previous one (`by` is -1).
+    /// Moves the selection in the table of nodes one row down (`by` is 1) or up (`by` is -1).
     fn move_choice(&mut self, by: isize) {
         let rows = self.rows();
         let chosen = rows.iter().position(|row| Some(&row.name) == self.chosen_node.as_ref());
