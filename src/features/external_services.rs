@@ -31,10 +31,12 @@ pub struct ExternalService {
     pub kind: String,
     /// Host name or IP address of the service.
     pub host: String,
-    /// Port of the service; by default the standard port of the type.
+    /// Port of the service. The default is the standard port for this kind of service, such as
+    /// STUN.
     #[serde(default)]
     pub port: Option<u16>,
-    /// `udp` or `tcp`; by default the standard transport of the type.
+    /// `udp` or `tcp`. The default is the standard transport for this kind of service, such as
+    /// STUN.
     #[serde(default)]
     pub transport: Option<String>,
     /// Secret shared with the service, if the service requires credentials. The server uses it to
@@ -71,7 +73,8 @@ impl Extension for ExternalServices {
         }
     }
 
-    /// Answers only requests of local accounts, because the operator pays for relayed calls.
+    /// Answers only requests of local accounts, because TURN traffic costs this server's operator
+    /// money.
     fn answer<'a>(
         &'a self,
         cx: &'a IqContext<'_>,

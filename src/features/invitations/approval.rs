@@ -16,7 +16,8 @@ use crate::store::{Table, key_of};
 use crate::util::unix_time::{now_seconds, system_time};
 use crate::xmpp::jid::BareJid;
 
-/// First part of a registration's key in the settings table; the account's bare JID follows.
+/// Key prefix of the rows that store registrations; the account's bare JID follows. These rows are
+/// in the durable table `Settings`, because older server versions preserve unknown rows there.
 const NAME: &str = "registrations";
 
 /// Maximum number of registrations that wait for approval; further ones are refused. This is an
@@ -38,9 +39,9 @@ enum Decision {
 
 /// A registration as it is stored.
 ///
-/// Do not add fields. [`Self::encode`] appends the SCRAM-SHA-512 keys of `credentials` to this
-/// struct, so the keys in existing rows would be misread as the new field. Store new data after the
-/// keys.
+/// Do not add fields. In a stored row, the encoded struct is followed by the SCRAM-SHA-512 keys of
+/// `credentials`. A new field would be decoded from those bytes. To store more data, let
+/// [`Self::encode`] append it at the very end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RegistrationRow {
     decision: Decision,
@@ -241,7 +242,8 @@ impl Invites {
         Ok(stored.and_then(|stored| RegistrationRow::decode(&stored)))
     }
 
-    /// The changes that remove expired registrations and the decisions about them.
+    /// Returns changes that remove all expired registrations, whether or not an administrator has
+    /// decided about them.
     pub(super) fn expired_registrations(&self) -> Result<Vec<DurableChange>, StoreError> {
         let rows = self.durable.rows_of_owner(Table::Settings, NAME)?.into_iter();
         let old = rows.filter(|(_, stored)| {

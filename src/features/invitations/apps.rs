@@ -31,7 +31,8 @@ impl System {
     /// All systems, in the order in which the page lists them.
     pub const ALL: [Self; 5] = [Self::Android, Self::Ios, Self::Mac, Self::Windows, Self::Linux];
 
-    /// The system that a browser names in its `User-Agent` header; `None`: it names none of these.
+    /// Detects the operating system from a browser's `User-Agent` header. Returns `None` for an
+    /// unknown operating system.
     pub fn of(user_agent: &str) -> Option<Self> {
         let has = |word| user_agent.contains(word);
         // the first match counts: Android browsers also name Linux, and an iPad may call itself a
@@ -57,7 +58,8 @@ impl System {
         }
     }
 
-    /// Whether an app for this system can create an account with an invitation.
+    /// Whether any recommended app for this operating system can create an account with an
+    /// invitation.
     pub fn takes_invitations(self) -> bool {
         self.apps().iter().any(|app| app.takes_invitations)
     }

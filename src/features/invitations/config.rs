@@ -28,7 +28,8 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Inviters {
-    /// Invitations cannot be used to create an account, only to become a contact.
+    /// Neither users nor operators may invite people to create an account. Users can still invite
+    /// people to become their contacts.
     Nobody,
     /// Operators and administrators.
     Admins,

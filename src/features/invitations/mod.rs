@@ -44,8 +44,9 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// Users cannot create invitations once the cluster has this many in total. Operators can, until it
-/// has twice as many. All invitations are cached in memory, which takes about 3 MB (not measured).
+/// Limit for the number of invitations in the cluster. At this limit, users cannot create more. For
+/// operators, the limit is twice as high. All invitations are cached in memory, which takes about 3
+/// MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
@@ -145,7 +146,8 @@ pub struct CreatedInvitation {
     pub id: String,
     /// The `xmpp:` link that opens the invitation in an app.
     pub uri: String,
-    /// URL of the invitation's page; `None`: browsers cannot reach the pages of its domain.
+    /// URL of the invitation's web page. `None` if the server offers no web pages for the
+    /// invitation's domain.
     pub page: Option<String>,
     /// When the invitation expires.
     pub expires_at: SystemTime,
@@ -166,7 +168,7 @@ pub struct ListedInvitation {
 /// Why an invitation cannot be created or revoked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InviteError {
-    /// The configuration does not allow invitations to create accounts.
+    /// Invitations for new accounts are turned off in the configuration.
     #[error("invitations to create accounts are turned off: see [invitations] accounts")]
     Off,
     /// No domain is given, and several are served.
@@ -261,7 +263,7 @@ impl Invites {
         &self.policy
     }
 
-    /// Returns the part that invitations currently play in registration.
+    /// Returns whether registration currently accepts or requires an invitation.
     ///
     /// - `Off`: no invitation can create an account. Either the configuration forbids it, or no
     ///   unexpired invitation allows it. Registration without an invitation may still be open.
@@ -277,8 +279,8 @@ impl Invites {
         }
     }
 
-    /// Returns the rules for the names and passwords of new accounts. Returns `None` if no account
-    /// can be registered, with or without an invitation. Pass the result of
+    /// Returns the rules for the names and passwords of new accounts. Returns `None` if
+    /// registration is impossible even with an invitation. Pass the result of
     /// [`Self::registration_mode`] as `invitations`.
     pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
         let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
@@ -316,8 +318,7 @@ impl Invites {
         })
     }
 
-    /// All invitations with the accounts that have used them, ordered by the time of their
-    /// creation.
+    /// Returns all invitations, oldest first. Each comes with the accounts that have used it.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -442,7 +443,8 @@ impl Invites {
         }
     }
 
-    /// URL of an invitation's page; `None`: browsers cannot reach the pages of its domain.
+    /// Returns the URL of an invitation's web page. Returns `None` if the server offers no web
+    /// pages for the invitation's domain.
     pub fn page_url(&self, invitation: &Invitation, token: &InvitationToken) -> Option<String> {
         let base = self.policy.pages.get(&invitation.domain)?;
         Some(format!("{base}{}{}", page::PATH, token.as_str()))

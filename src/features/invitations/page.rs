@@ -82,7 +82,7 @@ pub fn content_security_policy() -> String {
     )
 }
 
-/// The page of an invitation that cannot be used: a heading and an explanation.
+/// Renders the page for an unusable invitation: a heading and an explanation.
 pub fn error_page(title: &str, text: &str) -> String {
     let title = escape_html(title);
     html_page(&title, &format!("<h1>{title}</h1><p>{}</p>", escape_html(text)))
@@ -105,7 +105,7 @@ pub fn created_page(account: &str, system: Option<System>) -> String {
 }
 
 impl Invites {
-    /// The page of an invitation that can be used.
+    /// Renders the page for a valid invitation.
     pub fn invitation_page(
         &self,
         invitation: &Invitation,

@@ -43,11 +43,13 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// maintenance task then finishes it. A registration stays unfinished if the node that began it was
 /// killed, or could not reach the home node of the new account.
 ///
-/// It is also how long a contact may repeat a subscription request that an invitation has approved.
+/// The same limit applies to subscription requests. If a client sends its request again with the
+/// same invitation, the request is approved automatically for this long after the first use. Later,
+/// the inviter has to approve it.
 const ABANDONED_SECONDS: u64 = 60;
 
-/// Maximum number of rows that are removed in one transaction; further ones follow in the next.
-/// Unmeasured default.
+/// Maximum number of expired rows (invitations, their uses, or registrations) that are removed in
+/// one transaction. Further rows follow in the next. Unmeasured default.
 const REMOVALS_PER_CHANGE_MAX: usize = 100;
 
 /// A request for an account. The username and the password already satisfy the rules for
@@ -99,8 +101,8 @@ pub enum RegisterError {
     /// An administrator has refused the account.
     #[error("an administrator has refused this registration")]
     Refused,
-    /// Another service manages the accounts of the domain, and does not support this kind of
-    /// registration.
+    /// Another service manages the accounts of the domain. Either that service cannot create
+    /// accounts, or the registration involves an invitation or an administrator's approval.
     #[error("the accounts of this domain are managed elsewhere")]
     Outside,
     /// Too many accounts were created from the client's IP address.
@@ -434,9 +436,10 @@ impl Invites {
     /// Decides whether to approve a subscription request automatically (XEP-0379 §3.5).
     ///
     /// `contact` has sent the request to `account`, and has included `token`. The token must belong
-    /// to an invitation from `account` that has `adds_contact` set. The rest depends on the
-    /// invitation's purpose:
-    /// - `Contact`: this call claims the invitation for `contact`, and so marks it as used.
+    /// to an invitation from `account` that has `adds_contact` set. A further condition depends on
+    /// the invitation's purpose:
+    /// - `Contact`: the invitation must still be usable, or `contact` must have just used it. This
+    ///   call records the use.
     /// - `Account`: `contact` must be the account that was just registered with the invitation.
     pub async fn approves_subscription(
         &self,
@@ -539,11 +542,12 @@ impl Invites {
         Ok(())
     }
 
-    /// Finishes an abandoned registration that used an invitation. If that fails, later maintenance
-    /// runs retry.
+    /// Finishes an interrupted registration with an invitation, for example after its node was
+    /// killed. If that fails, the maintenance task tries again in its next run.
     ///
-    /// The registration is given up if the account still does not exist after `REPEATABLE_SECONDS`,
-    /// the time in which a client may repeat it. The invitation can then be used again.
+    /// The attempts end if the account still does not exist after `REPEATABLE_SECONDS`. By then,
+    /// the client may no longer repeat its registration either. The invitation can then be used
+    /// again.
     async fn resume_registration(&self, invitation: &Invitation, stored_use: &StoredUse) {
         let used = &stored_use.content;
         let result = match self.has_new_password(used) {
@@ -574,9 +578,9 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Detects that the user has changed the password while the registration `used` was unfinished.
-    /// Returns `true` if the account was created after the registration began, and has other
-    /// credentials than the registration.
+    /// Whether the user has changed the password while the registration was unfinished. `used` is
+    /// the record of that registration. The result is `true` if the account was created after the
+    /// registration began, and its credentials differ from those in `used`.
     ///
     /// A registration can be interrupted after it has created the account, and the user can log in
     /// before it is resumed. Without this check, a changed password would look as if another person

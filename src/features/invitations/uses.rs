@@ -43,18 +43,22 @@ pub(super) enum Progress {
     Created,
     /// The use is complete.
     Done,
-    /// The use does not count: the account was not created, or was removed.
+    /// The use no longer counts, in one of two cases:
+    /// - The account could not be created.
+    /// - The account was removed, and its username is registered again with the same reusable
+    ///   invitation.
     Void,
 }
 
 /// One use of an invitation, as it is stored.
 ///
-/// Do not add fields. [`Self::encode`] appends the SCRAM-SHA-512 keys of `credentials` to this
-/// struct, so the keys in existing rows would be misread as the new field. Store new data after the
-/// keys.
+/// Do not add fields. In a stored row, the encoded struct is followed by the SCRAM-SHA-512 keys of
+/// `credentials`. A new field would be decoded from those bytes. To store more data, let
+/// [`Self::encode`] append it at the very end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationUse {
-    /// Bare JID of the new account, or of the new contact.
+    /// Bare JID of the invited person. This is either a new account, or an existing one that has
+    /// used the invitation to become the inviter's contact.
     pub(super) used_by: String,
     pub(super) progress: Progress,
     /// When the use began, in seconds since 1970.
@@ -72,9 +76,10 @@ pub(super) struct StoredUse {
 
 /// Result of an attempt to use an invitation.
 pub(super) enum InvitationClaim {
-    /// The account has used the invitation for the first time; the use is stored.
+    /// The invitation is used for this bare JID for the first time; the use is stored.
     New(StoredUse),
-    /// The account had used the invitation before. Contains that earlier use.
+    /// The invitation was already used for the same bare JID, so the client is repeating its
+    /// request. Contains that earlier use.
     Repeated(StoredUse),
     /// The invitation cannot be used. Either another account has used it, or the invitation has
     /// reached the limit of void uses (`FAILED_USES_MAX`).
@@ -96,7 +101,9 @@ impl InvitationUse {
         used
     }
 
-    /// Whether the client that has used the invitation can still repeat its registration.
+    /// Whether the client may still send its registration again with the same invitation. A client
+    /// does that if it has received no answer. This is allowed for `REPEATABLE_SECONDS` after the
+    /// first attempt.
     pub(super) fn may_be_repeated(&self) -> bool {
         now_seconds().saturating_sub(self.began_at) < REPEATABLE_SECONDS
     }
@@ -106,8 +113,9 @@ impl Invites {
     /// Claims an invitation for an account (`by`), and stores the use. A single-use invitation is
     /// refused if another account has already used it.
     ///
-    /// For a registration, `credentials` are those of the new account. They are stored until the
-    /// account exists. Pass `None` if the account only becomes a contact of the inviter.
+    /// For a registration, `by` is the new account. Its `credentials` are stored until the account
+    /// exists. Pass `None` if `by` is an existing account that only becomes a contact of the
+    /// inviter.
     ///
     /// # Errors
     /// [`ChangeError`]: it is unknown whether the invitation was used. The same account may try
@@ -153,8 +161,9 @@ impl Invites {
         Ok(InvitationClaim::Refused)
     }
 
-    /// Records the progress of a use. Also removes the credentials from the stored use. They are no
-    /// longer needed, because by now the account either exists or cannot be created.
+    /// Records the outcome of a registration with an invitation. Also removes the credentials from
+    /// the stored row. They are no longer needed, because by now the account either exists or
+    /// cannot be created.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -199,7 +208,8 @@ impl Invites {
     }
 
     /// Lets a username be registered again with the same reusable invitation. If `account` was
-    /// created with this invitation and has since been removed, its use is marked as void.
+    /// created with this invitation and has since been removed, that use of the invitation is
+    /// marked as void.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -14,8 +14,8 @@ use crate::xmpp::jid::BareJid;
 /// The number that identifies a request between nodes as a [`RoomAdminCommand`].
 pub const TOPIC: u8 = 44;
 
-/// Maximum length in bytes of the reason for closing a room. The same limit applies when the owner
-/// closes the room.
+/// Maximum length in bytes of the reason that an operator gives for closing a room. A room's owner
+/// has the same limit.
 pub const REASON_BYTES_MAX: usize = 4_096;
 
 /// How long a room's home node may take to carry out an action. This is an unmeasured default,
@@ -106,7 +106,8 @@ pub enum RoomError {
     /// The room does not exist.
     #[error("there is no such room")]
     Missing,
-    /// The address is invalid, or its domain has no chat rooms.
+    /// The address is not a valid room address, or is not in one of this server's chat room
+    /// domains.
     #[error("this is not an address of a chat room on this server")]
     Foreign,
     /// The room's home node did not answer. It may have carried out the action.

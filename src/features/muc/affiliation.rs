@@ -13,12 +13,12 @@ macro_rules! words {
         pub enum $name { $($(#[$doc])* $variant,)* }
 
         impl $name {
-            /// The value as written in XML.
+            /// Returns the variant's keyword in XML.
             pub fn word(self) -> &'static str {
                 match self { $(Self::$variant => $word,)* }
             }
 
-            /// Parses a value as written in XML; `None`: it is unknown.
+            /// Parses an XML keyword, such as `visitor`. Returns `None` for an unknown keyword.
             pub fn read(word: &str) -> Option<Self> {
                 match word { $($word => Some(Self::$variant),)* _ => None }
             }

@@ -63,8 +63,7 @@ impl ClosedRoom {
     }
 
     /// Whether a row of the table of rooms can be removed. A row must stay if it holds a persistent
-    /// room, or the record of a closed room that has not expired yet. `now` is in seconds since
-    /// 1970.
+    /// room, or an unexpired record of a closed room. `now` is in seconds since 1970.
     pub fn is_expired_row(stored: &[u8], now: u64) -> bool {
         let decoded = postcard::take_from_bytes::<StoredRoom>(stored);
         decoded.is_ok_and(|(room, _)| !room.settings.is_persistent)

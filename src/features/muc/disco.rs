@@ -43,8 +43,8 @@ pub fn service_info() -> Element {
     disco_info("Chat rooms", FEATURES)
 }
 
-/// The disco#items answer of the service: the addresses of `rooms` with their names, which may be
-/// empty.
+/// Builds the disco#items answer of the service, which lists the address and the name of each room.
+/// An empty name is left out.
 pub fn room_items(rooms: impl IntoIterator<Item = (BareJid, Box<str>)>) -> Element {
     rooms.into_iter().fold(Element::new("query", DISCO_ITEMS), |query, (jid, name)| {
         let item = Element::new("item", DISCO_ITEMS).attr("jid", jid.as_str());
@@ -61,8 +61,9 @@ impl RoomState {
         }
     }
 
-    /// The disco#info answer of the room. `history` is the maximum number of messages in the
-    /// history. `vcard` is the room's vCard, from which the avatar hash is computed.
+    /// Builds the disco#info answer of the room. `history` is how many recent messages the room
+    /// keeps for new occupants. `vcard` is the room's vCard, from which the avatar hash is
+    /// computed.
     pub(super) fn disco_info(
         &self,
         history: usize,

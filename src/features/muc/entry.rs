@@ -31,13 +31,15 @@ const LOCKED_SECONDS_MAX: u64 = 300;
 /// The length of an occupant id in hexadecimal digits: 128 bits.
 const ID_DIGITS: usize = 32;
 
-/// Which of an occupant's own sessions get the new presence from [`RoomHandler::send_presence`].
+/// Selects the sessions of an occupant to which [`RoomHandler::send_presence`] sends the occupant's
+/// own presence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SelfPresence {
-    /// One of the occupant's sessions is entering the room. Only its other sessions get the
-    /// presence now. The entering session gets it as part of [`RoomOutput::Welcome`].
+    /// All sessions except the one that is entering the room. The entering session gets the
+    /// occupant's presence as part of [`RoomOutput::Welcome`] instead.
     InWelcome,
-    /// All sessions of the occupant: none of them is entering the room.
+    /// All sessions. No session is entering the room, so each gets the occupant's presence as a
+    /// separate stanza.
     Separate,
 }
 

@@ -77,9 +77,11 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::Left(occupant.address.resource().into()));
     }
 
-    /// Handles a presence probe, by which a cluster node checks that one of its sessions is still
-    /// in the room. If so, the room updates its reference to the session and sends no answer.
-    /// Otherwise it tells the session that it is not in the room.
+    /// Handles a presence probe, by which a cluster node asks whether one of its sessions is still
+    /// in the room.
+    ///
+    /// If the session is in the room, the room records its current node and session number, and
+    /// sends no answer. Otherwise the room tells the session that it is not an occupant.
     pub(super) fn handle_probe(&mut self) {
         // senders without a session in this cluster get no answer: it would reveal who is in the
         // room

@@ -16,8 +16,8 @@ pub const FIELDS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
 
 const SUBJECT: &[u8] = b"subject";
 
-/// Name of the field for the bytes that follow the [`StoredRoom`] in a row: the record of a closed
-/// room, or fields that a newer version of this server has added.
+/// Name of the field that holds all bytes after the [`StoredRoom`] in a row. These bytes say when
+/// and why the room was closed (`ClosedRoom`), or were added by a newer version of the server.
 const UNKNOWN_FIELDS: &[u8] = b"more";
 
 /// Length in bytes of the name of a field that holds an affiliation. The name is a truncated hash

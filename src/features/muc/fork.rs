@@ -20,9 +20,11 @@ use crate::xmpp::jid::BareJid;
 /// enough even if nearly all affiliations of a full room change.
 ///
 /// A fork that exceeds the limit forgets all former values. The merge then uses the fork from the
-/// other side of the split. If both forks have exceeded the limit, the room keeps the settings,
-/// affiliations and subject that it has on its home node. A persistent room still gets the changes
-/// that the other side has written to disk.
+/// other side of the split.
+///
+/// If both forks have exceeded the limit, the node that merges the copies keeps its own settings,
+/// affiliations and subject. For a persistent room, that node still picks up the other side's
+/// changes from the room's row on disk.
 const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 
 /// A byte that precedes an encoded [`Fork`] to mark it as incomplete: the fork has exceeded
@@ -62,7 +64,8 @@ impl Fork {
     }
 }
 
-/// The old values of the settings, affiliations and subject that have changed since a fork began.
+/// The old values of the settings, affiliations and subject that have changed since the two copies
+/// of a room were last equal.
 ///
 /// Restoring them gives the last state that both copies of the room had in common. In
 /// `affiliations`, `None` means that the account had no affiliation in that state.
@@ -79,8 +82,8 @@ pub(super) struct PreviousValues {
     is_incomplete: bool,
 }
 
-/// The approximate number of bytes needed to remember an account's previous affiliation. `before`
-/// is `None` if the account had no affiliation.
+/// The approximate number of bytes that a fork needs to remember one affiliation. `before` is the
+/// affiliation that `account` had at the time of the fork, or `None` if it had none.
 fn previous_bytes(account: &BareJid, before: Option<&AffiliationEntry>) -> usize {
     let without_entry = || account.as_str().len() + ENTRY_BYTES;
     before.map_or_else(without_entry, |before| affiliation_bytes(account, before))

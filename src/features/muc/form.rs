@@ -28,8 +28,8 @@ const LABELS: [(&str, &str, &str); 12] = [
     ("maxusers", "list-single", "Maximum number of people"),
 ];
 
-/// The limits for the number of occupants that the configuration form offers, in addition to the
-/// room's present limit and that of the service.
+/// Choices that the configuration form offers for the maximum number of occupants. The room's
+/// current limit and the service's limit are offered too.
 const OCCUPANT_LIMITS: [u32; 6] = [10, 20, 50, 100, 200, 500];
 
 fn field(var: &str, kind: &str, label: &str, value: &str) -> Element {

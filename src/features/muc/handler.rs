@@ -36,16 +36,17 @@ pub struct RoomContext<'a> {
     /// The error to return if the sender tries to create a room. `None` if the sender may create
     /// rooms.
     pub creation_error: Option<StanzaError>,
-    /// Whether the sender administers the service. Set only if the stanza is available presence.
+    /// Whether the sender administers the service. Always `false` unless the stanza is a presence
+    /// of type available.
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// The owner's choice to turn the archive on (`true`) or off (`false`), once it has been
-    /// stored. `None` unless the stanza is the request that made this choice.
+    /// Whether the owner has just turned the archive on (`true`) or off (`false`). Set only when
+    /// the room handles the owner's configuration request for the second time.
     ///
-    /// The room handles such a request twice. The first time, this field is `None`, and the room
-    /// only asks the room service to store the choice ([`RoomStep::archive_choice`]). The service
-    /// then passes the request to the room again, with this field set.
+    /// The first time, the room only asks the room service to store the choice
+    /// ([`RoomStep::archive_choice`]). The service stores it, and then passes the request to the
+    /// room again.
     pub stored_archive_choice: Option<bool>,
     /// If the stanza is a retraction request, the message to retract, as read from the archive.
     /// [`requested_id`](crate::features::muc::retraction::requested_id) gives that message's id.
@@ -244,7 +245,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Sends a stanza; `to` is set for each recipient.
+    /// Sends a copy of `stanza` to each recipient, with that recipient's address in the `to`
+    /// attribute.
     pub(super) fn send(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
         self.outputs.push(stanza_output(recipients, stanza));
     }
@@ -269,8 +271,8 @@ impl RoomHandler<'_> {
         self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);
     }
 
-    /// Answers a request with a list. If the list is too long for one stanza, sends nothing and
-    /// returns the error for the sender.
+    /// Sends an IQ result whose payload is a list, such as the room's members. If the list is too
+    /// long for one stanza, sends nothing and returns the error for the requester.
     pub(super) fn reply_list(&mut self, payload: Bytes) -> Result<(), StanzaError> {
         if payload.len() > LIST_BYTES_MAX {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)

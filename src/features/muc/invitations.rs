@@ -14,8 +14,8 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{CLIENT, CONFERENCE, DATA, MUC_USER};
 use crate::xmpp::stanza::Stanza;
 
-/// The maximum number of invitations in one message. If a message has more, all of them are
-/// refused. This is an unmeasured default.
+/// The maximum number of invitations in one message. A message with more gets an error, and no
+/// invitation is sent. This is an unmeasured default.
 const INVITED_MAX: usize = 50;
 
 impl RoomHandler<'_> {

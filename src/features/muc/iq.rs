@@ -14,7 +14,7 @@ use crate::xmpp::namespaces::{
 };
 use crate::xmpp::stanza::Stanza;
 
-/// The disco node with which users ask for their reserved nickname (§7.12).
+/// The disco node that users query for their reserved nickname (XEP-0045 §7.12).
 const RESERVED_NICK_NODE: &str = "x-roomuser-item";
 
 impl RoomHandler<'_> {
@@ -70,7 +70,7 @@ impl RoomHandler<'_> {
         self.reply_list(query.to_bytes(CLIENT))
     }
 
-    /// Forwards a request from one occupant to another, or the answer to it. A ping to the sender's
+    /// Forwards an IQ request or an IQ answer from one occupant to another. A ping to the sender's
     /// own nickname is answered by the room (XEP-0410).
     pub(super) fn handle_occupant_iq(&mut self) -> Result<(), StanzaError> {
         let stanza = &self.input.stanza;
@@ -138,8 +138,8 @@ fn add_nick_to_id(nick: &str, id: &str) -> String {
     format!("{}:{nick}:{id}", nick.len())
 }
 
-/// The inverse of [`add_nick_to_id`]: the nickname and the original id. `None`: the id was not made
-/// by that function.
+/// Splits the id of an IQ answer into the answering occupant's nickname and the id of the original
+/// request. Returns `None` if the id was not built by [`add_nick_to_id`].
 fn split_nick_from_id(id: &str) -> Option<(&str, &str)> {
     let (length, rest) = id.split_once(':')?;
     let (nick, rest) = rest.split_at_checked(length.parse().ok()?)?;

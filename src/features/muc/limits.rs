@@ -21,9 +21,9 @@ pub(super) const ROW_BYTES_MAX: usize = 448 << 10;
 /// room's address, which has at most 2,047 bytes, so 2 KiB are reserved for it.
 pub(super) const MERGED_ROW_BYTES_MAX: usize = CHANGE_BYTES_MAX - (2 << 10);
 
-/// The maximum size, in bytes of XML, of a list of occupants or affiliations that a client
-/// requests. A request for a longer list fails with `resource-constraint`. The limit must keep the
-/// answer small enough to be sent between nodes.
+/// The maximum size of a list of occupants or affiliations in an IQ result, in bytes of XML. A
+/// request for a longer list fails with `resource-constraint`. The limit must keep the answer small
+/// enough to be sent between nodes.
 pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// The size limit for one kind of text, and the error message for longer texts.
@@ -35,8 +35,8 @@ pub(super) struct TextLimit {
 
 // Unmeasured defaults, far above what users and clients write.
 
-/// Limit for the reason that is given for closing a room, a kick, a ban, an invitation or its
-/// refusal.
+/// Limit for the reason that is given for a kick, a ban, an invitation, a declined invitation, a
+/// retraction, or the closing of a room.
 pub(super) const REASON_LIMIT: TextLimit =
     TextLimit { bytes_max: 4_096, refusal: "a reason has at most 4096 bytes" };
 

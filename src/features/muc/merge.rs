@@ -66,12 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Builds the value of [`RoomStep::row_before`] for writing the room `merged` after a network
-/// split. `ours` and `theirs` are the rows of the two sides.
+/// Builds a made-up previous row ([`RoomStep::row_before`]) that makes the next write overwrite the
+/// rows of both sides of a network split. `ours` and `theirs` are those rows, and `merged` is the
+/// room to write.
 ///
-/// A write stores only the fields that differ from `row_before`, but here it must overwrite both
-/// rows. So the result is a made-up row: it differs from `merged` in every field in which `ours` or
-/// `theirs` does.
+/// A write stores only the fields that differ from the previous row. So if a field of `ours` or
+/// `theirs` differs from `merged`, that field of the result differs from `merged` too.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,
@@ -158,7 +158,7 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
 }
 
-/// Makes `step` write the room to disk if the disk is out of date.
+/// Returns `step` with an added write of the room's row, if that row is out of date.
 ///
 /// `row` is the room as it is on disk, and `state` is the room in memory. `step` is returned
 /// unchanged if the room is not persistent, or if `step` already writes or removes the row.

@@ -125,7 +125,8 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
     }
 
-    /// Serialises a message without `to`, and with the time at which it was sent (§7.2.13).
+    /// Serialises a message, leaving out `to` and adding a `<delay/>` with the current time
+    /// (§7.2.13).
     fn with_delay(&self, message: &Stanza) -> Bytes {
         let delay = Element::new("delay", DELAY)
             .attr("from", self.state.jid.as_str())
@@ -152,8 +153,9 @@ impl RoomHandler<'_> {
     }
 }
 
-/// The effect of a message. Only a message that has a subject, but neither a body nor a thread,
-/// sets the subject of the room (§8.1).
+/// Decides whether a message is added to the room's history, sets the subject, or is only
+/// delivered. Only a message that has a subject, but neither a body nor a thread, sets the subject
+/// (§8.1).
 fn message_effect(stanza: &Stanza) -> MessageEffect {
     // most messages are texts, which need not be parsed
     if stanza.payload.starts_with(b"<body>") {

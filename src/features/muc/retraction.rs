@@ -58,8 +58,8 @@ pub fn requested_id(stanza: &Stanza) -> Option<String> {
 
 /// Builds the tombstone that replaces a retracted message, or returns `None` if `message` cannot be
 /// parsed. The tombstone keeps the stanza's attributes, such as the sender, and the elements that
-/// the room added: the occupant id, the stanza id and any `<delay/>`. All other content is replaced
-/// by the element `retracted`.
+/// the room added: the occupant id, the stanza id and any `<delay/>`. The argument `retracted`
+/// takes the place of all other content.
 fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Bytes> {
     let stanza = Stanza::parse_bytes(message.clone()).ok()?;
     let elements = stanza.elements().ok()?;
@@ -75,7 +75,7 @@ fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Byt
     Some(Stanza { payload: payload.into(), ..stanza }.write())
 }
 
-/// Whether `id` is the id that the room has assigned to a message (XEP-0359).
+/// Whether `message` has the stanza id `id`, assigned by `room` (XEP-0359).
 fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
     let stanza = Stanza::parse_bytes(message.clone()).ok();
     let elements = stanza.and_then(|stanza| stanza.elements().ok()).unwrap_or_default();

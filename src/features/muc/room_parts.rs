@@ -19,7 +19,8 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, DATA, MUC_ADMIN};
 use crate::xmpp::stanza::Stanza;
 
-/// The affiliation of an account or of a whole domain, whether its users are in the room or not.
+/// The affiliation of an account or of a whole domain. It lasts even while those users are not in
+/// the room.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AffiliationEntry {
     /// The affiliation. A stored entry never has [`Affiliation::None`].
@@ -55,8 +56,8 @@ pub struct Occupant {
     pub role: Role,
     /// The occupant id, independent of the nickname (XEP-0421).
     pub id: Box<str>,
-    /// The sessions, at least one. A session moves to the end when it sends presence. Other
-    /// occupants see the presence of the last session in the list.
+    /// The list of the occupant's sessions, never empty. The session that has most recently sent
+    /// presence comes last. Other occupants see the presence of that session.
     pub sessions: Vec<OccupantSession>,
 }
 
@@ -93,10 +94,10 @@ impl StoredRoom {
 
     /// Parses a persistent room from a server's XML export, which contains the configuration form,
     /// the affiliations and the subject. The second return value says whether the owner has turned
-    /// the archive on or off. It is `None` if the form has no such field.
+    /// the archive on or off. It is `None` if the form has no field for archiving.
     ///
     /// # Errors
-    /// The error that an owner would get for the same form.
+    /// The error that an owner would get on submitting the exported form.
     pub fn import(jid: &BareJid, room: &Element) -> Result<(Self, Option<bool>), StanzaError> {
         let empty = Element::new("x", DATA);
         let form = room.find("x", DATA).unwrap_or(&empty);

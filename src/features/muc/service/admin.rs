@@ -66,7 +66,7 @@ pub struct RoomSummary {
 pub struct RoomPage {
     /// The rooms.
     pub rooms: Vec<RoomSummary>,
-    /// Address at which the next page begins; `None`: this is the last page.
+    /// JID of the room at which the next page begins, or `None` if this is the last page.
     pub next: Option<String>,
     /// Nodes that did not answer. Non-persistent rooms on these nodes are missing from the page.
     pub silent: Vec<String>,
@@ -86,8 +86,8 @@ struct RoomPageRequest {
 type RoomPagePart = (Vec<RoomSummary>, Option<String>);
 
 impl MucService {
-    /// Lists up to `limit` rooms of `domain`, or of all domains if it is `None`. `from` is the
-    /// address at which the page begins.
+    /// Returns one page of up to `limit` rooms, starting at the room JID `from`. Lists the rooms of
+    /// `domain`, or of all domains if `domain` is `None`.
     ///
     /// # Errors
     /// [`StoreError`] if the persistent rooms cannot be read from the disk.
@@ -256,7 +256,7 @@ impl MucService {
         Ok(())
     }
 
-    /// The affiliation of an account with a persistent room, according to this node's disk. `None`:
+    /// Reads an account's affiliation in a persistent room from this node's disk. Returns `None` if
     /// the room is not on the disk, or cannot be read.
     fn stored_affiliation(&self, room: &BareJid, account: &BareJid) -> Option<Affiliation> {
         let row = self.modules.durable.get(Table::Rooms, room.as_str().as_bytes()).ok()??;

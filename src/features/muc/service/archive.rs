@@ -37,8 +37,8 @@ const READING_MAX: usize = 32;
 /// The longest time that a room waits for its archive: for writes to catch up (`wait_for_disks`),
 /// or for a message to be read (`find_retracted_message`).
 ///
-/// If writes take longer, the room continues anyway. Its backup node keeps only the newest of the
-/// messages that are not on disk yet, so the older ones can be lost if this node fails.
+/// If writes take longer, the room continues anyway. Its backup node can hold only a limited number
+/// of unwritten messages, and drops the oldest. Those can be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between attempts to delete an archive if the disks fail.
@@ -83,8 +83,8 @@ impl MucService {
     /// resulting state changes and the stanzas to send.
     ///
     /// # Errors
-    /// Returns the error for the owner if the choice could not be stored. The request then has no
-    /// effect.
+    /// The stanza error to send to the owner, if the setting could not be stored. The request then
+    /// has no effect.
     pub(super) async fn change_archive_choice(
         &self,
         name: &BareJid,
@@ -103,8 +103,8 @@ impl MucService {
     }
 
     /// Looks up the archived message that a moderator asks to retract. Returns `None` if `stanza`
-    /// is not a retraction request from a moderator, or if the message is not found. The disk is
-    /// read only for moderators.
+    /// is not a retraction request from a moderator, or if the message is not found. Only a
+    /// moderator's request causes a disk read.
     pub(super) async fn find_retracted_message(
         &self,
         name: &BareJid,
@@ -132,7 +132,7 @@ impl MucService {
         occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
     }
 
-    /// Replaces a message that a moderator has retracted by its tombstone.
+    /// Stores `tombstone` in the room's archive, in place of the retracted message `id`.
     pub(super) async fn store_tombstone(&self, name: &BareJid, id: ArchiveId, tombstone: &Bytes) {
         let archive = self.router.archive();
         if let Err(error) = archive.replace_room_message(name, id, tombstone.clone()).await {

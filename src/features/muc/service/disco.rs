@@ -119,7 +119,7 @@ impl MucService {
         limit_room_list(first_rooms(rooms).into_iter()).collect()
     }
 
-    /// Public persistent rooms on disk, which may have no occupants.
+    /// Reads the public persistent rooms of `domain` from disk, including those without occupants.
     fn public_rooms_on_disk(&self, domain: &str) -> RoomNames {
         let (mut names, mut from) = (RoomNames::new(), Vec::new());
         while names.len() < LISTED_MAX {

@@ -65,7 +65,7 @@ const IN_PARTS: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// For a backup copy, the home node from which it was made. `None` for the room itself.
+    /// For a backup copy, the home node that sent the copy. `None` for the room itself.
     ///
     /// The replica that an old home node keeps counts as the room itself until the new home node
     /// has confirmed the hand-over.

@@ -34,12 +34,14 @@ use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;
 
-/// Pause before a room is checked again if some of its occupants are connected to a node that is
-/// about to become visible. Those occupants stay in the room meanwhile. This is an unmeasured
-/// default.
+/// Pause before this node checks again whether a room's occupants are on a lost node.
+///
+/// The check is repeated for occupants on a node that has just joined: other nodes report a link
+/// with it, but it is not visible yet. Those occupants stay in the room meanwhile. This is an
+/// unmeasured default.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Pause before a node that did not answer a request for a room is asked again.
+/// How long to wait before asking a node for its replica again, if the node did not answer.
 const MERGE_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// The replicas of a room on other nodes.
@@ -50,27 +52,29 @@ struct FoundReplicas {
     replicas: Vec<HandedOverReplica>,
     /// Nodes that have sent a replica.
     senders: Vec<NodeId>,
-    /// A visible node has not answered the request for its replica, so it may have the room.
+    /// Whether a visible node did not answer when asked for its replica. That node may have the
+    /// room.
     may_exist_elsewhere: bool,
 }
 
-/// Status of a lost node that may have kept its own replica of a room on the other side of a
-/// network split.
+/// Says whether a lost node is still away, is back, or is gone for good. That node may have kept
+/// its own replica of a room on the other side of a network split.
 #[derive(Debug)]
 enum SeparatedNode {
-    /// No lost node has a replica of the room that must still be merged.
+    /// The room is not waiting for a lost node, so there is nothing to merge.
     None,
-    /// The node that may have a replica of the room is still lost.
+    /// The node is still lost.
     StillLost,
-    /// The node that was lost, and may have a replica of the room, is visible again.
+    /// The lost node is visible again. It may have a replica of the room.
     Visible(NodeId),
-    /// The lost node will not return: its name was removed from the cluster, or this node now runs
-    /// under that name.
+    /// The lost node will not return: its name was removed from the cluster, or it was an earlier
+    /// run of this node.
     Gone,
 }
 
 impl MucService {
-    /// Checks all room replicas of this node after nodes have joined or left the cluster.
+    /// Starts to take over, hand over or merge rooms as needed, after nodes have joined or left the
+    /// cluster.
     pub(super) fn check_rooms(&self, members: &Arc<ClusterMembers>) {
         self.record_forks();
         let previous = {
@@ -89,8 +93,9 @@ impl MucService {
         }
     }
 
-    /// Prepares a later merge for each room whose other replica is on a node that was just lost.
-    /// The lost node may still be running the room on the other side of a network split.
+    /// Records a fork for each room whose other replica is on a node that was just lost. A fork is
+    /// the last state that both replicas had in common. It is the base for a later merge, because
+    /// the lost node may still run the room on the other side of a network split.
     fn record_forks(&self) {
         for mut replica in self.replicas.iter_mut() {
             let (state, other) = match replica.value_mut() {
@@ -103,9 +108,9 @@ impl MucService {
         }
     }
 
-    /// Prepares a later merge if the node `other`, which has a replica of the room, was just lost.
-    /// The room's `state` gets a fork: a record of what the two replicas had in common
-    /// (`features::muc::fork`).
+    /// Records a fork in `state`: the last state that this replica had in common with the replica
+    /// on the node `other`. The fork is the base for a later merge (`features::muc::fork`). Does
+    /// nothing unless `other` was just lost.
     pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
         if self.modules.cluster.members().contains(other) {
             return;
@@ -161,11 +166,11 @@ impl MucService {
         }
     }
 
-    /// Does what a room needs from this node after the cluster's members have changed.
+    /// Takes over a room or reports this node's replica, after the cluster's members have changed.
     ///
     /// - If this node is the room's home node, it takes over the room and merges other replicas
     ///   into it. It also removes the sessions of lost nodes.
-    /// - Otherwise, it tells the home node about its own replica, if necessary.
+    /// - Otherwise this node tells the home node, if necessary, that there is a replica here.
     ///
     /// `replica_node` names another node that has reported having a replica of the room, if any.
     async fn check_room(&self, name: &BareJid, replica_node: Option<NodeId>) {
@@ -222,9 +227,9 @@ impl MucService {
         self.replicate_room(name, None).await;
     }
 
-    /// Schedules another check of this node's replica of a room after `pause`. `replica_node` names
-    /// another node that may have a replica too. The check is skipped if that node has been lost by
-    /// then.
+    /// Checks again after `pause` whether this node must take over, merge or report a room
+    /// (`check_room`). `replica_node` names a node that may have a replica too. The check is
+    /// skipped if that node has been lost by then.
     pub(super) fn check_room_later(
         &self,
         name: &BareJid,
@@ -300,11 +305,12 @@ impl MucService {
         self.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
     }
 
-    /// Collects the replicas of a room from all nodes, sorted with the best first. `own` is this
-    /// node's replica.
+    /// Asks all other nodes for their replicas of a room, and adds `own`, this node's replica. In
+    /// the result, the room itself comes before backup copies, and newer states come before older
+    /// ones.
     ///
-    /// A backup copy is left out if the home node from which it was made has answered too, because
-    /// that node knows the room's latest state.
+    /// A backup copy is left out if the home node that sent it has answered too. That node knows
+    /// the room's latest state.
     async fn find_room_replicas(
         &self,
         name: &BareJid,
@@ -437,8 +443,8 @@ impl MucService {
         self.carry_out_step(name, step, DeliveryToken::default()).await;
     }
 
-    /// Returns the status of the lost node whose replica of the room still has to be merged. If
-    /// several such nodes were lost, only the first is tracked.
+    /// Returns whether the room must still be merged with the replica of a lost node, and whether
+    /// that node is back. If several nodes with a replica were lost, only the first is tracked.
     fn separated_node(&self, name: &BareJid, members: &ClusterMembers) -> SeparatedNode {
         let lost: NodeName = {
             let replica = self.replicas.get(name.as_str());
@@ -458,7 +464,8 @@ impl MucService {
         }
     }
 
-    /// Stops waiting to merge the room with a replica from the other side of a network split.
+    /// Cancels the room's pending merge with the replica of a lost node. Discards the fork, which
+    /// is the state that was saved as the base for that merge.
     fn end_fork(&self, name: &BareJid) {
         if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.end_fork();

@@ -70,7 +70,8 @@ mod topic {
     pub(super) const HAND_OVER: u8 = 40;
     /// Request for the receiving node's public rooms of one domain.
     pub(super) const LIST_PUBLIC: u8 = 41;
-    /// Request for one part of a room that is too large to be handed over in one answer.
+    /// Request for one part of a room's state. A large room is handed over in parts, because it
+    /// does not fit into one answer.
     pub(super) const SNAPSHOT_PART: u8 = 42;
     /// Request for a page of the receiving node's rooms, public or not.
     pub(super) const LIST_ALL: u8 = 43;
@@ -84,8 +85,8 @@ mod topic {
 /// unmeasured default.
 const HOPS_MAX: u8 = 6;
 
-/// Pause before unavailable presence is sent again to a room whose queue was full. This is an
-/// unmeasured default.
+/// Pause before this node retries an occupant's leave (unavailable presence) after finding the
+/// room's queue full. This is an unmeasured default.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
@@ -96,7 +97,8 @@ pub struct MucService {
     modules: Arc<Modules>,
     config: Config,
     domains: BTreeSet<Box<str>>,
-    /// The server's administrators, who may create a room again after it was closed.
+    /// The server's administrators. Unlike other users, they may recreate a persistent room soon
+    /// after it was destroyed.
     admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
     replicas: DashMap<Box<str>, RoomReplica>,
@@ -108,14 +110,16 @@ pub struct MucService {
     archive_read_limits: ArchiveReadLimits,
     /// Partly received replication messages from other nodes.
     partial_messages: PartialReplicaMessages,
-    /// Rooms that other nodes are fetching in parts, by room address.
+    /// Snapshots of large rooms, by room address. Other nodes are fetching them from this node,
+    /// part by part.
     snapshot_offers: DashMap<Box<str>, SnapshotOffer>,
     stored_room_counts: StoredRoomCounts,
     /// Rate-limits the warning that no more rooms can be created.
     rooms_max_warning: Mutex<LogRateLimiter>,
 }
 
-/// What this node holds until another node has processed a stanza that was sent there for a room.
+/// The state of a stanza that this node has sent to a room's home node. It is kept until the home
+/// node has processed the stanza.
 ///
 /// The first field is the stanza's delivery token. The second keeps the room's stanzas in order: as
 /// long as this guard exists, later ones go to the same node (see [`MucService::routes`]).
@@ -333,9 +337,9 @@ impl MucService {
         }
     }
 
-    /// Resends unavailable presence to a room after a pause. Used when the room's queue was full,
-    /// because the client will not send the presence again. The number of pending retries is
-    /// bounded by the number of occupants.
+    /// Resends unavailable presence to a room after a pause. Used when the room's queue was full.
+    /// The client will not repeat the presence, so the server must. The number of pending retries
+    /// is bounded by the number of occupants.
     fn retry_leave(&self, stanza: Stanza, session_ref: Option<SessionRef>, dedup_id: DedupId) {
         let Some(service) = self.this.upgrade() else { return };
         spawn(async move {
@@ -348,7 +352,8 @@ impl MucService {
         });
     }
 
-    /// Handles a stanza in a room on this node, or sends it to the room's current home node.
+    /// Handles a stanza for a room if this node runs the room or has to take it over. Otherwise
+    /// forwards the stanza to the room's home node.
     async fn handle_in_room(&self, name: &BareJid, input: RoomInput, context: RouteContext) {
         if !self.has_home_replica(name) {
             let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
@@ -445,7 +450,8 @@ impl MucService {
         }
     }
 
-    /// Removes a room from memory, because it has ended or is completely on disk.
+    /// Removes a room from memory. Called when the room no longer exists, or when it has neither
+    /// occupants nor history, so that its whole state is on disk.
     fn unload_room(&self, name: &BareJid) {
         if let Some((_, RoomReplica::Home(home))) = self.replicas.remove(name.as_str())
             && let Some(backup_node) = home.backup_node
@@ -487,14 +493,15 @@ impl MucService {
         (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
     }
 
-    /// Counts the rooms whose home node is this one, to check the limits on room creation.
+    /// Counts the rooms whose home node is this one, to check the limits on room creation. The
+    /// result has two fields:
     ///
     /// - `total` counts the rooms in memory.
     /// - `owned` counts the rooms that `account` owns, in memory or only on disk.
     ///
-    /// A room whose owner is the account's whole domain does not count as owned. Otherwise one user
-    /// could make a domain the owner of many rooms, and so use up the limit of all accounts of that
-    /// domain.
+    /// A whole domain can own a room too, but that room does not count for the domain's accounts.
+    /// Otherwise one user could make a domain the owner of many rooms, and so use up the limit of
+    /// all its accounts.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());

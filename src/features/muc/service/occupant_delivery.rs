@@ -71,7 +71,7 @@ impl EnvelopeObserver for OccupantEnvelopeToken {
     }
 }
 
-/// Stanzas from a room that are collected before they are sent, in their order.
+/// A buffer for a room's outgoing stanzas. It keeps the order in which the room produced them.
 #[derive(Default)]
 struct OccupantDeliveries {
     /// Stanzas for sessions in this cluster, by the session's node.
@@ -91,8 +91,8 @@ struct NodeEnvelopes {
     full: Vec<Vec<OccupantStanza>>,
     filling: Vec<OccupantStanza>,
     filling_bytes: usize,
-    /// Number of envelopes already sent to the node for this event. The deduplication id of the
-    /// next envelope is the event's id plus this count.
+    /// Number of envelopes of this step that were already sent to the node. Each envelope's
+    /// deduplication id is the step's deduplication id plus the number of envelopes before it.
     sent_count: u64,
 }
 
@@ -114,8 +114,8 @@ impl NodeEnvelopes {
         self.filling.push(stanza);
     }
 
-    /// Removes and returns the full envelopes. If `is_last` is set, the last envelope is included
-    /// even if it is not full. Each envelope has its own deduplication id, counted up from
+    /// Removes and returns the full envelopes. Set `is_last` in the last call for a step, to get
+    /// the partly filled envelope too. Each envelope has its own deduplication id, counted up from
     /// `dedup_id`.
     fn take_envelopes(
         &mut self,

@@ -47,19 +47,20 @@ pub(super) struct HomeReplica {
     pub(super) epoch: u64,
     /// The backup node, which has a copy of the room.
     pub(super) backup_node: Option<NodeId>,
-    /// Whether the next update must send the whole room to the backup node. This is needed after a
-    /// change of `epoch`, or of the room's record of a network split (`features::muc::fork`).
+    /// Whether the next update must send the whole room to the backup node. This is needed after
+    /// changes that steps do not carry, for example when a merge after a network split is done or
+    /// cancelled.
     pub(super) is_backup_outdated: bool,
     /// Set if some node did not answer when this node took over the room. The room may then exist
     /// on that node too.
     pub(super) may_exist_elsewhere: bool,
     /// The room's row on disk, as this node has last read or written it.
     pub(super) row: KnownRoomRow,
-    /// Detects that the room's row may have changed and must be read again. Holds the value that
-    /// `DurableTables::write_count_of_owner` had at the last read. `None` if this node has not read
-    /// the row.
+    /// The number of writes to the room's row (`DurableTables::write_count_of_owner`) at the last
+    /// read. If the number has changed since, the row must be read again. `None` if this node has
+    /// not read the row.
     pub(super) row_changes: Option<u64>,
-    /// Recent changes of the room that have not reached all occupants.
+    /// Recent steps that have not yet reached all occupants.
     recent_steps: VecDeque<UndeliveredStep>,
 }
 
@@ -81,13 +82,14 @@ pub(super) struct BackupReplica {
 pub(super) struct KnownRoomRow {
     /// The content of the row, or `None` if this node has neither read nor written it.
     pub(super) content: Option<StoredRoom>,
-    /// Timestamp of the latest version of the row that has been applied to the room, if any.
+    /// Timestamp of the latest version of the row that is applied, if any. A version is applied if
+    /// the room in memory already includes its content.
     stamp: Option<RowTimestamp>,
 }
 
 impl KnownRoomRow {
-    /// Whether the version of the row with this timestamp, or a later one, has been applied to the
-    /// room.
+    /// Whether the room in memory already includes the version of the row with this timestamp, or a
+    /// later one.
     pub(super) fn is_applied(&self, stamp: RowTimestamp) -> bool {
         self.stamp.is_some_and(|known| known >= stamp)
     }
@@ -97,8 +99,8 @@ impl KnownRoomRow {
     ///
     /// Returns:
     /// - `Some(previous)` if the version is new. `previous` is the content recorded before, if any.
-    /// - `None` if this version or a later one was already applied. Nothing is recorded then. An
-    ///   old version can reappear after a disk fault.
+    /// - `None` if this version or a later one was already recorded. Nothing changes then. An old
+    ///   version can reappear after a disk fault.
     pub(super) fn update_from_disk(
         &mut self,
         stamp: RowTimestamp,
@@ -114,8 +116,9 @@ impl KnownRoomRow {
     /// Records that this node has written `room` to the row. `stored` is the row as read back from
     /// disk after the write.
     ///
-    /// The version that was read back counts as applied only if its content equals `room`. It can
-    /// differ after a disk failure, or if another node has also written the row.
+    /// If `stored` equals `room`, its timestamp is recorded too, so that the row is not merged into
+    /// the room again. The two can differ after a disk failure, or if another node has also written
+    /// the row.
     pub(super) fn record_written(
         &mut self,
         room: StoredRoom,
@@ -181,9 +184,9 @@ impl HomeReplica {
         });
     }
 
-    /// Whether the room should wait for disk writes before it handles more stanzas. This is the
-    /// case when the backlog of changes that are not yet delivered or stored reaches half of
-    /// [`RECENT_STEPS_MAX`].
+    /// Whether the room has so many unfinished steps that it should pause: at least half of
+    /// [`RECENT_STEPS_MAX`]. A step is finished once it has reached all occupants and its archived
+    /// message, if any, is on disk.
     pub(super) fn is_behind(&self) -> bool {
         self.recent_steps.len() >= RECENT_STEPS_MAX / 2
     }
@@ -224,8 +227,10 @@ impl BackupReplica {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }
 
-    /// The home node for which this node keeps the backup copy. Returns `None` while a handover
-    /// from this node is unconfirmed, because until then this replica counts as the room itself.
+    /// Returns the home node for which this node keeps the backup copy.
+    ///
+    /// Returns `None` if this node has handed the room to a new home node that has not confirmed
+    /// receipt yet. Until the confirmation arrives, this replica counts as the room itself.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }
@@ -261,7 +266,7 @@ impl BackupReplica {
         true
     }
 
-    /// The state of the copy, with the room's recent changes.
+    /// Returns a snapshot of the room as this backup node has it, including the recent steps.
     pub(super) fn snapshot(&self) -> RoomSnapshot {
         let recent =
             self.recent_steps.iter().filter(|(_, at, _)| at.elapsed() < RECENT_STEP_TIME_MAX);
