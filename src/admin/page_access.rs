@@ -112,9 +112,9 @@ fn authority(request: &Request) -> Option<Authority> {
     named.or_else(|| request.headers().get(HOST)?.to_str().ok()?.parse().ok())
 }
 
-/// Whether `host` is `localhost`, a name that ends with `.localhost`, or an IP address. Any other
-/// name is unsafe, because a web site could make its own name resolve to this machine (DNS
-/// rebinding).
+/// Whether `host`, the host that an HTTP request names, is safe from DNS rebinding. Safe hosts are
+/// `localhost`, names that end with `.localhost`, and all IP addresses, local or not. Any other
+/// name could belong to a web site that makes the name resolve to this machine.
 fn is_local_host(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let host = host.trim_end_matches('.').to_ascii_lowercase();

@@ -23,8 +23,8 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// How long the status leaves out a node that has become unreachable, before it lists the node as
-/// `silent`.
+/// How long a node must be unreachable before the status lists it as `silent`. Until then, the
+/// status does not list the node.
 ///
 /// The node may simply have died, and dead nodes are not listed. The delay gives gossip time to
 /// detect a death, which takes at most 0.75 s.
@@ -33,9 +33,11 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Makes larger clusters compare their clocks less often, because each node has to ask all others.
-/// The number of nodes is divided by this value and rounded up, and [`CLOCK_CHECK_INTERVAL`] is
-/// multiplied by the result. This is an unmeasured default.
+/// Number of nodes for which the interval between clock checks grows by one
+/// [`CLOCK_CHECK_INTERVAL`]. For example, a cluster of 9 to 16 nodes checks at twice that interval.
+///
+/// Large clusters check less often because each node has to ask all others. This is an unmeasured
+/// default.
 const CLOCK_CHECK_NODES: usize = 8;
 
 /// Maximum number of faulty links that a status lists. The limit keeps the status small when the
@@ -51,7 +53,9 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// Summary in one line.
     pub verdict: String,
-    /// Whether there is no fault, and all nodes of the cluster run and serve.
+    /// Whether the cluster is healthy. All nodes must be running, and either serve clients or be
+    /// about to. Their reports must show no fault of the cluster, and no certificate may have
+    /// expired.
     pub is_well: bool,
     /// Nodes that belong to the cluster but do not run.
     #[serde(default)]
@@ -69,7 +73,7 @@ pub struct ClusterStatus {
     /// problems reported in `verdict`, `gone` and `certificates`.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
-    /// Pairs of nodes whose direct link does not work. All links that are not listed work.
+    /// Pairs of nodes whose direct link does not work. All other links work.
     #[serde(default)]
     pub links: Vec<FaultyLink>,
 }
@@ -98,9 +102,9 @@ pub struct NodeStatus {
     pub state: String,
     /// Address at which other nodes connect to the described node.
     pub address: String,
-    /// Software version of the node; empty if it does not answer.
+    /// Software version of the described node; empty if that node sent no report.
     pub version: String,
-    /// Seconds since the process of the node started.
+    /// Seconds since the process of the described node started.
     pub uptime: Option<u64>,
     /// Client sessions on the described node.
     pub sessions: Option<u64>,
@@ -118,9 +122,9 @@ pub struct NodeStatus {
     /// Round-trip time between the answering node and the described node, in milliseconds; null if
     /// the two are the same node.
     pub round_trip: Option<f64>,
-    /// Replication lag. The described node sends an update whenever its sessions or other
-    /// connections change. This is the number of updates that the answering node has not received
-    /// yet.
+    /// Number of the described node's updates that the answering node has not received yet
+    /// (replication lag). A node sends an update whenever its sessions or other connections change.
+    /// Null if the described node sent no report.
     pub lag: Option<u64>,
     /// Milliseconds by which the described node's clock is ahead of the answering node's.
     pub clock_off: Option<i64>,

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The address of the client. The server attaches it to each request as an extension.
+/// The IP address of the client. The HTTP server stores it in each request's `http::Extensions`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClientIp(pub(super) IpAddr);
 
-/// Whether the client is on this machine. The server attaches this to each request as an extension.
+/// Whether the client is on this machine. The HTTP server stores the value in each request's
+/// `http::Extensions`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct IsLocalClient(pub(super) bool);
 

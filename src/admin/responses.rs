@@ -53,9 +53,11 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
     }
 }
 
-/// Appends to a successful `response` the names of the nodes that run the first release of Jabiru,
-/// if there are any. Call it after a change that these nodes store but do not apply, such as a
-/// block or a shared group.
+/// Adds a warning to a successful `response` if some nodes are too old to apply the change. The
+/// warning names those nodes, which run the first version of the server.
+///
+/// Call it after a change that the old nodes store but ignore, such as blocking an IP address or
+/// creating a shared group.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();
     match response {

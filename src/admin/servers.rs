@@ -183,7 +183,8 @@ async fn close(admin: &Admin, domain: &Domain) -> ControlResponse {
     }
 }
 
-/// Closes the streams from and to a server on all nodes, and returns their number.
+/// On all nodes, closes the streams from and to the server `domain`. Returns the number of closed
+/// streams.
 async fn close_everywhere(admin: &Admin, domain: &Domain) -> usize {
     let body = Bytes::from(domain.as_str().to_owned());
     let mut count = close_local(admin, domain.as_str());

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of samples for the last hour, one every 10 s.
 const HOUR_SAMPLES: usize = 360;
 
-/// Maximum number of samples for the last day, one every 5 min. With 32 nodes, the samples of the
-/// hour and the day together take 130 kB.
+/// Maximum number of samples for the last day, one every 5 min. With 32 nodes, the whole history
+/// takes 130 kB, including the finer samples for the last hour.
 const DAY_SAMPLES: usize = 288;
 
 /// Milliseconds between two samples of the last day.
@@ -25,7 +25,8 @@ const OTHERS: &str = "other nodes";
 /// Number of sessions on each node over time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SessionHistory {
-    /// Names of the nodes, in the order of the numbers in each sample.
+    /// Names of the nodes. Each sample in `hour` and `day` has a list of session counts, and the
+    /// count at index `i` belongs to `nodes[i]`.
     pub nodes: Vec<String>,
     /// The last hour, the oldest sample first.
     pub hour: Vec<SessionSample>,

@@ -35,9 +35,10 @@ pub struct Config {
     /// Maximum number of client connections on this node. Further connections wait in the kernel's
     /// accept queue.
     pub connections_max: usize,
-    /// Address at which clients can reach this node directly, bypassing any load balancer. Other
-    /// nodes redirect clients to this address while they drain or are slow to join the cluster
-    /// (RFC 6120 §4.9.3.19). If no address is set, no clients are redirected to this node.
+    /// Address at which clients can reach this node directly, bypassing any load balancer. Another
+    /// node redirects its clients here (RFC 6120 §4.9.3.19) while that node is being taken out of
+    /// service, or is slow to join the cluster. If no address is set, no clients are redirected to
+    /// this node.
     pub public_address: Option<PublicAddress>,
     /// Maximum size of a stanza from an authenticated client (RFC 6120 §13.12: at least 10,000
     /// bytes).
@@ -85,12 +86,13 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PerAccountLimits {
-    /// Maximum number of bytes per second. `0B` means no limit.
+    /// Maximum number of bytes per second that an account may send to one node. `0B` means no
+    /// limit.
     pub bytes_per_second_max: Size,
-    /// Maximum number of stanzas per second. 0 means no limit.
+    /// Maximum number of stanzas per second that an account may send to one node. 0 means no limit.
     pub stanzas_per_second_max: u32,
-    /// Size of the burst that an account may send after a pause, expressed as a time. With `2s`,
-    /// the account may send two seconds' worth of its rate limits at once.
+    /// Allowance for bursts after a pause. With `2s`, an account may send at once as much as its
+    /// rate limits allow in two seconds.
     pub burst: Span,
     /// Accounts that are exempt from the rate limits. `files_bytes_max` still applies to them.
     pub exempt: BTreeSet<BareJid>,

@@ -22,8 +22,8 @@ const TARGET: &str = "jabiru::login";
 /// addresses of a large attack within seconds, and the log grows by about 1 GB a day.
 const LINES_PER_SECOND_MAX: u32 = 100;
 
-/// Maximum number of characters of an account in the log. A JID can have 3,071 bytes, but its
-/// beginning is enough for the log.
+/// Maximum length of an account's JID in the log, in characters. A JID can have 3,071 bytes, but
+/// its beginning is enough for the log.
 const ACCOUNT_CHARACTERS_MAX: usize = 256;
 
 /// Counts the logins of all clients of this node, and logs the failed ones.

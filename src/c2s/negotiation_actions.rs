@@ -155,7 +155,7 @@ impl PendingClient<'_> {
     }
 }
 
-/// A token as an element for the client (XEP-0484 §3.3).
+/// Builds the `<token/>` element that gives the client a new login token (XEP-0484 §3.3).
 fn token_element(issued: &IssuedLoginToken) -> Bytes {
     let (token, expiry) = (&issued.token, utc(issued.expires));
     format!("<token xmlns='{FAST}' expiry='{expiry}' token='{token}'/>").into()

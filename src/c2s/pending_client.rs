@@ -517,11 +517,11 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Closes a connection whose negotiation did not lead to a session. `connection` is `None` if
-    /// there is no stream left to close.
+    /// Finishes a connection that did not lead to a session: closes it, or serves it to its end if
+    /// it is used for HTTP.
     ///
-    /// An HTTP connection for a file transfer or for BOSH never leads to a session either. This
-    /// function serves such a connection until it ends (see `transfer`).
+    /// Only HTTP connections for a file transfer or for BOSH are served (see the field `transfer`).
+    /// `connection` is `None` if there is no stream left to close.
     pub(super) async fn close(
         &mut self,
         connection: Option<StreamConnection<DeliveryToken>>,

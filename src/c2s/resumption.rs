@@ -131,8 +131,9 @@ impl C2sStream<'_> {
 }
 
 impl C2sListener {
-    /// Resumes a session on a new connection, whichever node has its state. Returns `None` if the
-    /// session cannot be resumed. `address` and `outbox` belong to the new connection.
+    /// Resumes a session on a new connection. The session's state may be on any node. Returns
+    /// `None` if the session cannot be resumed. `address` and `outbox` belong to the new
+    /// connection.
     pub(super) async fn resume(
         &self,
         account: BareJid,

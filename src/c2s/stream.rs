@@ -66,7 +66,7 @@ enum C2sStreamEnd {
     Overrun,
     /// The server ends the stream with an error.
     Failed(StreamError),
-    /// The server has ended the stream, and has finished writing the outbox to the client.
+    /// The server has ended the stream, and has sent the client everything in the outbox.
     Written,
     /// This node shuts down, and has asked the client to reconnect.
     Redirected,

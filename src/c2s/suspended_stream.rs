@@ -23,8 +23,8 @@ use crate::xmpp::stanza::Stanza;
 /// than that delay.
 const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
-/// Minimum number of entries in [`MovedStreams`] for a sweep, which removes the expired ones. This
-/// is an unmeasured default.
+/// Size that the table [`MovedStreams`] must reach before its expired entries are removed (a
+/// sweep). This is an unmeasured default.
 ///
 /// A sweep visits every entry. To keep the average cost of an insertion constant, the table must
 /// also have doubled in size since the last sweep.

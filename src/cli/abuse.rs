@@ -58,7 +58,7 @@ pub struct ReportsArgs {
 enum ReportsCommand {
     /// Remove reports that have been dealt with.
     Remove {
-        /// The ids of the reports, as in `jabiru reports`.
+        /// The ids of the reports, as `jabiru reports` lists them.
         #[arg(required = true)]
         ids: Vec<String>,
     },

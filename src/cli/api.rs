@@ -23,7 +23,7 @@ pub struct ApiArgs {
 
 #[derive(Debug, Subcommand)]
 enum ApiCommand {
-    /// Create, list and remove tokens. All nodes accept them.
+    /// Create, list and remove tokens. A token is valid on all nodes.
     Token {
         #[command(subcommand)]
         command: TokenCommand,

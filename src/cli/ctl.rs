@@ -23,7 +23,7 @@ pub struct CtlArgs {
     words: Vec<String>,
 }
 
-/// Lets the node run the command, and prints its output.
+/// Sends the command to the node, and prints the command's output.
 pub fn ctl(args: &CtlArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     if args.words.first().is_some_and(|command| has_password(command)) {
         eprintln!(

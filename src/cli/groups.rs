@@ -39,12 +39,12 @@ enum GroupCommand {
         #[command(flatten)]
         rules: RulesArgs,
     },
-    /// Remove a group. Contacts that its members have added themselves stay in their rosters.
+    /// Remove a group. Contacts that members added by hand stay in their rosters.
     Remove {
         /// The name of the group.
         group: String,
     },
-    /// Add members to a group, or change their names.
+    /// Add members to a group, or change the names under which members appear in rosters.
     Join {
         /// The name of the group.
         group: String,
@@ -73,12 +73,13 @@ enum GroupCommand {
 
 #[derive(Debug, Args)]
 struct RulesArgs {
-    /// The name that rosters show for the group. Default: the name of the group.
+    /// The label that rosters show for the group. Default: the name by which commands refer to the
+    /// group.
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
-    /// A group whose members appear in the rosters of this group's members. Repeat the option for
-    /// several groups. By default, members see only their own group. An empty value restores the
-    /// default.
+    /// A group whose members appear in the rosters of the edited group's members. Repeat the option
+    /// for several groups. By default, members see only their own group. An empty value restores
+    /// the default.
     #[arg(long = "sees", value_name = "GROUP")]
     sees: Vec<String>,
 }

@@ -40,7 +40,7 @@ pub struct InitArgs {
     #[arg(long)]
     name: Option<NodeName>,
     /// A host at which new nodes look for the cluster, with or without a port; can be given several
-    /// times. Use the same list on all nodes, including the listed hosts themselves.
+    /// times. Give every node the same list, even a node that is itself in the list.
     #[arg(long = "seed", value_name = "HOST", value_parser = read_seed)]
     seeds: Vec<String>,
 }

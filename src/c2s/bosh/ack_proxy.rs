@@ -28,8 +28,8 @@ pub(super) enum AckProxy {
         /// Number of stanzas that the stream had sent before stream management was enabled. The `h`
         /// of an acknowledgement does not include them.
         stanzas_before: u64,
-        /// Number of stanzas acknowledged so far, counted from the start of the stream. The first
-        /// `stanzas_before` stanzas count as acknowledged from the beginning.
+        /// Number of stanzas that this module has acknowledged to the stream, plus
+        /// `stanzas_before`.
         acknowledged: u64,
         /// The stream has requested an acknowledgement.
         is_ack_requested: bool,
@@ -39,13 +39,13 @@ pub(super) enum AckProxy {
 /// What to do with an element that passes between the client and the stream, in either direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AckProxyAction {
-    /// Forward the element to its recipient.
+    /// Forward the element to the other side: from the client to the stream, or the reverse.
     Forward,
-    /// First send the given bytes to the element's recipient, then forward the element.
+    /// Send the given bytes to the other side, then forward the element to that same side.
     ForwardAfter(Bytes),
     /// Drop the element, because it was meant for this module.
     Discard,
-    /// Drop the element, and return this answer to its sender.
+    /// Drop the element, and send the given answer to the side that sent the element.
     Answer(Bytes),
 }
 

@@ -31,14 +31,15 @@ pub(in crate::c2s) struct BoshBody {
     pub(in crate::c2s) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
     pub(in crate::c2s) purpose: BoshPurpose,
-    /// The child elements, which are written to the client's XMPP stream.
+    /// The child elements of `<body/>`: what the client sends on its XMPP stream.
     pub(in crate::c2s) payload: Vec<Bytes>,
 }
 
 /// The purpose of a request, apart from transferring elements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::c2s) enum BoshPurpose {
-    /// Only transfer elements. A request without elements waits for data from the server.
+    /// An ordinary request, which only carries elements. A request without elements waits for data
+    /// from the server.
     Transfer,
     /// Start a session (XEP-0124 §7.1).
     Begin(BoshSessionParameters),
@@ -106,9 +107,10 @@ impl BoshBody {
         Ok(Self { rid, sid, ack: number(&body, "ack")?, purpose, payload })
     }
 
-    /// Returns the number of bytes that this request adds to the XMPP stream: the payload, and the
-    /// new stream header of a restart. The session limits this size until the client has
-    /// authenticated.
+    /// Returns the number of bytes that this request adds to the XMPP stream. They are the payload
+    /// and, if the request restarts the stream, the new stream header.
+    ///
+    /// Until the client has authenticated, the server limits this size for each request.
     pub(super) fn bytes(&self) -> usize {
         let header =
             if let BoshPurpose::Restart(header) = &self.purpose { header.len() } else { 0 };

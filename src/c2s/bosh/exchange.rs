@@ -79,12 +79,12 @@ pub(in crate::c2s) struct BoshExchange {
     /// Elements that wait for the next answer.
     queued: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// Total number of stanzas that were queued for the client.
+    /// Number of stanzas that were queued for the client since the session began.
     stanzas: u64,
     confirmations: AnswerConfirmations,
-    /// Whether to answer the pending request early, because the XMPP stream waits for an
-    /// acknowledgement. The early answer makes the client send its next request, which is its only
-    /// way to confirm earlier answers.
+    /// Whether to answer the held HTTP request early. This is set when the server's XMPP stream
+    /// asks whether the client has received its stanzas (XEP-0198). The early answer makes the
+    /// client send a new request, which is the only way to confirm earlier answers.
     is_ack_requested: bool,
     /// Start of the inactivity timeout: the last time that a request was answered or lost its HTTP
     /// connection. If no new request arrives within `idle_max` of this time, the session ends.
@@ -319,7 +319,7 @@ impl BoshExchange {
         self.queued_bytes < QUEUED_BYTES_MAX && self.end.is_none()
     }
 
-    /// Total number of stanzas that were queued for the client.
+    /// Number of stanzas that were queued for the client since the session began.
     pub(super) fn stanzas(&self) -> u64 {
         self.stanzas
     }
@@ -415,8 +415,9 @@ impl BoshExchange {
         }
     }
 
-    /// The time at which the next timeout expires: the wait time of the oldest pending request, or
-    /// else the inactivity timeout. The caller must then call [`Self::answer_due_requests`].
+    /// The time at which the caller must next call [`Self::answer_due_requests`]. If a request is
+    /// held, this is the end of the oldest request's wait time. If none is held, or that request
+    /// has lost its connection, this is the end of the inactivity timeout.
     pub(super) fn deadline(&self) -> Instant {
         match self.pending.front() {
             Some(first) if !first.is_lost => first.since + self.wait_time_max(),

@@ -23,9 +23,11 @@ use crate::xmpp::namespaces::FRAMING;
 /// an unmeasured default.
 const STREAM_END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long the task waits for the XMPP stream to close if the BOSH session ends with unread data
-/// from the client. It is longer than `STREAM_END_TIME_MAX` because the stream may read slowly, for
-/// example if the account exceeds its rate limit. This is an unmeasured default.
+/// How long the task waits for the XMPP stream to close if the stream has not yet read all the
+/// client's data. The wait begins when the BOSH session ends.
+///
+/// It is longer than `STREAM_END_TIME_MAX` because the stream may read slowly, for example if the
+/// account exceeds its rate limit. This is an unmeasured default.
 const STREAM_DRAIN_TIME_MAX: Duration = Duration::from_secs(75);
 
 /// Limit for the client's data that waits to be written to the stream, in bytes. At the limit, the
@@ -45,7 +47,7 @@ pub(in crate::c2s) struct BoshSession {
     exchange: BoshExchange,
     ack_proxy: AckProxy,
     websocket_encoder: WebSocketEncoder,
-    /// Bytes for the stream that are not yet written.
+    /// Bytes from the client's side that are not yet written to the stream.
     unwritten: BytesMut,
     /// Whether the client has authenticated. Before that, large requests are refused.
     is_trusted: bool,
@@ -180,7 +182,8 @@ impl BoshSession {
         self.acknowledge();
     }
 
-    /// Acknowledges stanzas to the stream (XEP-0198), if the stream has asked for that.
+    /// On behalf of the client, tells the stream how many stanzas the client has received
+    /// (XEP-0198). Does nothing unless the stream has requested an acknowledgement.
     ///
     /// Only stanzas that the client is known to have received are acknowledged. If there are no new
     /// ones, the client's pending HTTP request is answered early. The client then sends its next

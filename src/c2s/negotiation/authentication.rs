@@ -36,8 +36,8 @@ pub struct ExpectAuth {
     /// Number of failed authentication attempts on this stream. Failures that cannot be password
     /// guesses are not counted (see [`SaslFailure::counts_as_attempt`]).
     pub(super) attempts: u32,
-    /// Number of requests to register an account or to present an invitation that the client has
-    /// sent on this stream.
+    /// Number of the client's registration requests on this stream. A request that presents an
+    /// invitation counts too.
     pub(super) registrations: u32,
     /// A valid invitation that the client has presented.
     pub(super) invitation: Option<PresentedInvitation>,
@@ -318,8 +318,8 @@ impl ExpectAuth {
         }));
     }
 
-    /// Tells the client why its authentication attempt failed, and ends the stream after too many
-    /// failed attempts. The caller must already have counted the attempt with
+    /// Tells the client why its authentication attempt failed. If too many attempts have failed,
+    /// also ends the stream. The caller must already have counted the attempt with
     /// [`Self::record_failure`].
     pub(super) fn send_failure(
         self,
@@ -359,8 +359,8 @@ impl ExpectAuth {
     }
 
     /// Completes a login after the client has proved its identity. The login still fails if the
-    /// account is disabled, or if it differs from the `from` of the stream header. `message` is the
-    /// SASL mechanism's final data for the client, if there is any.
+    /// account is disabled, or if the stream header's `from` names another account. `message` is
+    /// the SASL mechanism's final data for the client, if there is any.
     pub(super) fn complete_login(
         self,
         profile: SaslProfile,

@@ -69,7 +69,7 @@ pub fn features_after_auth(others: &str) -> Bytes {
 }
 
 /// Builds the stream features that are sent after SASL2 has established a session. `others` holds
-/// the features as XML.
+/// all the features to offer, as XML; resource binding is not among them.
 ///
 /// `has_acks` says whether stream management (XEP-0198) is already enabled. If so, `<sm/>` is
 /// removed from the features, because clients would otherwise enable it again.
@@ -151,7 +151,8 @@ pub fn tls_failure() -> Bytes {
     format!("<failure xmlns='{TLS}'/></stream:stream>").into()
 }
 
-/// `<challenge/>`. `ns` is the namespace of SASL or of SASL2.
+/// Builds a SASL `<challenge/>`, and encodes `message` in it as base64. `ns` is the namespace of
+/// SASL or of SASL2.
 pub fn challenge(ns: &str, message: &[u8]) -> Bytes {
     let text = if message.is_empty() { String::new() } else { sasl::encode(message) };
     format!("<challenge xmlns='{ns}'>{text}</challenge>").into()

@@ -153,7 +153,7 @@ pub enum ClientStreamAction {
     /// Have another service check this password or token, then pass in
     /// [`ClientStreamEvent::ExternallyVerified`].
     VerifyExternally(PasswordLogin),
-    /// Check this login by token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenVerified`].
+    /// Verify this token login (XEP-0484), then pass in [`ClientStreamEvent::FastTokenVerified`].
     VerifyFastToken(Box<FastTokenLogin>),
     /// Add SCRAM-SHA-512 keys to this stored account. The keys are in the given credentials.
     StoreSha512Keys(BareJid, Credentials),
@@ -189,7 +189,8 @@ pub enum ClientStreamAction {
     Close(Bytes, StreamError),
 }
 
-/// What the log says about a failed authentication attempt. The client is told only `failure`.
+/// Details of a failed authentication attempt, for the log. The client learns only the value of the
+/// field `failure`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedLogin {
     /// The username that the client sent, followed by `@` and the domain of the stream. The text is
@@ -202,8 +203,8 @@ pub struct FailedLogin {
 }
 
 impl FailedLogin {
-    /// The reason for the log and for metrics. For an account that does not exist, it is
-    /// `no-such-account`, while the client is told only `not-authorized`.
+    /// Why the login failed, as shown in the log and in metrics. For an account that does not
+    /// exist, the reason is `no-such-account`, while the client is told only `not-authorized`.
     pub fn reason(&self) -> &'static str {
         match self.failure {
             SaslFailure::NotAuthorized if self.is_unknown => "no-such-account",
@@ -222,7 +223,8 @@ pub struct ClientResumeRequest {
     pub h: u32,
 }
 
-/// What the server sends to a client that has logged in with a valid token (XEP-0484).
+/// Result of verifying a valid login token (XEP-0484): the server's proof, and possibly a new
+/// token. The server sends both to the client.
 #[derive(Debug)]
 pub struct VerifiedFastToken {
     /// Proves to the client that the server knows the token.
@@ -291,7 +293,7 @@ impl ClientChannel {
         }
     }
 
-    /// The accounts of a domain that the client's certificate names.
+    /// The accounts that are named in the client's certificate and belong to `domain`.
     fn certified_accounts(&self, domain: &Domain) -> impl Iterator<Item = &BareJid> {
         let accounts: &[BareJid] = match self {
             Self::Plain => &[],
@@ -328,8 +330,8 @@ impl ClientStreamSettings {
         self.domains.iter().find(|domain| **domain == requested)
     }
 
-    /// Returns the domain in whose name the server sends a stream error if it has not accepted the
-    /// client's stream header yet. Only that header says which domain the client wants.
+    /// Returns the `from` domain for stream errors that occur before the server has accepted the
+    /// client's stream header. Until then, the server does not know which domain the client wants.
     pub fn error_sender(&self) -> &str {
         self.domains.first().map_or("", Domain::as_str)
     }

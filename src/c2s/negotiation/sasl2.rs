@@ -32,16 +32,15 @@ use crate::xmpp::namespaces::{
     BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
 };
 
-/// Length of the part of a resource that the server generates (XEP-0386), in bytes before hex
-/// encoding. This is an unmeasured default, chosen so that two devices of an account never get the
-/// same resource.
+/// Length of the server-generated part of a resource (XEP-0386), in bytes before hex encoding. This
+/// is an unmeasured default, chosen so that two devices of an account never get the same resource.
 const DEVICE_BYTES: usize = 9;
 
 /// The client's requests in `<authenticate/>`.
 #[derive(Debug, Default)]
 pub(super) struct Sasl2Request {
-    /// Id of this installation of the client, from `<user-agent/>`. The server must not reveal it
-    /// to other users.
+    /// Id that identifies one installation of a client program, from `<user-agent/>`. The server
+    /// must not reveal the id to other users.
     device: Option<String>,
     /// The earlier stream that the client wants to resume.
     resume: Option<ClientResumeRequest>,
@@ -50,12 +49,13 @@ pub(super) struct Sasl2Request {
     fast: Option<Fast>,
     /// The mechanism for which the client requests a new login token (XEP-0484).
     pub(super) requested_token: Option<TokenMechanism>,
-    /// Whether the client offers to carry out the upgrade task that adds keys for SCRAM-SHA-512 to
-    /// the account (XEP-0480).
+    /// Whether the client requests an upgrade of the account's credentials to SCRAM-SHA-512
+    /// (XEP-0480). In the upgrade, the client sends a hash of its password, and the server derives
+    /// the new keys.
     pub(super) requests_upgrade: bool,
     /// The `<token/>` element to send in `<success/>`, if the client has logged in with a token and
-    /// gets a new one. Otherwise empty. Unlike the other fields, the server sets it, after it has
-    /// verified the old token.
+    /// gets a new one. Otherwise empty. The other fields come from the client; the server sets this
+    /// field after verifying the old token.
     pub(super) new_token: Bytes,
 }
 

@@ -28,10 +28,10 @@ pub struct Authenticating {
 /// The protocol that carries the SASL exchange.
 #[derive(Debug)]
 pub(super) enum SaslProfile {
-    /// RFC 6120 §6.
+    /// The original SASL profile of XMPP (RFC 6120 §6).
     Sasl1,
-    /// XEP-0388. The value holds the client's other requests in `<authenticate/>`, such as binding
-    /// a session.
+    /// SASL2 (XEP-0388). Holds what the client requests in `<authenticate/>` besides
+    /// authentication, such as binding a session.
     Sasl2(Box<Sasl2Request>),
 }
 

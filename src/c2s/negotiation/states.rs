@@ -58,7 +58,8 @@ pub enum State {
     Registering(ExpectAuth, Stanza),
     /// The client is authenticating.
     Authenticating(Authenticating),
-    /// The client has authenticated with SASL2 and carries out an upgrade task.
+    /// The client has authenticated with SASL2, and is upgrading the account's stored credentials
+    /// to SCRAM-SHA-512 (XEP-0480).
     Upgrading(Box<ScramUpgrade>),
     /// Expects a request to bind a resource.
     ExpectBind(ExpectBind),
@@ -77,7 +78,8 @@ pub enum State {
 #[derive(Debug)]
 pub struct ExpectClientHeader {
     channel: ClientChannel,
-    /// Identity from an earlier header or from authentication; the new header must match it.
+    /// The domain from an earlier stream header, or the account from an earlier login, if any. The
+    /// new header must match that domain or account.
     known: KnownIdentity,
 }
 
@@ -134,7 +136,7 @@ pub fn end_stream(error: impl Into<StreamError>) -> ClientStreamEnd {
 
 impl ClientStreamEnd {
     /// Returns the bytes that close the stream, and the stream error that they contain. If the
-    /// server has not sent its stream header yet, the bytes begin with one.
+    /// server has not sent its stream header yet, the bytes begin with that header.
     pub(super) fn into_closing_bytes(
         self,
         cx: &mut ClientStreamContext<'_>,

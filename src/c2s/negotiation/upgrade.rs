@@ -25,7 +25,8 @@ const TASK: &str = "UPGR-SCRAM-SHA-512";
 pub struct ScramUpgrade {
     stream: ExpectAuth,
     account: BareJid,
-    /// The client's requests in `<authenticate/>`, which are carried out after the upgrade task.
+    /// What else the client has requested in `<authenticate/>`: binding, resumption or a login
+    /// token. The server carries out these requests after the upgrade task.
     request: Sasl2Request,
     /// The account's credentials, to which the keys for SCRAM-SHA-512 are added.
     credentials: Credentials,

@@ -37,8 +37,8 @@ impl C2sListener {
 }
 
 impl C2sStream<'_> {
-    /// Counts data that was read from the client against two limits: the account's rate limit, and
-    /// the limit on data that other nodes have not processed yet.
+    /// Records how much was read from the client. The amount counts towards two limits: the
+    /// account's rate limit, and the limit on data that other nodes have not processed yet.
     pub(in crate::c2s) fn count_read(&mut self, bytes: usize, stanzas: u32) {
         if bytes == 0 {
             return;

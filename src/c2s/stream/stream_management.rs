@@ -125,8 +125,11 @@ impl C2sStream<'_> {
         client_tokens.unacknowledged_message(message)
     }
 
-    /// Answers the client's `<r/>` once the answer is overdue, even if there is nothing new to
+    /// Sends the delayed answer to the client's `<r/>`, even if there is nothing new to
     /// acknowledge.
+    ///
+    /// The server delays an answer while the client's messages are still being delivered. The
+    /// caller invokes this function when the delay has reached `ACK_DELAY_MAX`.
     pub(in crate::c2s) fn send_overdue_ack(&mut self) {
         let Some(state) = &mut self.stream_management else { return };
         state.ack_due = None;
@@ -212,8 +215,9 @@ impl C2sListener {
         (StreamManagementState::new(client_tokens, entry), enabled)
     }
 
-    /// Returns what [`ClientTokens`] needs to know about the client of `session` in order to track
-    /// its stanzas. `lang` is the `xml:lang` of the client's stream.
+    /// Builds the description of a client for [`ClientTokens`], which tracks the client's stanzas.
+    /// The description holds the JID of `session`, `lang`, and a channel that returns undelivered
+    /// messages to the router. `lang` is the `xml:lang` of the client's stream.
     pub(in crate::c2s) fn counted_client(
         &self,
         session: &BoundSession,

@@ -45,14 +45,15 @@ pub(super) const PATH: &str = "/http-bind";
 
 /// Numbers that identify the types of requests between nodes.
 mod topic {
-    /// Forwards a client's HTTP request to the node that has the client's session.
+    /// Request to answer a client's HTTP request. A node sends it to the node that has the client's
+    /// session.
     pub(super) const ANSWER: u8 = 34;
-    /// Asks the receiving node to start a session for a client, because the sending node accepts no
+    /// Request to start a session for a client. A node sends it when that node itself accepts no
     /// new clients.
     pub(super) const BEGIN: u8 = 35;
-    /// Reports that a client has disconnected before its forwarded request was answered.
+    /// Notice that a client has disconnected before its forwarded request was answered.
     pub(super) const LOST: u8 = 36;
-    /// Carries one part of a long HTTP answer back to the node that forwarded the client's request.
+    /// One part of a long HTTP answer, sent back to the node that forwarded the client's request.
     /// All parts but the last are sent this way. The last part is the response to the forwarded
     /// request.
     pub(super) const PART: u8 = 37;
@@ -83,7 +84,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(75);
 /// takes this long and fails.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time limit for informing another node that a client has disconnected.
+/// Timeout of the request that tells a session's node that the client has disconnected
+/// (`topic::LOST`).
 const LOST_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Size in bytes of the buffers between the HTTP side of a session and its XMPP stream, one for

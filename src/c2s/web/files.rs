@@ -118,7 +118,8 @@ fn preflight_answer() -> Response<Body> {
     answer
 }
 
-/// Finds the upload slot that a request names, and gets the permits for the transfer.
+/// Finds the upload slot that a request names. Also takes a permit from each of the two limits on
+/// concurrent transfers: the limit for this node, and the limit for the client's IP address.
 fn open_slot(
     listener: &C2sListener,
     client: IpAddr,

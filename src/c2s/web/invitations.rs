@@ -27,8 +27,8 @@ use crate::xmpp::jid::Domain;
 /// even if every byte is percent-encoded.
 const FORM_BYTES_MAX: usize = 12 << 10;
 
-/// Headers of every page. The URL of a page contains a secret, so browsers must not send it to
-/// other sites.
+/// HTTP headers of every page. A page's URL contains a secret, so `Referrer-Policy` keeps browsers
+/// from sending the URL to other sites.
 const COMMON_HEADERS: [(HeaderName, &str); 5] = [
     (CONNECTION, "close"),
     (CONTENT_TYPE, "text/html; charset=utf-8"),
@@ -38,7 +38,7 @@ const COMMON_HEADERS: [(HeaderName, &str); 5] = [
 ];
 
 /// Header in which browsers say whether a form was sent from a page of the same origin. Forms from
-/// other pages are refused.
+/// other origins are refused.
 const FETCH_SITE: &str = "sec-fetch-site";
 
 /// The HTTP status and the page of an answer.

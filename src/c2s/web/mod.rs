@@ -83,8 +83,8 @@ impl HttpConnectionUse {
 
     /// Waits until this node shuts down, so that the caller can close an idle BOSH connection.
     ///
-    /// Never returns if the connection is not used for BOSH, or has an unanswered request, when the
-    /// shutdown begins.
+    /// When the shutdown begins, the function checks the connection once. It returns only if the
+    /// connection is used for BOSH and has no unanswered request. Otherwise it waits forever.
     async fn stopped_while_idle(&self, bosh: &BoshSessions) {
         bosh.stopped().await;
         if !self.is_bosh.load(Ordering::Relaxed) || self.progress.waits_for_server() {
@@ -97,9 +97,9 @@ impl PendingClient<'_> {
     /// Answers the first HTTP request of a connection. Returns `Ok` only if the request starts a
     /// WebSocket, on which the XMPP negotiation then goes on.
     ///
-    /// Any other request gives `Err`, even if it succeeds, because no XMPP stream follows.
-    /// [`PendingClient::close`] then goes on serving a connection for a file transfer or for BOSH.
-    /// All other connections are closed.
+    /// No XMPP stream follows any other request, so even a successful one gives `Err`. The caller
+    /// then calls [`PendingClient::close`]. Despite its name, that function keeps serving
+    /// connections for file transfers and BOSH. All other connections are closed.
     pub(super) async fn serve_http(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,

@@ -7,7 +7,7 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
 use crate::xmpp::stanza::Stanza;
 
-/// The owner of imported data, with its bare JID.
+/// The account or chat room to which imported data belongs. Each variant holds a bare JID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DataOwner {
     /// An account.
@@ -59,8 +59,8 @@ pub(super) fn room_message(
     Some(received.child(Element::new("x", MUC_USER).child(item)))
 }
 
-/// Removes the sender's real address from a chat room message, by removing its `<x/>` elements of
-/// XEP-0045. Returns `None` if the message is not valid.
+/// Removes the `<x/>` elements of XEP-0045 from a chat room message, because they hold the sender's
+/// real address. Returns `None` if the message is not valid.
 pub(super) fn without_sender_address(message: Element) -> Option<Element> {
     if message.find("x", MUC_USER).is_none() {
         return Some(message);

@@ -118,8 +118,8 @@ impl AccountDataBlock {
         if self.bytes > BLOCK_BYTES_MAX { self.flush(sink) } else { Ok(()) }
     }
 
-    /// Empties the block into `sink`, one owner after the other. The records of each owner are
-    /// sorted by their keys, and duplicates are dropped.
+    /// Empties the block into `sink`, one account or chat room after the other. The data of each is
+    /// sorted by the `number` that was passed to `add`. Duplicates are dropped.
     pub(super) fn flush(&mut self, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
         self.bytes = 0;
         for (owner, mut records) in std::mem::take(&mut self.records) {

@@ -31,22 +31,22 @@ const ADDRESSES: &str = "http://jabber.org/protocol/address";
 const OMEMO_HINT: &str = "I sent you an OMEMO encrypted message but your client doesn’t seem to \
                           support that. Find more information on https://conversations.im/omemo";
 
-/// How to build the value of an attribute that is compressed to a code.
+/// How to restore the value of a compressed attribute. The input has the attribute's one-byte code,
+/// and for some attributes also a text.
 #[derive(Clone, Copy)]
 enum AttributeValue {
-    /// The text that is stored after the attribute's code.
+    /// The value is the text in the input.
     Text,
-    /// Always this text.
+    /// The value is always this text.
     Fixed(&'static str),
-    /// The bare address of the archive's owner.
+    /// The value is the bare address of the archive's owner.
     Owner,
-    /// The address of the other party of the conversation.
+    /// The value is the address of the other party of the conversation.
     Peer,
-    /// The bare address of the archive's owner, followed by the text that is stored after the
-    /// attribute's code.
+    /// The value is the bare address of the archive's owner, with the text in the input appended.
     OwnerAndText,
-    /// The address of the other party of the conversation, followed by the text that is stored
-    /// after the attribute's code.
+    /// The value is the address of the other party of the conversation, with the text in the input
+    /// appended.
     PeerAndText,
 }
 
@@ -214,7 +214,8 @@ impl<'a> Decompressor<'a> {
         Some(())
     }
 
-    /// Converts the attributes and the content of an element.
+    /// Decompresses the attributes and the content of the element `name`, and appends the whole
+    /// element to `self.xml`.
     fn element(
         &mut self,
         name: &str,

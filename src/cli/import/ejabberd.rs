@@ -57,17 +57,19 @@ pub(super) const TABLES_BYTES_MAX: usize = 4 << 30;
 /// The data of one account or chat room.
 #[derive(Default)]
 struct EjabberdAccount {
-    /// Position in the dump of the row that defines the account or chat room. `None` if the dump
-    /// has data that belongs to the account, but does not define the account itself.
+    /// Where the dump defines the account or chat room. `None` if the dump has data that belongs to
+    /// the account, but does not define the account itself.
     origin: Option<ImportOrigin>,
     password: Option<String>,
-    /// The account's data, each record with a sort key. For an offline message, the key is its
-    /// sequence number or its time. For other records, the key is 0.
+    /// The account's data, each record with a sort key. An offline message is sorted by the column
+    /// `seq`, or by `timestamp` if the table has no `seq`. Other records have the key 0.
     records: Vec<(u64, ImportOrigin, ImportRecord)>,
     contacts: BTreeMap<String, (ImportOrigin, Element)>,
     /// The roster groups of each contact.
     groups: HashMap<String, BTreeSet<String>>,
-    /// The name of the account's default privacy list (XEP-0016).
+    /// The name of the account's default privacy list (XEP-0016), from the table
+    /// `privacy_default_list`. It is not the "active list" of XEP-0016, which lasts for only one
+    /// session.
     active_privacy_list: Option<String>,
 }
 

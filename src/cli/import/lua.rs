@@ -20,7 +20,7 @@ pub(super) enum LuaValue {
     Table(LuaTable),
 }
 
-/// A table: values without a key, and values with a key.
+/// A Lua table, split into its list items and its key-value pairs.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct LuaTable {
     /// The values without a key, in their order.
@@ -42,8 +42,9 @@ pub(super) struct LuaError {
 pub(super) struct LuaParser<'a> {
     text: &'a [u8],
     at: usize,
-    /// The byte offset and the line number at which the latest `item(…)` begins. `line` counts line
-    /// feeds from here, because counting from the start of the file each time would be slow.
+    /// The byte offset and the line number at which the latest `item(…)` begins. The method
+    /// `Self::line` starts counting lines at this offset, because counting from the start of the
+    /// file would be slow.
     item_start: (usize, u64),
 }
 

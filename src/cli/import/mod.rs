@@ -104,8 +104,8 @@ pub struct ImportArgs {
 
 /// The contents of one request: parts of the data of one or more accounts.
 ///
-/// `origins[i]` holds the positions in the input files for `parts[i]`: first the position of the
-/// account, then that of each element of the part.
+/// `origins[i]` says where in the input files `parts[i]` was read. Its first entry is for the
+/// account, and the following entries are for the part's elements.
 #[derive(Debug, Default)]
 struct ImportBatch {
     parts: Vec<ImportPart>,
@@ -126,10 +126,9 @@ struct ImportRunReport {
     /// Accounts that are skipped because no client could log in to them. The files contain data for
     /// such an account but no password, and the node has no external authentication service for it.
     unclaimed_accounts: HashSet<String>,
-    /// Domains that `domains_without_passwords` leaves out, so that the summary does not warn about
-    /// them. A domain is added if the node does not serve it, or if a part of one of its accounts
-    /// gets an outcome other than `Unclaimed`. Such an outcome normally means that the files have
-    /// the account's password.
+    /// Domains for which the summary does not warn about missing passwords. Either the node does
+    /// not serve the domain, or at least one of the domain's accounts was not skipped for lack of a
+    /// password.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -145,7 +144,8 @@ struct ImportDispatcher<'a> {
     waiting: Vec<ImportElement>,
     waiting_bytes: usize,
     /// All accounts and chat rooms that were read so far, each with the number of its archived
-    /// messages. Also shows whether a record continues an account that has appeared earlier.
+    /// messages. The map also tells whether newly read data belongs to an account that was seen
+    /// before.
     archived_counts: HashMap<String, u64>,
     /// Accounts for which data has been read, but no password or SCRAM keys yet.
     without_password: HashSet<String>,
@@ -347,10 +347,12 @@ fn send_batches(
 /// - The times of the last imported messages, which keep messages in order across parts.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending, by filling in each account's values from `tickets`.
+/// Prepares the parts of a batch for sending. Copies into each part what the node returned for the
+/// account's previous part (`tickets`): the permission to add more data, and the times of the last
+/// messages.
 ///
-/// A part is dropped if it continues an account that the node has rejected. `is_left_out` says
-/// which accounts these are.
+/// If the node has rejected an account, the account's later parts are dropped. `is_left_out` says
+/// whether an account was rejected.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,
@@ -657,9 +659,8 @@ impl ImportRunReport {
         domains.filter(|domain| !self.settled_domains.contains(*domain)).collect()
     }
 
-    /// Warns if the file at `path` has no accounts, no chat rooms and no data of either. The
-    /// warning is printed and added to the report file. Call this after the file has been read
-    /// completely.
+    /// Warns if the file at `path` contains nothing to import. The warning is printed and added to
+    /// the report file. Call this after the file has been read completely.
     fn record_file(&mut self, path: &Path, has_records: bool) {
         if !has_records {
             let line = format!("{}: no accounts, chat rooms or data of them", path.display());

@@ -128,7 +128,9 @@ fn expand_address(short: &str, account: &BareJid) -> String {
 /// that says when to archive: `A` (always), `N` (never) or `R` (roster contacts only).
 pub(super) type PreferenceRows = Vec<(String, String)>;
 
-/// Converts archive preferences. The row with an empty address holds the default policy.
+/// Converts an account's rows of `mam_config` to a `<prefs/>` element (XEP-0441). Each row gives
+/// the archiving policy for one contact's address. The row without an address gives the default
+/// policy.
 pub(super) fn archive_preferences(rows: PreferenceRows) -> Element {
     let default = rows.iter().find(|(address, _)| address.is_empty());
     let default = match default.map(|(_, letter)| letter.as_str()) {

@@ -36,11 +36,11 @@ const PEP_PREFIX: &str = "pep_";
 /// Character between the namespace and the name of an attribute in Prosody's files.
 const NS_DIVIDER: char = '\u{1}';
 
-/// The imported stores that hold one Lua table per account, such as the account's roster.
+/// Names of the Prosody stores to import that have one Lua table per account, such as the roster.
 pub(super) const ACCOUNT_VALUES: [&str; 8] =
     ["accounts", "roster", "vcard", "private", "blocklist", "privacy", "pep", "archive_prefs"];
 
-/// The imported stores that hold a list of messages per account.
+/// Names of the Prosody stores to import that have a list of messages per account.
 const ACCOUNT_LISTS: [&str; 2] = ["offline", "archive"];
 
 /// The store with the archives of chat rooms.
@@ -185,7 +185,8 @@ struct ProsodyAccount<'a, 'b> {
     /// The name of the account's files, without extension.
     file_stem: &'a str,
     jid: String,
-    /// Whether the files belong to a chat room whose occupants see each other's real addresses.
+    /// For a chat room, whether its occupants see each other's real addresses. Always `false` for
+    /// an account.
     shows_addresses: bool,
     sink: &'a mut ImportSink<'b>,
 }
@@ -314,7 +315,7 @@ impl ProsodyAccount<'_, '_> {
     }
 }
 
-/// An entry of a store that is a list: an offline or archived message, or an item of a PEP node.
+/// One entry of a list in Prosody's data: an offline or archived message, or an item of a PEP node.
 pub(super) struct ProsodyListEntry {
     pub(super) key: Option<String>,
     /// When the entry was stored (XEP-0082).
@@ -525,7 +526,8 @@ fn active_privacy_list(table: &LuaTable) -> Option<Element> {
 }
 
 /// Converts the archive preferences of an account. `table` maps addresses to `true` (always
-/// archive) or `false` (never archive). The default policy is under the key `false`.
+/// archive) or `false` (never archive). Prosody puts the default policy into the same table, using
+/// the boolean `false` as the key in place of an address.
 fn archive_preferences(table: &LuaTable) -> Element {
     let default = match table.common_value() {
         Some(LuaValue::Boolean(true)) => ArchivePolicy::Always,
@@ -586,8 +588,8 @@ fn node_form(options: &LuaTable) -> Element {
     })
 }
 
-/// Whether all occupants of a chat room see each other's real addresses. `room` is the room's table
-/// in the store `config`.
+/// Whether all occupants of a chat room see each other's real addresses. `room` is the room's Lua
+/// table from Prosody's store `config`.
 pub(super) fn shows_addresses(room: &LuaTable) -> bool {
     let whois = room.get("_data").and_then(|data| data.table()?.get("whois")?.text());
     whois == Some("anyone")

@@ -23,7 +23,8 @@ use crate::xmpp::namespaces::CLIENT;
 /// configured with `storage = "sql"`.
 pub(super) const DATABASE_FILE: &str = "prosody.sqlite";
 
-/// Name of the table in which Prosody stores single values, such as a contact in a roster.
+/// Name of the table in which Prosody stores key-value data, such as the contacts of a roster.
+/// Messages and published items are in another table, `LISTS`.
 const VALUES: &str = "prosody";
 
 /// Name of the table in which Prosody stores lists: messages and published items.

@@ -33,7 +33,8 @@ pub(super) struct ImportOrigin {
 /// A chat room is represented as an account without a password.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ImportRecord {
-    /// An account. It may appear again, with more data.
+    /// An account or a chat room. A reader may produce this record several times for one account.
+    /// The data that follows each record is added to the account.
     Account {
         /// The bare JID of the account, as the other server writes it.
         jid: String,
@@ -43,20 +44,20 @@ pub(super) enum ImportRecord {
     /// The start of data that belongs to an account. Unlike [`Self::Account`], this record does not
     /// define the account, and has no password.
     ///
-    /// Normally an earlier `Account` record has defined the account. Without such a record, the
-    /// other server stores no password for the account: either an external service checks its
-    /// logins, or the account was removed.
+    /// Normally an earlier `Account` record has defined the account. If there was none, the import
+    /// concludes that the other server has no password for the account. Either an external service
+    /// checks the account's logins, or the account was removed.
     AccountData {
         /// The bare JID of the account, as the other server writes it.
         jid: String,
     },
     /// Data of the current account: a child of `<user/>` in XEP-0227.
     Data(Element),
-    /// The start of a chat room's archived messages; [`Self::AccountEnd`] marks their end.
+    /// The start of a chat room's archived messages. [`Self::AccountEnd`] follows the last message.
     ///
-    /// The messages are imported only if the room has appeared in an earlier [`Self::Account`]
-    /// record. This is because the old server may have kept the archives of rooms that no longer
-    /// exist.
+    /// The room itself is defined like an account, by an earlier [`Self::Account`] record. Without
+    /// that record the messages are not imported, because the old server may have kept the archives
+    /// of rooms that no longer exist.
     RoomArchive {
         /// The address of the room.
         jid: String,
@@ -98,8 +99,8 @@ pub(super) enum ImportFileError {
     /// The file cannot be read.
     #[error("{0}: {1}")]
     File(String, #[source] io::Error),
-    /// The sink accepts no more records, because a request to the node has failed. The error of
-    /// that request was already printed.
+    /// The import stops, because a request to the node has failed. The error of that request was
+    /// already printed.
     #[error("stopped")]
     Stopped,
 }
@@ -198,7 +199,8 @@ pub(super) fn decode_percent(text: &str) -> Option<Cow<'_, str>> {
 pub(super) mod tests {
     use super::*;
 
-    /// What a reader finds, one line each: accounts, elements as XML, and skipped data.
+    /// Runs the reader function `read`, and returns one line of text for each record that it
+    /// produces. `AccountEnd` records are left out.
     pub(in crate::cli::import) fn describe_records(
         read: impl FnOnce(&mut ImportSink<'_>) -> Result<(), ImportFileError>,
     ) -> Vec<String> {

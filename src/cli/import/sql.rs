@@ -50,8 +50,9 @@ impl SqlRow<'_> {
         self.values.iter().flatten().map(String::len).sum()
     }
 
-    /// Reports the row to `sink` if one of its values had invalid UTF-8. The report is a `Skipped`
-    /// record, but the row is still imported, with U+FFFD in place of the invalid bytes.
+    /// Reports to `sink` if one of the row's values had invalid UTF-8. The row is still imported,
+    /// with U+FFFD in place of the invalid bytes. The report is a `Skipped` record that refers only
+    /// to those bytes.
     pub(super) fn report_damage(
         &self,
         origin: &ImportOrigin,
@@ -234,7 +235,7 @@ struct SqlDump {
 enum SqlScanState {
     Code,
     Quotes(u8),
-    /// In a text of PostgreSQL with escape sequences: `E'…'`.
+    /// In a PostgreSQL string literal that allows backslash escapes: `E'…'`.
     EscapedQuotes,
     /// In a comment that runs from `--` to the end of the line. Holds the position of the `--`.
     Comment(usize),
