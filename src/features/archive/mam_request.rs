@@ -10,7 +10,8 @@ use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::{DATA, MAM, RESULT_SET};
 
-/// Number of messages on a page if the client does not ask for a number. Clients request 20 to 100.
+/// Number of messages on a page if the client gives no page size. Clients that do give one
+/// typically ask for 20 to 100.
 const PAGE_DEFAULT: usize = 100;
 /// Maximum number of messages on a page. A client that requests more gets this number.
 const PAGE_MAX: usize = 250;
@@ -23,8 +24,8 @@ const IDS_MAX: usize = PAGE_MAX;
 ///
 /// A client sends the complete lists with every change, so the limit has two constraints:
 /// - It must be high enough for lists imported from another server, or the client could not change
-///   them. They had to fit into one stanza there (256 KiB by default), so they are rarely longer
-///   than this.
+///   them. The other server also needed the lists in one stanza (256 KiB by default), so they
+///   rarely exceed this limit.
 /// - It must be below the maximum number of elements in a stanza (`Limits::client`). The server
 ///   closes the stream if a stanza has more.
 const ADDRESSES_MAX: usize = 8_000;
@@ -44,8 +45,9 @@ pub struct MamQuery {
 ///
 /// # Errors
 ///
-/// `bad-request`; `item-not-found` for ids that cannot be in any archive; `feature-not-implemented`
-/// for unknown fields and ways of paging.
+/// - `bad-request` if the query is malformed, or names too many ids.
+/// - `item-not-found` if an id cannot be in any archive.
+/// - `feature-not-implemented` for an unknown form field, or for paging by `<index/>`.
 pub fn parse_query(element: &Element) -> Result<MamQuery, StanzaError> {
     let mut query = ArchiveQuery { max: PAGE_DEFAULT, ..ArchiveQuery::default() };
     if let Some(form) = element.find("x", DATA) {

@@ -39,7 +39,7 @@ use crate::xmpp::stanza::{ChildName, Stanza};
 #[derive(Debug)]
 pub struct MessageArchiveManagement {
     config: Config,
-    /// The archives; empty until the first call of [`Self::store`].
+    /// The store of the archives. The first call of [`Self::store`] creates it.
     store: OnceLock<Arc<ArchiveStore>>,
 }
 

@@ -59,7 +59,8 @@ const QUEUED_WRITES_MAX: usize = 16_384;
 /// fail as if the disk had failed.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 
-/// The approximate size of the records that are written and synced together, in bytes.
+/// Approximate limit for the total size of one batch of records, in bytes. A batch is written to
+/// the disk with a single sync.
 const WRITE_BYTES: usize = 8 << 20;
 
 /// Minimum time between two syncs of the disk. Records that several nodes send in this time are
@@ -86,16 +87,17 @@ const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 /// be wrong, and does not affect new positions.
 const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
-/// How long new messages keep going to the durable table after the loss of a node whose version has
-/// no log.
+/// Time for which new messages still go to the durable table after an old node is lost. An old node
+/// runs a version of the server that has no archive log.
 ///
-/// That node may return with the same version, and could then read only that table. The wait ends
-/// at once if the node returns with a version that has the log. This is an unmeasured default,
-/// chosen to be longer than an upgrade takes, including a rollback.
+/// That node may return with the same version, and could then read only the durable table. The
+/// period ends at once if the node returns upgraded. This is an unmeasured default, chosen to be
+/// longer than an upgrade takes, including a rollback.
 const OLD_NODE_TIME: Duration = Duration::from_secs(3_600);
 
-/// How long before its expiry a record stops being compared with other nodes, in microseconds. A
-/// node whose clock is ahead may already have deleted such a record.
+/// Safety margin before the expiry of a record, in microseconds. Records that expire within this
+/// time are left out of comparisons between nodes. A node whose clock is ahead may already have
+/// deleted them.
 const EXPIRY_MARGIN_MICROS: u64 = 600_000_000;
 
 /// Maximum number of requests from other nodes that this node serves from its disk concurrently.
@@ -106,15 +108,17 @@ const READS_MAX: usize = 4;
 /// request is refused.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often a waiting request from another node checks whether this node has caught up.
+/// Interval at which this node checks whether it has caught up, while another node's request waits
+/// for that. Requests to export or count records wait, because the answer would otherwise be
+/// incomplete.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time limit for another node's answer about archives. It allows that node to spend
 /// [`CATCH_UP_TIME_MAX`] catching up and then to read from its disk.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Time limit for fetching the missing records of an archive ([`ReplicatedLog::complete`]).
-/// Messages of the archive's owner wait for the fetch, so a hanging disk must not block it forever.
+/// Time limit for fetching the missing records of an archive ([`ReplicatedLog::complete`]). The
+/// owner's new messages wait for the fetch, so the fetch must end even if a node's disk hangs.
 ///
 /// This is an unmeasured default. It is longer than the timeout of a single request during the
 /// fetch (`READ_TIME_MAX` in `log::replication`, 10 seconds).
@@ -146,19 +150,20 @@ pub trait RetentionPolicy: Send + Sync {
     /// deleted. Returns [`RecordId::MIN`] if nothing was deleted. Reads from the disk.
     fn first_kept(&self, owner: &str) -> RecordId;
 
-    /// Returns the smallest id of an owner's records that file maintenance must keep on the disk.
+    /// Returns the id from which file maintenance must keep an owner's records on the disk.
     ///
-    /// Maintenance asks about many owners, so this method reads from the disk only for an owner
-    /// with deleted records. It may return a smaller id than [`Self::first_kept`]. Some deleted
-    /// records then stay on the disk.
+    /// This is a cheaper variant of [`Self::first_kept`], because maintenance asks about many
+    /// owners. It reads from the disk only if it already knows that the owner has deleted records.
+    /// It can therefore miss a deletion and return a smaller id. The deleted records then stay on
+    /// the disk for longer.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
 /// Owners and ids of records that another node has sent and that are on this node's disk.
 pub type ReceivedRecords = Vec<(Arc<str>, RecordId)>;
 
-/// A page of exported records, together with the owner and the id at which the next page begins.
-/// The second value is `None` on the last page.
+/// A page of exported records, and where the next page begins (an owner and an id). The second
+/// value is `None` on the last page.
 pub type ExportedPage = (Vec<OwnedRecord>, Option<(Box<str>, RecordId)>);
 
 /// Records that wait for the disk.
@@ -174,20 +179,20 @@ struct QueuedWrite {
     flushed: Option<oneshot::Sender<()>>,
 }
 
-/// The members of the cluster, and which of them run a version that has the log of archives. Older
-/// versions do not have it.
+/// The members of the cluster, and which of them support the archive log. Older versions of the
+/// server do not support it.
 struct LogMembers {
     /// All members, as of the last update of this struct. `None` before the first update.
     all: Option<Arc<ClusterMembers>>,
-    /// This node, and the other members whose version has the log.
+    /// This node, and the other members that support the archive log.
     with_log: Arc<ClusterMembers>,
-    /// Whether the version of each other member has the log. While there is no connection to a
-    /// member, its entry stays as it is.
+    /// For every other member, whether its version of the server supports the archive log. While
+    /// there is no connection to a member, its entry stays as it is.
     knows_log: BTreeMap<NodeId, bool>,
-    /// Lost nodes that ran a version without the log, with the time at which each was lost.
+    /// Lost nodes that did not support the archive log, with the time at which each was lost.
     lost_old_nodes: BTreeMap<NodeName, Instant>,
-    /// A member has a version without the log, or such a node was lost less than [`OLD_NODE_TIME`]
-    /// ago.
+    /// Whether a member runs a version of the server that has no archive log. Also true if such a
+    /// node was lost less than [`OLD_NODE_TIME`] ago.
     has_old_node: bool,
 }
 
@@ -204,9 +209,9 @@ struct ExpiryClock {
     time: u64,
     /// The time against which expiry is measured, in microseconds since 1970.
     ///
-    /// The system clock is read once an hour. Each reading is stored here an hour later, unless the
-    /// clock has jumped forward in that hour. Until a reading is stored, this is 0 and nothing
-    /// expires.
+    /// The system clock is read once an hour. A reading is stored here only an hour later, and only
+    /// if the clock has not jumped forward in that hour. A clock that is briefly wrong therefore
+    /// deletes no messages. Until a reading is stored, this field is 0 and nothing expires.
     trusted_time: u64,
 }
 
@@ -252,13 +257,15 @@ fn append_error(reason: &str) -> StoreError {
     StoreError { place: STORE_NAME.into(), reason: reason.into() }
 }
 
-/// Returns the smallest id of an owner's records that is included in comparisons with other nodes.
+/// Returns the id at which comparisons of an owner's archive with other nodes begin. Older records
+/// have been deleted, have expired, or are about to expire.
 fn first_compared(policy: &dyn RetentionPolicy, owner: &str) -> RecordId {
     let expired = policy.now().saturating_sub(policy.kept()).saturating_add(EXPIRY_MARGIN_MICROS);
     policy.first_kept(owner).max(RecordId::first_at(expired))
 }
 
-/// Answers a request about archives on a node without a log, so that the asking node does not wait.
+/// Answers another node's request about archives when this node has no archive log. The answer is a
+/// refusal or an empty result, so that the asking node need not wait for a timeout.
 pub fn refuse_request(node_request: NodeRequest) {
     let answer = match decode(&node_request.body) {
         Some(LogRequest::Store(_)) => NOT_STORED,
@@ -275,8 +282,10 @@ impl ExpiryClock {
         Self { checked_at: now, time, trusted_time: 0 }
     }
 
-    /// Checks the system clock if the last check was at least an hour ago. Must be called
-    /// regularly. `time` is the current system time, in microseconds since 1970.
+    /// Advances `trusted_time` to the previous reading of the system clock, unless that clock has
+    /// jumped forward since. Does nothing if the previous reading is less than an hour old.
+    ///
+    /// Must be called regularly. `time` is the current system time, in microseconds since 1970.
     fn update(&mut self, now: Instant, time: u64) {
         let elapsed = now.saturating_duration_since(self.checked_at);
         if elapsed < GARBAGE_INTERVAL {
@@ -295,9 +304,9 @@ fn micros(span: Duration) -> u64 {
 }
 
 impl ReplicatedLog {
-    /// Opens the log in `folder`. Also returns a channel that reports the records received from
-    /// other nodes. Must be called within a Tokio runtime, which is then used for requests to other
-    /// nodes.
+    /// Opens the log in `folder`. Returns the log, and a channel that reports the records received
+    /// from other nodes. Must be called within a Tokio runtime, which is then used for requests to
+    /// other nodes.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -384,13 +393,13 @@ impl ReplicatedLog {
         self.last_micros.load(Ordering::Relaxed)
     }
 
-    /// The error of a failing disk; `None` if it works.
+    /// The error of this node's disk, or `None` if the disk works.
     pub fn store_error(&self) -> Option<StoreError> {
         self.health.error()
     }
 
-    /// Stores records on several nodes, and returns on how many disks they are. The record with the
-    /// fewest copies decides. Storing a record again has no effect.
+    /// Stores records on several nodes, and returns the number of disks that have them. If the
+    /// number differs between records, returns the lowest. Storing a record again has no effect.
     ///
     /// Must be called on the owners' home node. The total size of the records must not exceed
     /// [`APPEND_BYTES_MAX`](requests::APPEND_BYTES_MAX), unless there is only one record.
@@ -471,14 +480,15 @@ impl ReplicatedLog {
         self.has_caught_up.load(Ordering::Relaxed)
     }
 
-    /// Whether this node has caught up ([`Self::has_caught_up`]) at least once since it became able
-    /// to be a home node. If so, an archive on this node lacks at most its latest records.
+    /// Whether this node has caught up ([`Self::has_caught_up`]) at least once since it finished
+    /// joining the cluster. If so, only the latest records of an archive can be missing on this
+    /// node.
     pub fn was_caught_up(&self) -> bool {
         self.was_caught_up.load(Ordering::Relaxed)
     }
 
-    /// Begins to fetch all records of a node that is about to leave the cluster.
-    /// [`Self::has_caught_up_with`] says when this is done.
+    /// Begins to fetch from `node` the records that this node lacks. Called when `node` is about to
+    /// leave the cluster. [`Self::has_caught_up_with`] says when the fetch is done.
     pub fn start_catch_up(&self, node: NodeId) {
         self.handle_event(ReplicationEvent::CatchUp { node });
     }
@@ -491,7 +501,7 @@ impl ReplicatedLog {
         !has_log || lock(&self.core).has_caught_up_with(node)
     }
 
-    /// Keeps the archives equal to those of the other nodes; runs until the cluster ends.
+    /// Keeps this node's archives equal to those of the other nodes. Runs until this node stops.
     pub async fn keep_in_sync(self: Arc<Self>) {
         let mut members = self.cluster.watch_members();
         self.update_members();
@@ -544,8 +554,10 @@ impl ReplicatedLog {
     }
 
     /// Divides the archives among the nodes that can be home nodes, and returns each node with its
-    /// share. The caller puts a share into its request to that node, so that the nodes together
-    /// answer for each archive once.
+    /// share of the archives.
+    ///
+    /// A caller that exports or counts all archives asks each of these nodes for that node's share.
+    /// Exactly one node then answers for each archive.
     pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
         self.update_members();
         let members = Arc::clone(&lock(&self.members).with_log);
@@ -577,7 +589,7 @@ impl ReplicatedLog {
     }
 
     /// Requests a page of an owner's records from the home node, starting at the id `from`. Returns
-    /// the records and the id at which the next page starts, or `None` if this is the last page.
+    /// the records, and the id at which the next page starts. That id is `None` on the last page.
     ///
     /// # Errors
     /// [`StoreError`]: the node has not answered.
@@ -705,7 +717,8 @@ impl ReplicatedLog {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// If this node has lost records, begins to fetch them from other nodes.
+    /// Checks whether a damaged file has caused a loss of records on this node. If so, tells the
+    /// replication state machine, which fetches the records from other nodes.
     fn report_loss(&self) {
         if self.log.take_loss() {
             warn!(
@@ -805,7 +818,8 @@ impl ReplicatedLog {
         }
     }
 
-    /// Writes and syncs records together, and reports the result of each write.
+    /// Writes the records of all writes in `batch` to the disk, with a single sync. Then reports
+    /// the result to the state machine, once for each write.
     fn write_batch(&self, batch: Vec<QueuedWrite>) {
         let (mut records, mut received) = (Vec::new(), ReceivedRecords::new());
         let (mut writes, mut flushed, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -928,8 +942,9 @@ fn write_queued_records(queue: &Receiver<QueuedWrite>, replicated_log: &Weak<Rep
     }
 }
 
-/// Rewrites and deletes files of the log, and tests a disk that has failed. Ends when the log is
-/// dropped.
+/// Runs the maintenance loop until the log is dropped. The loop compacts the log's files and
+/// deletes expired ones. If this node's disk has failed, the loop also checks whether it works
+/// again.
 fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
     let mut next_collection = Instant::now() + GARBAGE_INTERVAL;
     let (mut expiry_clock, mut last_error): (Option<ExpiryClock>, _) = (None, None);

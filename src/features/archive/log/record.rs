@@ -122,13 +122,13 @@ impl LogRecord {
     }
 }
 
-/// Hashes a record's id, and whether the record is a removal.
+/// Returns a hash of a record's `id` and of the flag `is_removed`.
 ///
 /// To find out whether they have the same records, nodes add up these hashes and compare the sums.
 /// The order of the records therefore does not matter.
 ///
-/// The hash need not be cryptographic, because clients cannot choose the random half of an id. The
-/// hash function is part of the protocol between nodes and of the file format.
+/// The hash need not be cryptographic, because half of each id is a random number that clients
+/// cannot choose. The hash function is part of the protocol between nodes and of the file format.
 pub(super) fn record_digest(id: RecordId, is_removed: bool) -> u64 {
     // the finalizer of SplitMix64 (Steele, Lea and Flood, 2014)
     let mix = |mut word: u64| {

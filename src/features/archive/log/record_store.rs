@@ -4,7 +4,8 @@
 //!
 //! A record is an archived message, or the removal of one. Its owner is the account or chat room
 //! whose archive it belongs to. A digest is a checksum of a range of records, which nodes compare
-//! to find out whether they have the same records.
+//! to find out whether they have the same records. The store appends new records to numbered files
+//! called journals.
 
 use std::ops::RangeInclusive;
 
@@ -17,27 +18,27 @@ use crate::store::engine::StoreError;
 /// can later ask for only the archives that have changed since.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorePosition {
-    /// Identifies the run of the store in which this position was taken. A run lasts from opening
-    /// the store to closing it, and gets a random number.
+    /// Random id of the epoch that this position belongs to. An epoch lasts from opening the store
+    /// to closing it.
     pub epoch: u64,
-    /// The number of the journal, which is the file to which the store was writing.
+    /// The number of the journal that the store was appending to at this position.
     pub journal: u64,
-    /// The size in bytes that the journal had at this position.
+    /// The size in bytes that the store's current journal had at this position.
     pub bytes: u64,
 }
 
 /// One page of the list of owners that [`RecordStore::changed_owners`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnerPage {
-    /// The owners, sorted by name. Each comes with an id: none of the owner's changed records has a
-    /// smaller one.
+    /// The owners whose archives have changed since the requested position, sorted by name. Each
+    /// owner comes with a lower bound for the ids of its changed records.
     pub owners: Vec<(Box<str>, RecordId)>,
     /// Whether this is the last page.
     pub is_last: bool,
 }
 
-/// The digest of a range of one owner's records. Only the end of the range is stored: in a list of
-/// digests, each range begins directly after the previous one.
+/// The digest of a range of one owner's records. The struct names only the range's upper bound: in
+/// a list of digests, each range begins directly after the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeDigest {
     /// The last id in the range.

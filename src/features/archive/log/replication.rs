@@ -35,31 +35,33 @@ const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time allowed for all nodes to learn that a node has joined or left, in milliseconds. This is an
-/// unmeasured default, chosen to be longer than that usually takes.
+/// unmeasured default, chosen to be longer than the nodes usually need.
 ///
 /// Such a change can give an archive a new home node. The former home node goes on confirming
 /// records until it learns of the change. For this long after a change, the new home node therefore
 /// does not assume that it has all records.
 const VIEW_MILLIS: u64 = 1_000;
 
-/// The longest time that a record can wait in this node's write queue, in milliseconds.
+/// Upper estimate of the time that a record waits in this node's write queue, in milliseconds.
 ///
 /// A full queue takes 16 writes to empty. Each takes at most 5 seconds: a slower disk counts as
 /// failing, and its node stops being a home node. That makes 80 seconds; the rest is a margin.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
 /// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`], that is, per half
-/// second. This limits the copying of a lost node's archives to 32 MiB a second, which leaves disk
-/// and network capacity for new messages. This is an unmeasured default, about a third of the
-/// throughput of a hard disk or a gigabit network.
+/// second.
+///
+/// After a node is lost, comparisons restore the third copy of its archives from the remaining
+/// nodes. The limit of 32 MiB a second leaves disk and network capacity for new messages. It is an
+/// unmeasured default, about a third of the throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
-/// Detects a stall of the process: a gap between two events that is longer than this, in
-/// milliseconds. A [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
+/// Gap between two events above which this process counts as having stalled, in milliseconds. A
+/// [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
 ///
-/// After a stall, this node compares its archives with those of all other nodes. If it was out of
-/// contact for a shorter time, it relies on the other nodes to ask for a comparison
-/// ([`LogRequest::Compare`]).
+/// After a stall, this node compares its archives with those of all other nodes. A shorter gap
+/// causes no comparison by itself. If another node has lost contact during that gap, it tells this
+/// node to compare ([`LogRequest::Compare`]).
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -78,8 +80,9 @@ pub struct ReplicationCore {
     /// The size of the records that comparisons have fetched since the last
     /// [`ReplicationEvent::Tick`], in bytes.
     copied_bytes: usize,
-    /// The number of the [`FetchJob`] that is paused until the next [`ReplicationEvent::Tick`]
-    /// because [`COPIED_BYTES_MAX`] was reached. `None` if no job is paused.
+    /// The id of the [`FetchJob`] that waits for the next [`ReplicationEvent::Tick`], if there is
+    /// one. A job waits once comparisons have fetched [`COPIED_BYTES_MAX`] bytes since the last
+    /// tick.
     paused_fetch: Option<u64>,
     completions: BTreeMap<u64, PendingCompletion>,
     pub(super) comparison: ComparisonState,
@@ -118,7 +121,8 @@ struct PendingAppend {
     /// The home nodes of the records' owners, which must answer before the append is finished.
     /// Usually this node is the only one. After a change of the members, there may be others.
     homes: BTreeSet<NodeId>,
-    /// Whether this node is still writing the records to its own disk.
+    /// Whether the write to this node's own disk is still in progress. Afterwards, `is_written`
+    /// says whether the write has succeeded.
     is_unwritten: bool,
     is_written: bool,
     error: Option<StoreError>,
@@ -140,8 +144,8 @@ struct RecordGroup {
 struct FetchJob {
     purpose: FetchPurpose,
     node: NodeId,
-    /// The records that the current request asks for. After a partial answer, only those that are
-    /// still outstanding.
+    /// The records that the current request asks for. If an answer brings only some of them, the
+    /// list is reduced to the rest.
     wanted: Vec<WantedRecords>,
     /// What further requests will ask for.
     later: Vec<WantedRecords>,
@@ -165,14 +169,17 @@ impl PendingAppend {
         group.stored + usize::from(self.is_written)
     }
 
-    /// Returns how many disks have the records, or `None` if the append is not finished yet. The
-    /// record with the fewest copies decides. If a record is on no disk, the result is an error.
+    /// Returns the number of disks that have the records, or `None` if the append is not finished
+    /// yet. If the number differs between records, returns the lowest. If a record is on no disk,
+    /// the result is an error.
     ///
     /// The append is finished in either of these cases:
     /// - This node's write has ended, and all nodes that were sent the records have answered.
-    /// - Every record is on [`DISKS_MIN`] disks, and the home nodes have answered. The append waits
-    ///   for a new home node, because that node must have every record that the former one has
-    ///   confirmed.
+    /// - Every record is on [`DISKS_MIN`] disks, and the current home node of each owner has
+    ///   answered.
+    ///
+    /// An owner's home node can change during the append. The new home node's answer is needed
+    /// because that node must have every record that the former one has confirmed.
     fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
         if self.is_unwritten && self.homes.contains(&me) {
             return None;
@@ -306,9 +313,11 @@ impl ReplicationCore {
     /// Whether this node is sure to have every archive for which it is the home node. This requires
     /// both of the following:
     /// - This node has fetched its missing records from the other members.
-    /// - Fewer than three nodes are lost or unable to be home nodes. Otherwise all three copies of
-    ///   an archive might be on those nodes. This condition does not apply in a cluster of up to
-    ///   three nodes, where every node keeps all archives.
+    /// - At most two nodes are unavailable. With three, all copies of an archive might be on those
+    ///   nodes. A node is unavailable if it is lost, is still joining, or has a failing disk.
+    ///
+    /// In a cluster of up to three nodes, the first condition is enough, because every node keeps
+    /// all archives.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
@@ -322,8 +331,9 @@ impl ReplicationCore {
         self.now < self.comparison.changed_at + QUEUED_MILLIS_MAX
     }
 
-    /// Whether this node has all the records that `node` had when the latest comparison with `node`
-    /// was requested.
+    /// Whether this node has fetched all the records that it lacked from `node`. A membership
+    /// change or a `ReplicationEvent::CatchUp` for `node` resets the result to `false`, until a
+    /// new comparison with `node` has succeeded.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.comparison.caught_up_with.contains(&node)
     }
@@ -387,7 +397,9 @@ impl ReplicationCore {
     }
 
     /// Sends records of a [`PendingAppend`] to other nodes. `append` is its key in `self.appends`.
-    /// `requests` says which record groups each node gets, as indices into `PendingAppend::groups`.
+    ///
+    /// The append's records are grouped by the nodes that should store them. For each node,
+    /// `requests` lists the groups to send, as indices into `PendingAppend::groups`.
     fn send_groups(
         &mut self,
         append: u64,
@@ -459,8 +471,8 @@ impl ReplicationCore {
         owners.map(|owner| self.members.home_node(owner.as_bytes())).collect()
     }
 
-    /// Determines the home nodes of the records' owners again, because the members have changed
-    /// while the records are being stored.
+    /// Recomputes the home nodes for the records of an unfinished append, after a membership
+    /// change. `append` is the key in `self.appends`.
     fn update_homes(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let homes = self.homes_of(&pending.records);
@@ -471,10 +483,11 @@ impl ReplicationCore {
         self.finish_append(append, out);
     }
 
-    /// Sends the records of a pending append to further nodes, if necessary. They go to:
-    /// - each home node that has not been sent them yet;
-    /// - substitutes for nodes that failed to store them, so that [`DISKS_MIN`] disks can still be
-    ///   reached.
+    /// Sends the records of a pending append to further nodes, if necessary:
+    /// - If another node has become the home node of an owner, it gets the records that it has not
+    ///   been sent yet.
+    /// - If a node has failed to store the records, a substitute gets them. The goal is still to
+    ///   store them on [`DISKS_MIN`] disks.
     fn ask_further_nodes(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -650,8 +663,8 @@ impl ReplicationCore {
         out.push(ReplicationAction::Read { read, what });
     }
 
-    /// Reads this node's log to find out which records it lacks. `what` is a
-    /// [`ReadAction::FindMissing`].
+    /// Starts a read of this node's log, to find the records that the other node has and this node
+    /// lacks. The argument `what` must be a [`ReadAction::FindMissing`].
     pub(super) fn read_for_comparison(
         &mut self,
         what: ReadAction,
@@ -684,13 +697,14 @@ impl ReplicationCore {
     }
 }
 
-/// Whether `member` stays in the cluster. If not, copies of records on its disk do not count,
-/// because the disk leaves with it.
+/// Whether `member` is not about to leave the cluster. The copies on a leaving member's disk do not
+/// count towards the required number of copies.
 fn is_staying(member: &ClusterMember) -> bool {
     member.state != NodeState::Leaving
 }
 
-/// Whether a node can be a home node: it has its data and a working disk, and stays in the cluster.
+/// Whether `member` can be a home node: it has finished joining, its disk works, and it is not
+/// leaving the cluster.
 pub fn is_settled(member: &ClusterMember) -> bool {
     matches!(member.state, NodeState::Serving | NodeState::Draining)
 }

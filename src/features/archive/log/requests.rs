@@ -2,8 +2,9 @@
 //! local log. No state is kept between requests.
 //!
 //! A record is an archived message, or the removal of one. Its owner is the account or chat room
-//! whose archive it belongs to. The owner's home node makes all changes to the archive. A digest is
-//! a checksum of a range of records.
+//! whose archive it belongs to. The owner's home node makes all changes to the archive. A node's
+//! share is the set of archives for which it is the home node. A digest is a checksum of a range of
+//! records.
 //!
 //! A node finds its missing records by a comparison with another node. First it asks the other node
 //! for a list of owners, with a digest of each archive. Then it requests the records of each
@@ -28,8 +29,8 @@ use crate::features::archive::log::record_store::{
 };
 use crate::store::engine::StoreError;
 
-/// An answer is full when its records reach this size, in bytes. The last record may take it over
-/// the limit. Even with a last record of the maximum size, the answer fits into a message between
+/// Total size of records at which an answer is full, in bytes. The last record may exceed the
+/// limit. Even with a last record of the maximum size, the answer fits into a message between
 /// nodes.
 const ANSWER_BYTES: usize = 256 << 10;
 
@@ -63,11 +64,12 @@ const READ_RECORDS: usize = 256;
 /// read, up to `READ_RECORDS`.
 const FIRST_RECORDS: usize = 4;
 
-/// Number of ranges at the end of an archive that each get a digest of their own in a request for
-/// missing records.
+/// Number of short ranges in a request for missing records. They cover the newest records of the
+/// archive.
 ///
-/// The local store splits an archive into ranges of records. Older ranges share digests to keep the
-/// request short: going back in time, a digest covers two ranges, then four, then eight, and so on.
+/// The local store splits an archive into short ranges of records. The newest ranges get one digest
+/// each. Older ranges are combined to keep the request short: going back in time, a digest covers
+/// two ranges, then four, then eight, and so on.
 const SINGLE_RANGES: usize = 4;
 
 /// The answer to [`LogRequest::Store`] if the records are on the disk.
@@ -96,8 +98,9 @@ pub enum LogRequest {
     Export(ExportRequest),
     /// Count old records; answered by [`OldRecordCounts`].
     CountOld(CountRequest),
-    /// Start a comparison with the asking node. The two nodes were out of contact, so the receiving
-    /// one may have missed records without noticing. Answered by [`NO_ANSWER`].
+    /// Asks the receiving node to start a comparison with the sending node. The two nodes were out
+    /// of contact, so the receiving node may have missed records without noticing. The reply is
+    /// empty ([`NO_ANSWER`]).
     Compare,
 }
 
@@ -106,21 +109,22 @@ pub enum LogRequest {
 pub struct ArchiveShare {
     /// The home node of the selected archives.
     pub home: NodeName,
-    /// The nodes among which the home node of each archive is chosen.
+    /// The names of all nodes that can be home nodes. The answering node computes each archive's
+    /// home node from this list, to decide whether the archive is in the share.
     pub names: Vec<NodeName>,
 }
 
 /// Asks for all records of one or more archives, page by page.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRequest {
-    /// The owner whose archive is sent first. If it is empty, only the archives in `share` are
-    /// sent.
+    /// The owner whose archive is sent first, before the archives that `share` selects. An empty
+    /// name means that there is no such owner.
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// Selects the archives that are sent after the archive of `owner`: those in this share whose
-    /// owners' names sort after `owner`. They are sent in the order of the names. If this is
-    /// `None`, only the archive of `owner` is sent.
+    /// Selects further archives to send, by their home node. They are sent in the order of their
+    /// owners' names, beginning after the name in `owner`. If this field is `None`, only the
+    /// archive of `owner` is sent.
     pub share: Option<ArchiveShare>,
 }
 
@@ -129,17 +133,18 @@ pub struct ExportRequest {
 pub struct ExportedRecords {
     /// The encoded records.
     pub records: Bytes,
-    /// The values of `owner` and `from` for the next request. `None` if there are no more records.
+    /// Where the next request continues: the values for `ExportRequest::owner` and
+    /// `ExportRequest::from`. `None` if there are no more records.
     pub next: Option<(Box<str>, RecordId)>,
 }
 
 /// Asks how many old records each owner has. A record is old if its id is less than `before`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountRequest {
-    /// Which archives are counted.
+    /// Selects the archives whose old records are counted, by their home node.
     pub share: ArchiveShare,
-    /// The name of the first owner to count. Owners are counted in the order of their names. If it
-    /// is empty, counting starts at the beginning.
+    /// The owner with whom the counting of old records begins. The answering node goes through the
+    /// owners in the order of their names. An empty name means that it starts at the beginning.
     pub first: Box<str>,
     /// The first id that is not old.
     pub before: RecordId,
@@ -148,9 +153,11 @@ pub struct CountRequest {
 /// Answer to [`LogRequest::CountOld`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldRecordCounts {
-    /// The owners that have old records, sorted by name, each with its number of old records.
+    /// For each owner, the number of records with ids below `CountRequest::before`. The list is
+    /// sorted by name, and leaves out owners without such records.
     pub owners: Vec<(Box<str>, u64)>,
-    /// The value of `first` for the next request. `None` if no more owners have old records.
+    /// The name at which the next request continues (`CountRequest::first`). `None` if all owners
+    /// have been covered.
     pub next: Option<Box<str>>,
 }
 
@@ -167,8 +174,8 @@ pub struct ListRequest {
     /// Restricts the list to archives that have changed since this position in the answering node's
     /// log. If it is `None`, all archives are listed.
     pub since: Option<StorePosition>,
-    /// The list begins after the owner with this name. If it is empty, the list begins with the
-    /// first owner.
+    /// The name of the owner after whom the list begins. If the name is empty, the list begins with
+    /// the first owner.
     pub after: Box<str>,
 }
 
@@ -189,12 +196,13 @@ pub struct ListedOwner {
 /// Answer to [`LogRequest::List`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedOwners {
-    /// The end of the answering node's log, just before it read the owners. The next comparison
-    /// asks for changes after this position ([`ListRequest::since`]).
+    /// Where the answering node's log ended when that node began to list the owners. The next
+    /// comparison asks for changes after this position ([`ListRequest::since`]).
     pub position: StorePosition,
     /// The listed owners, in the order of their names.
     pub owners: Vec<ListedOwner>,
-    /// The value of `after` for the next request. `None` if there are no more owners.
+    /// The owner after whom the next request continues (`ListRequest::after`). `None` if there are
+    /// no more owners.
     pub next: Option<Box<str>>,
 }
 
@@ -504,7 +512,8 @@ pub fn count_before(
 }
 
 impl ArchiveShare {
-    /// Whether the archive of `owner` is in this share.
+    /// Whether the archive of `owner` belongs to this share, that is, whether `self.home` is the
+    /// owner's home node.
     pub fn includes(&self, owner: &str) -> bool {
         home_node(owner.as_bytes(), &self.names) == Some(&self.home)
     }

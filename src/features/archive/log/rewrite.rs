@@ -18,7 +18,7 @@ use crate::features::archive::log::segment::{SegmentFile, SegmentStream};
 /// Number of records that are read from a journal at a time.
 const JOURNAL_RECORDS: usize = 64;
 
-/// Reads the records of a file, sorted by owner and id.
+/// A reader that yields the records of one journal or segment, in the order of owner and id.
 #[derive(Debug)]
 pub(super) enum RecordStream {
     Journal(JournalStream),
@@ -39,8 +39,8 @@ pub(super) struct JournalStream {
     has_damage: bool,
 }
 
-/// One input of a merge: a stream and its next records. `records` have been read from the stream
-/// but not merged yet, and all belong to `owner`.
+/// One input of a merge: the reader of one file, and the next records from that file. The field
+/// `records` holds the records that were read but not merged yet. They all belong to `owner`.
 #[derive(Debug)]
 struct StreamHead {
     stream: RecordStream,
@@ -93,8 +93,8 @@ impl RecordStream {
 }
 
 impl StreamHead {
-    /// Reads the next records from the stream. They may belong to a different owner. Returns
-    /// `false` if the stream has ended.
+    /// Reads the next records from the file, and sets `self.owner` to their owner. Returns `false`
+    /// at the end of the file.
     fn refill(&mut self) -> io::Result<bool> {
         let Some((owner, records)) = self.stream.next_part()? else { return Ok(false) };
         (self.owner, self.records) = (owner, records.into());

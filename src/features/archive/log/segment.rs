@@ -30,7 +30,8 @@ use crate::features::archive::log::record::{
 /// read.
 const PART_BYTES: usize = 32 << 10;
 
-/// Maximum number of records in a part, in case they are very short.
+/// Maximum number of records in a part. Normally a part is limited by its size (`PART_BYTES`). This
+/// limit is reached first only if the records are very short.
 const PART_RECORDS_MAX: usize = 1_024;
 
 /// Number of parts that an index frame describes. A lookup reads and decodes one such frame.
@@ -113,8 +114,8 @@ pub(super) struct SegmentWriter {
     owner: Box<str>,
     records: Vec<LogRecord>,
     records_bytes: usize,
-    /// The owner of each entry in `parts`, where the field `owner` is left empty. Both lists cover
-    /// only the parts written since the last index frame.
+    /// The owners of the entries in `parts`, in the same order. The entries' own `owner` fields
+    /// stay empty. Both lists cover only the parts written since the last index frame.
     part_owners: Vec<Box<str>>,
     parts: Vec<SegmentPart<'static>>,
     contents: SegmentContents,
@@ -202,9 +203,9 @@ impl SegmentFile {
         *damage = damage.max(found);
     }
 
-    /// Reads the next batch of an owner's records, in ascending order. The batch starts with the
-    /// first record whose id is at least `from`, and runs to the end of the part that contains this
-    /// record. An empty list means that there are no more records.
+    /// Reads some of an owner's records forwards, starting at the id `from`. The result begins with
+    /// the first record whose id is at least `from`. It ends where that record's part ends. An
+    /// empty list means that there are no more records.
     pub(super) fn records_from(&self, owner: &str, from: RecordId) -> io::Result<Vec<LogRecord>> {
         let mut found = None;
         self.visit_parts(owner, from, |part| {
@@ -219,9 +220,9 @@ impl SegmentFile {
         Ok(records)
     }
 
-    /// Reads the previous batch of an owner's records, in descending order. The batch starts with
-    /// the last record whose id is at most `to`, and runs back to the beginning of the part that
-    /// contains this record. An empty list means that there are no more records.
+    /// Reads some of an owner's records backwards, starting at the id `to`. The result begins with
+    /// the last record whose id is at most `to`. It runs back to the beginning of that record's
+    /// part. An empty list means that there are no more records.
     pub(super) fn records_back_from(
         &self,
         owner: &str,
@@ -275,8 +276,8 @@ impl SegmentFile {
         Ok(bytes)
     }
 
-    /// Returns up to `limit` owners whose names sort after `after`, in that order. Each comes with
-    /// the id of its first record.
+    /// Returns up to `limit` owners, sorted by name and beginning after the name `after`. Each
+    /// comes with the id of its first record.
     pub(super) fn owners_after(
         &self,
         after: &str,
@@ -308,10 +309,11 @@ impl SegmentFile {
         Ok(garbage_bytes as f64 / self.bytes.max(1) as f64)
     }
 
-    /// Calls `on_part` for each part in ascending order, until it returns `false`.
+    /// Calls `on_part` for each part in ascending order, until `on_part` returns `false`.
     ///
-    /// The scan starts at or shortly before the record of `owner` with the id `from`: at the first
-    /// part of an index frame. `on_part` must ignore the parts that come too early.
+    /// `owner` and `from` name the first record that the caller needs. The scan includes all parts
+    /// of the index frame that covers this record. `on_part` must therefore skip the parts that
+    /// come before the record.
     fn visit_parts(
         &self,
         owner: &str,
@@ -327,9 +329,11 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Finds the index frame at which a search for the record `id` of `owner` must start, and
-    /// returns its position in `contents.frames`. This is the last frame that begins at or before
-    /// the record. If there is no such frame, returns 0.
+    /// Finds the index frame at which a search for the record `id` of `owner` must start. Returns
+    /// the frame's position in `contents.frames`.
+    ///
+    /// Each index frame covers a range of records. The result is the last index frame whose range
+    /// does not begin after the wanted record, or 0 if there is none.
     fn index_frame_of(&self, owner: &str, id: RecordId) -> usize {
         let is_before = |frame: &IndexFrame| (&*frame.owner, frame.first) <= (owner, id);
         self.contents.frames.partition_point(is_before).saturating_sub(1)
@@ -380,7 +384,8 @@ fn decode_part(payload: &Bytes, mut on_record: impl FnMut(&str, LogRecord)) -> O
 /// damaged file is not deleted.
 ///
 /// # Errors
-/// Errors of the operating system, except for those that mean damage.
+/// Errors of the operating system, such as missing permissions or a full disk. Corrupt or
+/// unreadable frames cause no error: they are skipped, and reported as damage.
 pub(super) fn rewrite_damaged(
     folder: &Path,
     name: SegmentName,
@@ -419,7 +424,8 @@ impl SegmentPart<'_> {
 pub(super) struct SegmentStream {
     segment: Arc<SegmentFile>,
     next_frame: usize,
-    /// The unread parts that the current index frame lists, in reverse order.
+    /// The owner and the location of each unread part of the current index frame. The part to read
+    /// next is at the end of the list.
     parts: Vec<(Box<str>, FramePlace)>,
 }
 

@@ -53,8 +53,8 @@ struct MemoryLog(RefCell<MemoryLogState>);
 struct MemoryLogState {
     archives: Archives,
     changes: u64,
-    /// The runs of this node, one for each start. An entry holds the run's id and the value of
-    /// `changes` when the run began.
+    /// One entry (an epoch) for each start of the node that has this log. An entry holds the
+    /// epoch's id and the value of `changes` at that start.
     epochs: Vec<(u64, u64)>,
 }
 
@@ -138,7 +138,8 @@ enum Event {
     OfRun(NodeId, RunEvent),
 }
 
-/// An event for one run of a node. A run lasts from the node's start until it is killed.
+/// An event that is addressed to one run of a node. A run lasts from the node's start until it is
+/// killed. If the run has ended, the event is dropped.
 #[derive(Debug, Clone)]
 enum RunEvent {
     Tick,
@@ -158,8 +159,9 @@ enum RunEvent {
         what: ReadAction,
     },
     Append(Vec<OwnedRecord>),
-    /// Tells the node to fetch the records that it lacks in the archive of `owner`. The event waits
-    /// until the disk has finished the first `writes` writes of this run.
+    /// Tells the node to fetch the records that it lacks in the archive of `owner`. The event is
+    /// delayed until the node's disk has caught up. `writes` is the number of writes that must have
+    /// finished since the node started.
     Complete {
         number: u64,
         owner: Arc<str>,
@@ -175,15 +177,17 @@ struct Run {
     /// The time at which each other node was last reachable.
     seen: BTreeMap<NodeId, Time>,
     unsynced: Vec<(u64, Vec<OwnedRecord>)>,
-    /// The records that the disk is writing, each list with the number of its write.
+    /// The writes that the disk is working on: the id of each write, and its records.
     syncing: Vec<(u64, Vec<OwnedRecord>)>,
     /// The number of writes started, and the number of writes finished.
     writes: (u64, u64),
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
-    /// What each unfinished [`ReplicationEvent::Complete`] must achieve, by its number. An entry
-    /// holds the archive's owner and the ids of the records that this node must have afterwards:
-    /// the confirmed records that any member had when the fetch began.
+    /// The expected result of each fetch in progress, by the number of the
+    /// [`ReplicationEvent::Complete`] that started it.
+    ///
+    /// An entry holds the archive's owner, and the ids of the records that the fetching node must
+    /// have afterwards. These are the confirmed records that any member had when the fetch began.
     completions: BTreeMap<u64, (Arc<str>, BTreeSet<RecordId>)>,
     next_number: u64,
 }
@@ -362,8 +366,8 @@ impl ArchiveRun {
         }
     }
 
-    /// Stops expecting records that were confirmed with only one disk and are now on none, because
-    /// losing them is allowed. Removes them from `confirmed`.
+    /// Removes from `confirmed` the records whose only copy was lost. Such a loss is allowed if the
+    /// record was confirmed with only one disk.
     fn forget_single_copies(&mut self) {
         let has = |machine: &&Machine, (owner, id): &(Arc<str>, RecordId)| {
             let state = machine.log.0.borrow();
@@ -775,7 +779,8 @@ impl ArchiveRun {
     }
 }
 
-/// Seeds that have failed in the past. They are run in addition to the regular seeds.
+/// Random seeds with which the simulation has failed in the past. They are run in addition to the
+/// regular seeds.
 const FORMER_FAILURES: [u64; 1] = [390];
 
 /// Runs the simulation with consecutive seeds, starting at 0. The environment variable

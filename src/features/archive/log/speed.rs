@@ -26,7 +26,7 @@ const OWNERS: u64 = 10_000;
 /// The owner of the large archive that the `pages` benchmark reads.
 const LARGE: &str = "large@example.org";
 
-/// Minimum time between two syncs, as on a node.
+/// Minimum time between two disk syncs, the same as in a running server.
 const PAUSE: Duration = Duration::from_millis(6);
 
 /// Creates records, each 8 microseconds after the one before.

@@ -1,6 +1,6 @@
-//! Small state files in the folder of the archive log. One lists the starts of the log, and one
-//! holds the results of comparing archives with other nodes. Each file is a single frame, a block
-//! whose checksums reveal damage, and is always replaced as a whole.
+//! Small state files in the folder of the archive log. One has an entry for each time that the log
+//! was opened. Another holds the results of comparing archives with other nodes. Each file is a
+//! single frame, a block whose checksums reveal damage, and is always replaced as a whole.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,10 +19,11 @@ use crate::store::backup::replace_file;
 /// log need a random value, so that a client cannot craft a message that looks like a valid frame.
 const SALT: u32 = 0;
 
-/// Reads the content of a state file. Returns `None` if the file is missing or damaged.
+/// Reads the content of a state file. Returns `None` if the file is missing or corrupt, or if the
+/// disk cannot read it (`EIO`).
 ///
 /// # Errors
-/// Errors of the operating system, except for those that mean damage.
+/// Any other error of the operating system, such as missing permissions.
 pub fn read_state_file(path: &Path) -> io::Result<Option<Bytes>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -6,9 +6,9 @@
 //! Segments of the same span are merged, and a segment is deleted when all its records have
 //! expired.
 //!
-//! Nodes compare their records by digests, which are checksums of ranges of records. The saved
-//! results of these comparisons are called marks, and are stored here too. An epoch is one run of
-//! the log, from opening to closing.
+//! Nodes compare their records by digests, which are checksums of ranges of records. The module
+//! `replication` does this. The saved results of the comparisons are called marks, and are stored
+//! here too. An epoch is one run of the log, from opening to closing.
 //!
 //! A crash may leave obsolete files behind, or two files with the same records. Both are harmless,
 //! because reads merge duplicate records, and [`ArchiveLog::open`] removes such files. If a file is
@@ -49,9 +49,9 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 /// How long the buffer for rewriting journals is kept after its last use, in microseconds.
 ///
 /// Reusing the buffer helps a busy node, which fills a journal in seconds. On a virtual machine,
-/// allocating fresh memory can take several times as long as reading the journal into it. This is
-/// an unmeasured default: if journals fill more slowly than this, the allocation time hardly
-/// matters.
+/// allocating fresh memory can take several times as long as reading the journal into it. The value
+/// is an unmeasured default: if a journal takes longer than 30 seconds to fill, the allocation time
+/// hardly matters.
 const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 
 /// Number of records at which a journal is full and is rewritten. This limits the journal's
@@ -61,38 +61,42 @@ const JOURNAL_RECORDS_MAX: usize = 500_000;
 /// Number of full journals that may wait to be rewritten before writers are slowed down. Without a
 /// limit, the indexes of these journals could fill the memory.
 ///
-/// The number is computed from the records in all journals: [`JOURNAL_RECORDS_MAX`] records count
-/// as one full journal. Before each batch, a writer pauses for one [`CATCH_UP_PAUSE`] per journal
-/// over the limit.
+/// Journals are counted by their records: every [`JOURNAL_RECORDS_MAX`] records count as one full
+/// journal. Before each batch, a writer pauses for one [`CATCH_UP_PAUSE`] per journal over the
+/// limit.
 const FULL_JOURNALS_MAX: usize = 5;
 
-/// How long a writer pauses before a batch, for each full journal in excess of
-/// [`FULL_JOURNALS_MAX`]. This is an unmeasured default. With batches of 8 MiB, one such pause
-/// limits writes to 80 MiB a second.
+/// Unit of the pause that slows writers down while too many full journals wait to be rewritten.
+/// Before each batch, a writer pauses for this time multiplied by the number of journals above
+/// [`FULL_JOURNALS_MAX`].
+///
+/// This is an unmeasured default. With batches of 8 MiB, a pause of one unit limits writes to 80
+/// MiB a second.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum pause of a writer before a batch, however many journals are full. If writes took longer,
-/// the disk would count as failing.
+/// Maximum pause of a writer before a batch. Writers pause so that the rewriting of full journals
+/// can keep up. With a longer pause, writes would be so slow that the disk would count as failing.
 const CATCH_UP_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The segments of the current time span (see `partition_micros`) are merged when there are this
-/// many of them. A smaller number would rewrite records more often. A larger number would make
-/// reads search more files.
+/// Number of segments at which the segments of the current time span are merged (see
+/// `partition_micros`). A smaller number would rewrite records more often. A larger number would
+/// make reads search more files.
 const MERGED_SEGMENTS: usize = 16;
 
-/// Segments of a past span of time are merged when there are this many. The number is small,
-/// because hardly any new records belong to a past span.
+/// Number of segments at which the segments of a time span are merged once that span has ended. It
+/// is smaller than `MERGED_SEGMENTS`, because hardly any new records belong to such a span.
 const MERGED_OLD_SEGMENTS: usize = 4;
 
-/// Maximum size of a merged segment, in bytes. Merging temporarily needs as much free disk space as
-/// the merged files have.
+/// Maximum size of the segment that a merge produces, in bytes. A merge temporarily needs free disk
+/// space equal to the size of its input files.
 const MERGED_BYTES_MAX: u64 = 4 << 30;
 
 /// Approximate ratio between the segment sizes of two adjacent size classes. Segments are grouped
 /// into classes by size, and only segments of the same class are merged.
 const SIZE_RATIO: u64 = 8;
 
-/// Segments below this size, in bytes, are all in the same size class.
+/// Size in bytes below which all segments count as equally large. Only segments of similar size are
+/// merged with each other (see `SIZE_RATIO`).
 const SIZE_MIN: u64 = 64 << 10;
 
 /// A segment is rewritten if more than this fraction of it consists of deleted records.
@@ -119,15 +123,16 @@ const MARKS_FILE: &str = "marks";
 /// The name of an empty file whose presence means that this node may have lost records. It keeps
 /// the loss from being forgotten in a crash.
 ///
-/// The file is created before a damaged log file is replaced. It is deleted once the replication
-/// has been told of the loss and has saved new marks, which no longer claim the lost records.
+/// The file is created before a damaged log file is replaced. At that point, the saved marks still
+/// say that this node has the lost records. The file is deleted once the module `replication` has
+/// learned of the loss and has saved new marks.
 const LOSS_FILE: &str = "loss";
 
 /// The extension that is appended to a file's name if the disk could not read all of the file.
 const UNREADABLE: &str = "unreadable";
 
-/// Approximate batch size, in bytes, for storing the records that are recovered from a file with
-/// the extension [`UNREADABLE`].
+/// Approximate size of the batches in which recovered records are stored, in bytes. Records are
+/// recovered when a file that was set aside ([`UNREADABLE`]) can be read again.
 const READ_AGAIN_BYTES: usize = 8 << 20;
 
 /// Size of the test file that is written to check whether the disk accepts writes, in bytes. It is
@@ -157,21 +162,21 @@ pub struct ArchiveLog {
     unreadable: Mutex<Vec<PathBuf>>,
 }
 
-/// A reusable buffer that holds a journal's content during a rewrite. See
-/// [`JOURNAL_MEMORY_MICROS`].
+/// A reusable buffer that holds a journal's content during a rewrite. The buffer is freed when it
+/// has not been used for [`JOURNAL_MEMORY_MICROS`].
 #[derive(Debug, Default)]
 struct JournalMemory {
     buffer: BytesMut,
-    /// When the memory was last used, in microseconds since 1970.
+    /// When `buffer` was last used to rewrite a journal, in microseconds since 1970.
     used_at: u64,
 }
 
-/// Keeps outdated marks from being saved. Marks claim that this node has certain records, so they
-/// become outdated when it loses records.
+/// State that prevents outdated marks from being saved. Marks say that this node has certain
+/// records, so they become outdated when this node loses records.
 #[derive(Debug, Default)]
 struct MarksState {
-    /// The lowest sequence number that marks must have to be saved. Marks with a lower one are
-    /// outdated.
+    /// The lowest sequence number that `ArchiveLog::save_marks` accepts. The caller numbers each
+    /// version of the marks, and a version with a lower number is outdated.
     first_number: u64,
     loss: LossState,
 }
@@ -180,11 +185,11 @@ struct MarksState {
 enum LossState {
     #[default]
     None,
-    /// Records were lost or are about to be lost, and the replication has not been told yet. No
-    /// marks are saved in this state.
+    /// Records were lost or are about to be lost, and the module `replication` has not been told
+    /// yet. No marks are saved in this state.
     Unreported,
-    /// The replication has been told that records were lost. [`LOSS_FILE`] is deleted the next time
-    /// marks are saved.
+    /// The module `replication` has been told that records were lost. The next marks that are saved
+    /// take the loss into account. The file that records the loss ([`LOSS_FILE`]) is deleted then.
     Reported,
 }
 
@@ -222,7 +227,8 @@ pub struct Retention<'a> {
 /// The size of the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogSize {
-    /// The number of stored records. Copies of a record may count twice until they are merged.
+    /// The number of stored records. A record that is in two files counts twice until the files are
+    /// merged.
     pub records: u64,
     /// The number of files with records.
     pub files: usize,
@@ -244,9 +250,12 @@ enum LogFile {
 }
 
 impl LogFile {
-    /// Reads the next batch of an owner's records in the given order, starting at the id `from`. A
-    /// journal returns at most `limit` records. A segment ignores `limit` and returns records from
-    /// one of its blocks. An empty list means that there are no more records.
+    /// Reads some of an owner's records in the given order, starting at the id `from`. An empty
+    /// list means that there are no more records.
+    ///
+    /// If the file is a journal, the result has at most `limit` records. A segment is read in
+    /// blocks and ignores `limit`: the result ends with the block that has the first matching
+    /// record.
     fn read(
         &self,
         owner: &str,
@@ -506,7 +515,7 @@ impl ArchiveLog {
     }
 
     /// Returns the size, in bytes, of an owner's records whose id is at least `from`. The records
-    /// themselves are not read. Duplicates of a record each count until they are merged.
+    /// themselves are not read. A record that is in several files is counted once for each file.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -520,12 +529,13 @@ impl ArchiveLog {
         in_segments.map(|bytes| bytes + in_journals).map_err(|error| self.failed(&error))
     }
 
-    /// Whether a damaged file has caused a loss of records since the last call. A loss that may not
-    /// have been handled before a restart is reported again after the restart.
+    /// Whether a damaged file has caused a loss of records since the last call.
     ///
     /// After `true`, the caller must discard its marks, so that the next comparisons fetch the lost
     /// records. It must then call [`Self::accept_marks`]. Until that call, [`Self::save_marks`] has
     /// no effect.
+    ///
+    /// If this node restarts before new marks have been saved, the loss is reported again.
     pub fn take_loss(&self) -> bool {
         self.has_loss.swap(false, Ordering::Relaxed)
     }
@@ -559,17 +569,19 @@ impl ArchiveLog {
         written.map_err(|error| self.failed(&error))
     }
 
-    /// Allows marks to be saved again after a loss of records. Must be called once the caller has
-    /// handled a loss that [`Self::take_loss`] reported.
+    /// Allows marks to be saved again after a loss of records. Call this method after
+    /// [`Self::take_loss`] has returned `true` and the old marks have been discarded.
     ///
-    /// From then on, [`Self::save_marks`] accepts marks whose sequence number is at least `number`.
-    /// Older marks are still refused, because they would claim that this node has the lost records.
+    /// The caller gives each version of the marks a sequence number, and `number` is that of the
+    /// first version after the loss. [`Self::save_marks`] still refuses earlier versions, because
+    /// they say that this node has the lost records.
     pub fn accept_marks(&self, number: u64) {
         *lock(&self.marks) = MarksState { first_number: number, loss: LossState::Reported };
     }
 
-    /// Notes on the disk that this node lacks records. Must be called before a damaged file is
-    /// replaced: otherwise the loss would be forgotten after a crash.
+    /// Creates the file that records a loss of records (`LOSS_FILE`), and stops marks from being
+    /// saved. Must be called before a damaged file is replaced: otherwise the loss would be
+    /// forgotten after a crash.
     fn begin_loss(&self) -> io::Result<()> {
         lock(&self.marks).loss = LossState::Unreported;
         create_loss_file(&self.folder)
@@ -604,8 +616,8 @@ impl ArchiveLog {
     }
 
     /// Performs one step of maintenance: deletes expired files, rewrites a journal, or merges
-    /// segments. Returns `false` if there is nothing to do. Reads and writes can continue
-    /// meanwhile. Must be called regularly, on a dedicated thread.
+    /// segments. Returns `false` if there is nothing to do. Must be called regularly, on a
+    /// dedicated thread. Other threads can read and write the log during the call.
     ///
     /// # Errors
     /// [`StoreError`]; the records stay as they are.
@@ -618,8 +630,9 @@ impl ArchiveLog {
         has_worked.map_err(|error| self.failed(&error))
     }
 
-    /// Frees disk space by rewriting each segment that is more than half deleted records. This
-    /// reads the index of every segment, so it should be called only about once an hour.
+    /// Frees disk space by rewriting segments. A segment is rewritten if deleted records take up
+    /// more than half of it. This method reads the index of every segment, so it should be called
+    /// only about once an hour.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -759,8 +772,8 @@ impl ArchiveLog {
         Ok(free >= bytes.saturating_add(FREE_BYTES_MIN))
     }
 
-    /// Replaces one journal, or some segments of the same time span, with new segments. Only the
-    /// records that `retention` keeps are copied.
+    /// Replaces files with new segments. The input is either one journal, or segments that all
+    /// cover one time span. Only the records that `retention` keeps are copied.
     ///
     /// To rewrite a journal, pass its file and the result of [`JournalFile::read_content`] as
     /// `journal`. To rewrite segments, pass them as `segments`.
@@ -897,8 +910,9 @@ impl ArchiveLog {
         StoreError { place: Arc::clone(&self.place), reason: error.to_string().into() }
     }
 
-    /// Whether `position` is a point in this log's write history. Another node may present a
-    /// position that is not, for example if this log's files have been replaced by an older copy.
+    /// Whether `position` marks a point that this log has reached in one of its remembered epochs.
+    /// Other nodes send such positions to ask what has changed since. A position can be unknown,
+    /// for example if this log's files have been replaced by an older copy.
     fn is_known(&self, position: &StorePosition) -> bool {
         let at = self.epochs.iter().position(|epoch| epoch.id == position.epoch);
         let Some(at) = at else { return false };
@@ -1056,8 +1070,8 @@ fn partition_micros(kept: u64) -> u64 {
 /// of that span. Both times are in microseconds since 1970.
 ///
 /// Normally this is the span that contains `micros`. Two exceptions limit the number of files:
-/// - Records whose span begins more than one span from now all go to the last possible span, which
-///   contains `u64::MAX`. Only a wrong clock produces such records.
+/// - If that span begins more than one span length in the future, the record goes to the last
+///   possible span, which contains `u64::MAX`. Only a wrong clock produces such records.
 /// - Imported records that have already expired go to the oldest span that is still kept.
 fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     let span = partition_micros(retention.kept);
@@ -1068,13 +1082,13 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     }
 }
 
-/// Chooses segments to merge. They cover the same time span and have about the same size. Returns
-/// `None` if there are not enough such segments.
+/// Chooses segments to merge. Segments qualify if they cover the same time span and have about the
+/// same size. Returns `None` if there are not enough such segments.
 ///
-/// The chosen segments must be neighbours in the order of journal numbers. The merged segment is
-/// named after the first and the last journal of its inputs. A skipped segment between them would
-/// look like one of the inputs, and would be deleted at the next start (see
-/// `SegmentName::is_part_of`).
+/// A segment's name has the range of journal numbers that its records came from. The chosen
+/// segments must be neighbours in the order of these ranges, because the merged segment gets one
+/// range that spans all inputs. A skipped segment within that range would look like an input, and
+/// would be deleted at the next start (see `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
     sorted.sort_unstable_by_key(|segment| segment.name);
