@@ -1,5 +1,5 @@
-//! Service Outage Status (XEP-0455): announces the URL of a file in which the operators report
-//! outages. Clients remember the URL, and read the file when they cannot connect.
+//! Service Outage Status (XEP-0455): announces the URLs of a status file, in which the operators
+//! report outages. Clients remember the URLs, and read the file when they cannot connect.
 
 use crate::router::extension::{Extension, ExtensionInfo};
 use crate::xml::element::Element;
@@ -8,10 +8,10 @@ use crate::xmpp::namespaces::DATA;
 /// `[xep] outage_status_urls`: URLs of a file that tells clients about outages.
 pub type OutageStatusUrls = Vec<String>;
 
-/// `FORM_TYPE` of the form that contains the addresses of the status file.
+/// `FORM_TYPE` of the service discovery form that lists the URLs of the status file.
 const FORM_TYPE: &str = "urn:xmpp:sos:0";
 
-/// Announces the addresses of the status file.
+/// The extension that announces the URLs of the status file.
 #[derive(Debug)]
 pub struct OutageStatus {
     /// URLs of the status file. Empty if none is configured.

@@ -38,8 +38,8 @@ limit!(
     1..=10_000
 );
 
-/// Maximum size in bytes of an element's name with its namespace. This is an unmeasured default,
-/// chosen to be higher than clients need and far below the limit for keys of the storage.
+/// Maximum size in bytes of an element's name with its namespace. Both become part of a database
+/// key. This is an unmeasured default, higher than clients need and far below the maximum key size.
 const NAME_BYTES_MAX: usize = 1_023;
 
 /// Stores and returns private XML.
@@ -135,8 +135,9 @@ impl PrivateXmlStorage {
     }
 }
 
-/// Returns the stored element that has the name and the namespace of the requested one. If there is
-/// none, returns an empty element.
+/// Answers a request to read private XML. `elements` are the children of the request, and there
+/// must be exactly one. The answer contains the stored element with the same name and namespace, or
+/// an empty element if none is stored.
 fn get(cx: &IqContext<'_>, account: &BareJid, elements: &[Raw]) -> IqResult {
     let [element] = elements else { return Err(StanzaCondition::BadRequest.into()) };
     let key = key_of(account.as_str(), &element_key(element)?);

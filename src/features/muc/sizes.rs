@@ -9,15 +9,15 @@ use crate::features::muc::room_parts::{
 use crate::features::muc::settings::RoomSettings;
 use crate::xmpp::jid::BareJid;
 
-/// Estimated number of bytes that the numbers, length prefixes and flags add to one encoded entry,
-/// such as an affiliation.
+/// Estimated overhead in bytes of one encoded entry, such as an affiliation. It covers the entry's
+/// integers, length prefixes and flags.
 pub(super) const ENTRY_BYTES: usize = 8;
 
 /// The approximate encoded sizes in bytes of the parts of a room.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sizes {
-    /// Configuration, affiliations and subject, which are one row on disk if the room is
-    /// persistent.
+    /// Size in bytes of the configuration, the affiliations and the subject. A persistent room
+    /// stores these three in one row on disk.
     pub(super) row: usize,
     pub(super) occupants: usize,
     pub(super) history: usize,
@@ -65,8 +65,8 @@ pub(super) fn row_bytes(room: &StoredRoom) -> usize {
 /// [`MERGED_ROW_BYTES_MAX`]. The result is empty if the room fits. A room can grow too large when
 /// its copies are merged after a network split.
 ///
-/// The order of priority is owners, admins, outcasts, members. So an admin who bans many users
-/// during the split cannot displace owners and admins.
+/// Space goes to owners first, then to admins, then to outcasts, and last to members. So an admin
+/// who bans many users during the split cannot displace owners and admins.
 ///
 /// Among entries with the same affiliation, the order of their JIDs decides. All nodes therefore
 /// remove the same entries, and repeating a merge changes nothing.
@@ -93,7 +93,8 @@ pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
 }
 
 impl StoredRoom {
-    /// Removes the affiliations that would make the stored room exceed its size limit.
+    /// Removes affiliations until the stored room is within its size limit. Members are the first
+    /// to lose their entries, then outcasts, admins and owners.
     #[must_use]
     pub fn without_excess_affiliations(mut self) -> Self {
         for account in excess_affiliations(&self) {

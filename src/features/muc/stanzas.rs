@@ -1,5 +1,6 @@
-//! Builds the stanzas of a room: presence with the elements that only the room may add (XEP-0045
-//! §7.2.2), and messages of occupants, from which such elements are removed.
+//! Builds the presence and the messages that a room sends. Some elements may be added only by the
+//! room (XEP-0045 §7.2.2). This module adds them to presence, and removes them from what occupants
+//! send.
 
 use bytes::Bytes;
 
@@ -19,9 +20,9 @@ use crate::xmpp::stanza::Stanza;
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PresenceDetails {
-    /// Set if the occupant leaves the room or gives up the nickname. The presence is then of type
-    /// `unavailable`, and has this payload in place of the session's own. `None` for available
-    /// presence.
+    /// Payload of the unavailable presence, if the occupant leaves the room or gives up the
+    /// nickname. It is sent instead of the payload of the occupant's last presence. `None` for
+    /// available presence.
     pub(super) leave_payload: Option<Bytes>,
     /// Status codes (§16.6.2).
     pub(super) status_codes: Vec<u16>,
@@ -91,8 +92,8 @@ pub(super) fn closing_payload(destroy: Element) -> Bytes {
     muc_user_element(item, Some(destroy), [110].into_iter()).to_bytes(CLIENT)
 }
 
-/// The unavailable presence that `occupant` receives when the room is closed. `farewell` is the
-/// result of `closing_payload`, which is the same for all occupants.
+/// Builds the unavailable presence that `occupant` receives when the room is closed. `farewell` is
+/// the payload that all occupants get, with the `<destroy/>` element (see `closing_payload`).
 pub fn closing_presence(occupant: &RemovedOccupant, farewell: &Bytes) -> Bytes {
     let payload = [farewell, &occupant_id_element(&occupant.id)[..]].concat().into();
     let from = Some(occupant.address.as_jid().clone());
@@ -193,7 +194,8 @@ pub(super) fn without_room_elements(stanza: &Stanza) -> Result<Bytes, StanzaErro
     Ok(own.flat_map(|piece| piece.bytes.iter().copied()).collect())
 }
 
-/// A serialised stanza without `to`, which is set for each receiver when it is sent.
+/// Serialises a stanza without its `to` attribute. That attribute is added later, for each
+/// recipient.
 pub fn without_recipient(stanza: &Stanza) -> Bytes {
     match stanza.to {
         None => stanza.write(),

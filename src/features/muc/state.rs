@@ -64,8 +64,9 @@ pub struct RoomState {
     /// common.
     #[serde(skip)]
     pub fork: Option<Fork>,
-    /// The previous values of the settings, affiliations and subject that have changed since the
-    /// room was last replicated to another node.
+    /// Old values of the settings, affiliations and subject, as they were last replicated to
+    /// another node. Unchanged values are left out. A merge after a network split needs the old
+    /// values to find what both copies of the room had in common.
     #[serde(skip)]
     pub(super) unreplicated: PreviousValues,
 }
@@ -159,7 +160,8 @@ impl RoomState {
         self.stored.settings.is_persistent || !self.occupants.is_empty()
     }
 
-    /// Whether the room has neither occupants nor history. Then `stored` contains its whole state.
+    /// Whether the room has neither occupants nor history. Its whole state then consists of the
+    /// configuration, the affiliations and the subject.
     pub fn is_idle(&self) -> bool {
         self.occupants.is_empty() && self.history.is_empty()
     }
@@ -174,7 +176,7 @@ impl RoomState {
         self.occupants.get(nick)
     }
 
-    /// The occupant to whom a session with this real address belongs.
+    /// The occupant that has a session with the real address `jid`.
     pub fn occupant_by_jid(&self, jid: &Jid) -> Option<&Occupant> {
         self.occupants.get(self.nicks.get(jid)?)
     }
@@ -237,7 +239,9 @@ impl RoomState {
         self.record_step(step.dedup_id);
     }
 
-    /// Counts a [`RoomStep`] whose changes were applied, and remembers its deduplication id.
+    /// Increments the room's number of steps, and remembers the step's deduplication id. A
+    /// [`RoomStep`] is the result of one event in the room. Called after the step's changes were
+    /// applied.
     pub(super) fn record_step(&mut self, dedup_id: DedupId) {
         self.steps += 1;
         self.dedup_ids.push_back(dedup_id);
@@ -292,8 +296,8 @@ impl RoomState {
         }
     }
 
-    /// Prepares for a later merge with the room's copy on the unreachable node `lost`. Remembers
-    /// the state of that copy, because a merge after a network split needs it. Does nothing if a
+    /// Prepares for a later merge with the room's copy on the unreachable node `lost`. Saves the
+    /// last state that both copies had in common, as the base of that merge. Does nothing if a
     /// merge is already pending.
     pub fn begin_fork(&mut self, lost: &str) {
         if self.fork.is_none() {
@@ -301,13 +305,14 @@ impl RoomState {
         }
     }
 
-    /// The name of the lost node whose copy of the room still has to be merged, if there is one.
+    /// The name of the node that became unreachable while it had a copy of the room. That copy must
+    /// be merged if the node returns. `None` if no merge is pending.
     pub fn lost_node(&self) -> Option<&str> {
         self.fork.as_ref().map(|fork| &*fork.lost_node)
     }
 
-    /// Discards the record that `begin_fork` made. Called when nothing is left to merge, because
-    /// the lost node no longer has its own copy of the room or will never return.
+    /// Discards the state that `begin_fork` saved for a merge with another node's copy of the room.
+    /// Called when the other node no longer has a copy to merge, or will never return.
     pub fn end_fork(&mut self) {
         self.fork = None;
     }
@@ -318,8 +323,8 @@ impl RoomState {
         self.unreplicated = PreviousValues::default();
     }
 
-    /// Returns the value that `stored` had before a network split, when both sides still agreed.
-    /// Returns `None` if there was no split, or if that value is unknown.
+    /// Returns the room's configuration, affiliations and subject as they were before a network
+    /// split. Returns `None` if there was no split, or if the former values are unknown.
     pub fn merge_base(&self) -> Option<StoredRoom> {
         self.fork.as_ref().and_then(|fork| fork.previous.restore(&self.stored))
     }

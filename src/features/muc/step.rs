@@ -76,7 +76,8 @@ pub struct HistoryRequest {
 /// One or more stanzas to send. Part of the protocol between nodes: append new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RoomOutput {
-    /// A stanza that is serialised without `to`, which is set for each recipient.
+    /// A serialised stanza without a `to` attribute. That attribute is added later, for each
+    /// recipient.
     Stanza(RoomRecipients, Bytes),
     /// Everything that an entering session receives: the presence of the other occupants, its own
     /// presence, the history and the subject.
@@ -90,12 +91,12 @@ pub enum RoomOutput {
         /// The part of the room's history that the entering session has requested.
         history: HistoryRequest,
     },
-    /// A message to all occupants, which is also archived.
+    /// A message that is to be archived and sent to all occupants.
     ArchivedMessage(ArchivedRoomMessage),
     /// The presence that announces the closing of the room. Each occupant receives unavailable
     /// presence from its own occupant address.
     ///
-    /// Older server versions cannot decode this variant, so a backup node that runs one loses its
+    /// A backup node with an older version of the server cannot decode this variant, and loses its
     /// copy of the room. That is harmless, because the room has ended.
     Closed {
         /// The occupants of the closed room.
@@ -105,7 +106,8 @@ pub enum RoomOutput {
     },
 }
 
-/// An occupant of a room that is being closed.
+/// An occupant who is removed because the room is closed. Holds what is needed to notify the
+/// occupant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedOccupant {
     /// The occupant's address in the room.
@@ -145,21 +147,20 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The previous content to assume when the room's database row is written. A write stores only
-    /// the fields that differ from the previous content.
+    /// The version of the room's row that the new content is compared with. Only the fields that
+    /// differ are written.
     ///
-    /// A merge of two copies of the room sets this field. If it is `None`, the previous content is
-    /// the row as this node last read or wrote it.
+    /// `Some` only after a merge of two copies of the room. Otherwise the new content is compared
+    /// with the row that this node last read or wrote.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
-    /// The owner's request to turn the archive on (`true`) or off (`false`), if any. A step with
-    /// this request has no other effect. The room service stores the choice, and then lets the room
-    /// handle the owner's stanza again.
+    /// The owner's request to turn the archive on (`true`) or off (`false`), if any. The request
+    /// comes in a configuration form, and the step then contains nothing else. The room service
+    /// stores the choice, and passes the form to the room again for the remaining fields.
     #[serde(skip)]
     pub archive_choice: Option<bool>,
-    /// The permission to answer an archive query. `Some` only if the stanza is a query that the
-    /// room allows. The value says whether the results show the authors' real addresses, or only
-    /// their nicknames.
+    /// What the results of an archive query show: the authors' real addresses, or only their
+    /// nicknames. `Some` only if the room has received an archive query and allows it.
     #[serde(skip)]
     pub archive_access: Option<SenderVisibility>,
     /// A private message between occupants, which the room service adds to the archive of the
@@ -170,20 +171,21 @@ pub struct RoomStep {
     /// the message in the archive. `None` if the step retracts no archived message.
     #[serde(skip)]
     pub tombstone: Option<(ArchiveId, Bytes)>,
-    /// Set if the owner asks to change the room's vCard. Holds the new vCard, or empty bytes to
-    /// remove it. The step has no other effect. The room service stores the vCard, and then calls
+    /// The room's new vCard, if the owner asks to change it. Empty bytes remove the vCard. A step
+    /// with a new vCard contains nothing else. The room service stores the vCard, and then calls
     /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,
-    /// Set if the owner has closed a persistent room: the record that is stored in its place. Later
-    /// attempts to enter the room are answered from this record.
+    /// The record that replaces a persistent room on disk, if the owner has closed (destroyed) the
+    /// room. Later attempts to enter the room are answered from this record.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
 }
 
 impl RoomStep {
     /// Whether the step changes the room's state or sends a stanza to all occupants. Only such
-    /// steps are numbered and sent to the backup node; answers and private messages are not.
+    /// steps are numbered and sent to the backup node. A step that only answers a request or passes
+    /// on a private message is not replicated.
     pub fn is_replicated(&self) -> bool {
         let is_for_all = |output: &RoomOutput| {
             !matches!(output, RoomOutput::Stanza(RoomRecipients::Addresses(_), _))

@@ -51,8 +51,9 @@ pub(super) fn avatar_hashes(vcard: &[u8]) -> Vec<String> {
     photos.filter_map(hash).collect()
 }
 
-/// Builds presence from the room's own address that announces the avatar `hash`, or that the room
-/// has no avatar. Several clients learn of a room's avatar only from this presence.
+/// Builds the room's own presence, which announces the `hash` of the room's avatar. `None`
+/// announces that there is no avatar. Several clients learn of a room's avatar only from this
+/// presence.
 fn avatar_presence(room: &BareJid, hash: Option<&String>) -> Stanza {
     let photo = Element::new("photo", VCARD_UPDATE);
     let photo = hash.into_iter().fold(photo, |photo, hash| photo.text(hash.as_str()));
@@ -102,7 +103,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Sends the hash of the room's avatar to the session that enters, if there is an avatar.
+    /// Sends the hash of the room's avatar to the session that is entering the room. Does nothing
+    /// if the room has no avatar.
     pub(super) fn send_avatar_hash(&mut self) {
         let hashes = self.context.vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();
         if !hashes.is_empty() {

@@ -1,6 +1,6 @@
-//! Conversion between avatar formats (XEP-0398): newer clients publish avatars by PEP (XEP-0084),
-//! older ones put them into the vCard and their hash into presence (XEP-0153). All clients see the
-//! same avatar.
+//! Conversion between avatar formats (XEP-0398), so that all clients see the same avatar. Newer
+//! clients publish the picture by PEP (XEP-0084). Older clients put the picture into the vCard, and
+//! the picture's hash into presence (XEP-0153).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -67,8 +67,9 @@ enum PublishedAvatar {
 
 /// Cache of each account's avatar hash, as [`published_hash`] returns it.
 ///
-/// The hash is added to the presence of all the account's clients, whichever of them has published
-/// the avatar (XEP-0398 §4). Contacts with older clients notice a new avatar by this hash.
+/// The hash is added to the presence of every client of the account, no matter which client has
+/// published the avatar (XEP-0398 §4). Contacts with older clients notice a new avatar by this
+/// hash.
 #[derive(Debug)]
 pub(super) struct AvatarHashes(AccountRowCache<Box<str>>);
 
@@ -143,9 +144,9 @@ fn presence_with_hash(presence: &Stanza, hash: &str) -> Option<Stanza> {
 /// Returns the avatar hash to add to an account's presence. The hash is empty if the account has
 /// published that it has no avatar.
 ///
-/// Returns `None` if no hash is to be added:
+/// Returns `None`, so that no hash is added, in either of these cases:
 /// - The account has not published an avatar that a vCard can contain.
-/// - The avatar's access model is neither `open` nor `presence`, so some contacts may be excluded.
+/// - The access model is neither `open` nor `presence`, so not every contact may see the avatar.
 ///
 /// # Errors
 ///
@@ -252,7 +253,7 @@ fn is_retracted(store: &PepStore<'_>) -> Result<bool, StoreError> {
 ///
 /// # Errors
 ///
-/// Errors of the storage and of other nodes.
+/// Errors of the database and of other cluster nodes.
 pub async fn remove_from_vcard(cx: &IqContext<'_>, account: &BareJid) -> Result<(), StanzaError> {
     let durable = &cx.modules.durable;
     if !is_retracted(&PepStore::of(durable, account))? {
@@ -291,13 +292,13 @@ fn with_photo(vcard: Option<Bytes>, photo: Option<(String, String)>) -> Option<B
     Some(out.into())
 }
 
-/// Publishes the picture in a client's new vCard as the account's PEP avatar. If the vCard has no
-/// picture, publishes that the account no longer has an avatar. Returns the PEP notification to
-/// send, or an empty list if nothing had to be published.
+/// Takes the picture from a client's new vCard, and publishes it as the account's PEP avatar. If
+/// the vCard has no picture, publishes that the account no longer has an avatar. Returns the PEP
+/// notification to send, or an empty list if nothing had to be published.
 ///
 /// # Errors
 ///
-/// Errors of the storage and of other nodes.
+/// Errors of the database and of other cluster nodes.
 pub async fn publish_from_vcard(
     cx: &IqContext<'_>,
     account: &BareJid,

@@ -70,7 +70,7 @@ pub fn default_options(node: &str) -> Option<PepNodeOptions> {
     })
 }
 
-/// Returns the account's bookmarks as XEP-0402 items. Each comes with its id, the room's address.
+/// Returns the account's XEP-0402 bookmarks, as pairs of id and item. The id is the room's address.
 ///
 /// The account may still have a stored XEP-0048 list that [`merge_old_list`] has not merged yet.
 /// The rooms of that list are converted and included.
@@ -93,8 +93,8 @@ pub fn items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreError>
     Ok(items)
 }
 
-/// Returns the items of the XEP-0048 node, as pairs of id and item. There is a single item, which
-/// lists all bookmarks. The result is empty if there are no bookmarks.
+/// Returns the items of the PEP node `storage:bookmarks` (XEP-0048), as pairs of id and item. There
+/// is a single item, which lists all bookmarks. The result is empty if there are no bookmarks.
 ///
 /// # Errors
 ///
@@ -118,14 +118,15 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
     Ok(Effect::SendPepEvent { node: OLD_BOOKMARKS.into(), access: AccessModel::Whitelist, event })
 }
 
-/// Converts a list that is stored in the XEP-0048 node, for example by an import, into XEP-0402
-/// items, and deletes that list. Does nothing if that PEP node is not stored.
+/// Converts a stored XEP-0048 list into XEP-0402 items, and deletes the list. An import, for
+/// example, can leave a list in the PEP node `storage:bookmarks`. Does nothing if that PEP node is
+/// not stored.
 ///
-/// Must be called on the account's home node, before any change to the bookmarks.
+/// Must be called on the account's home node in the cluster, before any change to the bookmarks.
 ///
 /// # Errors
 ///
-/// Errors of the storage and of other nodes.
+/// Errors of the database and of other cluster nodes.
 pub async fn merge_old_list(store: &PepStore<'_>) -> Result<(), StanzaError> {
     let old_items = store.items(OLD_BOOKMARKS)?;
     if old_items.is_empty() && store.node(OLD_BOOKMARKS)?.is_none() {
@@ -151,12 +152,12 @@ pub async fn merge_old_list(store: &PepStore<'_>) -> Result<(), StanzaError> {
     Ok(store.apply_changes(changes, OLD_BOOKMARKS, &old_items).await?)
 }
 
-/// Stores `storage`, the list that an older client has published in the XEP-0048 node. Returns the
-/// notifications for the account's clients.
+/// Stores the XEP-0048 bookmark list that an older client has published by PEP. `storage` is the
+/// list's `<storage/>` element. Returns the notifications for the account's clients.
 ///
 /// # Errors
 ///
-/// Errors of [`plan_changes`], of the storage and of other nodes.
+/// Errors of [`plan_changes`], of the database and of other cluster nodes.
 pub async fn store_old_list(
     store: &PepStore<'_>,
     storage: &[u8],
@@ -175,8 +176,9 @@ pub async fn store_old_list(
     Ok(notifications)
 }
 
-/// Computes the changes that make an account's XEP-0402 items equal to `storage`, the list of an
-/// older client. Stores nothing. To be called after [`merge_old_list`].
+/// Computes the changes that make an account's XEP-0402 items match an older client's XEP-0048
+/// bookmark list. `storage` is the list's `<storage/>` element. Does not apply the changes. To be
+/// called after [`merge_old_list`].
 ///
 /// # Errors
 ///
@@ -255,9 +257,9 @@ pub fn old_list(store: &PepStore<'_>) -> Result<Element, StoreError> {
         .fold(other_elements, Element::child))
 }
 
-/// Reads the entries of the XEP-0048 list that are not rooms, such as bookmarks of web pages. They
-/// are kept in private XML. If the XEP-0048 node still has a list that [`merge_old_list`] has not
-/// merged, such entries are taken from that list too.
+/// Reads the account's bookmarks for things other than rooms, such as web pages. They are kept in
+/// private XML. Until [`merge_old_list`] has run, the PEP node `storage:bookmarks` may hold more of
+/// them, which are included.
 fn read_other_elements(store: &PepStore<'_>) -> Result<Element, StoreError> {
     let stored = store.durable.get(Table::Private, &other_elements_key(store.account))?;
     let stored = stored.and_then(|stored| Element::parse(&stored, OLD_BOOKMARKS).ok());
@@ -284,7 +286,8 @@ fn bookmarks_by_room(store: &PepStore<'_>) -> Result<BTreeMap<String, (u64, Elem
     Ok(rooms.collect())
 }
 
-/// Key of the row in private XML that holds the entries of the XEP-0048 list that are not rooms.
+/// Key of the private XML row with the account's bookmarks for things other than rooms, such as web
+/// pages.
 fn other_elements_key(account: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), format!("{OLD_BOOKMARKS}\0storage").as_bytes())
 }
@@ -301,8 +304,8 @@ fn to_old(room: &str, conference: &Element) -> Element {
 }
 
 /// Converts the XEP-0048 bookmark `old` to XEP-0402. `before` is the XEP-0402 bookmark that the
-/// result replaces, if any. Its `<extensions/>` element is kept, because XEP-0048 has no such
-/// element.
+/// result replaces, if any. The result keeps the `<extensions/>` element of `before`, because
+/// XEP-0048 has no such element.
 fn to_new(old: &Element, before: Option<&Element>) -> Element {
     let new = copy_properties(old, Element::new("conference", BOOKMARKS));
     let extensions = before.and_then(|before| before.find("extensions", BOOKMARKS));

@@ -93,9 +93,9 @@ impl PepNotifier {
         true
     }
 
-    /// Returns the cached PEP nodes whose events a client wants, or `None` if its capabilities are
-    /// not cached. `name` identifies the capabilities: it combines the hash algorithm and the hash
-    /// from the client's presence.
+    /// Looks up in the cache from which PEP nodes a client wants events. Returns `None` if the
+    /// client's capabilities are not cached. `name` is the cache key: the hash algorithm and the
+    /// hash from the client's presence.
     pub(super) fn known_capabilities(&self, name: &str) -> Option<PepNodeNames> {
         self.capabilities.get(name).map(|nodes| Arc::clone(&nodes))
     }
@@ -103,8 +103,8 @@ impl PepNotifier {
     /// Returns the PEP nodes whose events a client wants, according to its `disco#info` answer.
     /// Returns `None` if `answer` is not a `disco#info` result.
     ///
-    /// `name` combines the hash algorithm and the hash from the client's presence. If the answer
-    /// matches this hash, the nodes are also cached for other clients (XEP-0115 §5.4).
+    /// `name` is the cache key: the hash algorithm and the hash from the client's presence. If the
+    /// answer matches this hash, the result is also cached for other clients (XEP-0115 §5.4).
     pub(super) fn learn_capabilities(&self, name: &str, answer: &Stanza) -> Option<PepNodeNames> {
         let info = Element::parse(&answer.payload, CLIENT);
         let Some(info) = info.ok().filter(|info| info.is("query", DISCO_INFO)) else {

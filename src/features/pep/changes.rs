@@ -273,7 +273,8 @@ async fn remove_former_subscribers(store: &PepStore<'_>, node: &str) -> Result<(
     }
 }
 
-/// Default configuration of a PEP node with this name.
+/// Returns the default configuration of the PEP node named `node`. The PEP nodes for bookmarks and
+/// for read markers have their own defaults.
 fn default_options(node: &str) -> PepNodeOptions {
     bookmarks::default_options(node)
         .or_else(|| displayed_sync::default_options(node))
@@ -336,8 +337,9 @@ fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usi
     others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
 }
 
-/// Total size in bytes of the account's `items` that remain when an item is published to `node`. In
-/// that node, the item `id` (which is replaced) and the items in `removed` are not counted.
+/// Returns the total size in bytes of the account's existing `items` that a publication leaves in
+/// place. The publication replaces the item `id` of `node`, and deletes the items `removed` from
+/// `node`. The new item is not counted.
 fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
     let is_removed = |item: &&PepItemMetadata| {
         item.node == node && (item.id == id || removed.contains(&item.id))

@@ -19,12 +19,12 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DATA, DISPLAYED, PUBSUB};
 use crate::xmpp::stanza::{ChildName, Stanza};
 
-/// Searches for the namespace of read markers. Built once, because every message of a client is
-/// searched.
+/// Substring finder for the namespace of read markers. It is built only once, because it runs on
+/// every message that a client sends.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DISPLAYED));
 
-/// Announces server assistance for read markers, and takes them out of messages. The extension
-/// `pep` stores the markers.
+/// The extension that removes read markers from the messages that clients send. It announces this
+/// server assistance to clients in service discovery. The extension `pep` stores the markers.
 #[derive(Debug)]
 pub struct DisplayedSync;
 
@@ -48,10 +48,11 @@ impl MessageHooks for DisplayedSync {
     }
 }
 
-/// Default configuration of the PEP node for read markers, or `None` if `node` is another node.
+/// Default configuration of the PEP node for read markers. Returns `None` if `node` names a
+/// different PEP node.
 ///
-/// The node has one item for each chat, and only the account itself may read it. The last item is
-/// not sent to clients that come online, because they fetch all items (XEP-0490 §4.4).
+/// The PEP node has one item for each chat, and only the account itself may read it. The last item
+/// is not sent to clients that come online, because they fetch all items (XEP-0490 §4.4).
 pub fn default_options(node: &str) -> Option<PepNodeOptions> {
     (node == DISPLAYED).then(|| PepNodeOptions {
         access: AccessModel::Whitelist,

@@ -13,9 +13,10 @@ pub struct PepLimits {
     pub bytes_max: Size,
     /// Maximum size of one item.
     pub item_bytes_max: Size,
-    /// Maximum number of items in a node, even if the node's configuration allows more.
+    /// Maximum number of items in a PEP node. It applies even if a client configures the PEP node
+    /// for more.
     pub items_max: usize,
-    /// Maximum number of an account's nodes.
+    /// Maximum number of an account's PEP nodes.
     pub nodes_max: usize,
 }
 

@@ -182,7 +182,8 @@ impl Extension for Pep {
         Some(answer())
     }
 
-    /// The nodes of an account that the requesting user may read.
+    /// Lists the account's PEP nodes for service discovery. Leaves out the PEP nodes that the
+    /// requesting user may not read.
     fn disco_items(&self, cx: &IqContext<'_>, request: &Stanza) -> Vec<Element> {
         let (Some(to), Some(from), IqAddressee::Account) =
             (&request.to, &request.from, cx.addressee)
@@ -203,8 +204,8 @@ impl Extension for Pep {
             .collect()
     }
 
-    /// Handles a client's answer to a request for its capabilities. Returns `false` for other
-    /// stanzas.
+    /// Handles a client's answer after this server has asked for the client's capabilities
+    /// (XEP-0115). Returns `false` for other stanzas.
     fn handle_host_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) -> bool {
         self.notifier.handle_capabilities_answer(router, stanza)
     }

@@ -55,9 +55,9 @@ pub(super) struct PepNotifier {
 /// Clients on other servers that get events from one account.
 #[derive(Debug, Default)]
 pub(super) struct RemotePepClients {
-    /// Whether `clients` is assumed to be complete, so that the next event needs no presence
-    /// probes. Set when probes are sent to the account's contacts, because the answers reveal all
-    /// their online clients.
+    /// Whether the account's contacts have been sent presence probes, so that the next event needs
+    /// none. The answers to the probes add the contacts' online clients to `clients`. The flag is
+    /// set without waiting for the answers.
     pub(super) is_complete: bool,
     /// The online clients, and the PEP nodes whose events they want.
     pub(super) clients: BTreeMap<FullJid, PepInterests>,

@@ -28,8 +28,8 @@ const FIXED: [(&str, &str); 3] =
 const ACCESS_MODELS: [&str; 4] = ["open", "presence", "roster", "whitelist"];
 const SEND_LAST_VALUES: [&str; 3] = ["never", "on_sub", "on_sub_and_presence"];
 
-/// Configuration of a PEP node. New fields are only added at the end, because the stored form has
-/// no field names.
+/// Configuration of a PEP node. Add new struct fields only at the end, because the encoding on disk
+/// has no field names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PepNodeOptions {
     /// Who may read the node.
@@ -39,7 +39,7 @@ pub struct PepNodeOptions {
     pub items_max: Option<u32>,
     /// Whether items are stored.
     pub is_persistent: bool,
-    /// When the node's last item is sent to a client.
+    /// The occasions on which a client is sent the PEP node's last item.
     pub send_last: SendLastItem,
     /// Whether subscribers are notified of removed items.
     pub notify_retract: bool,
@@ -47,20 +47,21 @@ pub struct PepNodeOptions {
     pub notify_delete: bool,
     /// The node's title for users.
     pub title: String,
-    /// Type of the items' payloads, mostly their namespace. It is not checked.
+    /// Type of the items' payloads, usually their namespace. The server does not check published
+    /// items against this type.
     pub payload_type: String,
 }
 
-/// When a client gets the last item of a PEP node.
+/// The occasions on which a client is sent the last item of a PEP node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SendLastItem {
-    /// Only when the item is published.
+    /// The last item is sent only at its publication.
     Never,
-    /// When the item is published, and when the client's user subscribes to the PEP node or to the
-    /// account's presence.
+    /// The last item is sent at its publication. It is also sent to each user who newly subscribes
+    /// to the PEP node or to the account's presence.
     Subscribed,
-    /// When the item is published, when the client's user subscribes to the PEP node or to the
-    /// account's presence, and whenever the client comes online.
+    /// The last item is sent at its publication, and to each client that comes online. It is also
+    /// sent to each user who newly subscribes to the PEP node or to the account's presence.
     Online,
 }
 

@@ -34,8 +34,8 @@ const ACCOUNTS_MAX: usize = 20_000;
 /// This is an unmeasured default, enough for a large roster.
 const CLIENTS_MAX: usize = 1_000;
 
-/// Whether a stanza from a client on another server tells that the client is online or offline, or
-/// for which PEP nodes it wants events.
+/// Whether a stanza from a client on another server reports the client's availability or
+/// capabilities. The capabilities show which PEP events the client wants.
 pub(super) fn is_about_client(stanza: &Stanza) -> bool {
     match stanza.kind {
         Kind::Presence(PresenceType::Available) => ClientCaps::in_presence(stanza).is_some(),
@@ -127,8 +127,8 @@ impl PepNotifier {
         self.remote_clients.entry(account.as_str().into()).or_default()
     }
 
-    /// Queues a job that sends last items to a remote client that has come online. `nodes` names
-    /// the PEP nodes of `account` whose events the client wants.
+    /// Queues a job that sends a remote client the last published item of each PEP node in `nodes`.
+    /// The client has come online, and wants events from these PEP nodes of `account`.
     ///
     /// The job runs in the same queue as changes to the account. So an old item cannot arrive after
     /// the event for a newer one.
@@ -226,7 +226,7 @@ impl PepNotifier {
 }
 
 /// Sends presence probes to the account's contacts on other servers, to find their online clients.
-/// If an answer reveals a client that is not recorded yet, that client gets the last items.
+/// Each newly found client then gets the last published item of each PEP node that it wants.
 fn probe_remote_contacts(router: &dyn RouterHandle, account: &BareJid) {
     let modules = router.modules();
     for contact in modules.contacts.presence_contacts(account).own.iter() {

@@ -101,8 +101,8 @@ pub enum PubsubRequest {
     },
     /// List the subscriptions of the requesting user (§5.6).
     Subscriptions {
-        /// If set, only subscriptions to this node are listed. Otherwise all nodes of the account
-        /// are covered.
+        /// Name of the PEP node to which the list is restricted. If it is `None`, the list covers
+        /// all PEP nodes of the account.
         node: Option<String>,
     },
 }
@@ -111,10 +111,10 @@ pub enum PubsubRequest {
 /// bound the page. If both are `None`, the page is the whole list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ItemPage {
-    /// Only items after the one with this id.
+    /// Id of the item after which the page starts.
     pub after: Option<String>,
-    /// Only items before the one with this id. An empty id stands for the end of the list. If these
-    /// items do not all fit, the page contains the last of them.
+    /// Id of the item before which the page ends. An empty id stands for the end of the list. If
+    /// there are too many items for one page, those at the start are left out.
     pub before: Option<String>,
 }
 
@@ -128,9 +128,10 @@ impl PubsubRequest {
     ///
     /// # Errors
     ///
-    /// `bad-request` for an invalid request, `not-acceptable` for a name or an id that is too long,
-    /// `feature-not-implemented` for unsupported features such as affiliations, and subscriptions
-    /// managed by the owner.
+    /// - `bad-request` for an invalid request.
+    /// - `not-acceptable` if a PEP node's name or an item's id is too long.
+    /// - `feature-not-implemented` for an unsupported feature, such as affiliations or the owner's
+    ///   management of subscriptions.
     pub fn read(kind: Kind, pubsub: &Raw) -> Result<Self, StanzaError> {
         let ns = pubsub.ns("");
         let outside = "a prefix must be declared where it is used";

@@ -12,16 +12,17 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Marks the key of a row that contains the configuration of a PEP node. The mark keeps an
-/// account's configuration rows together, so they can be listed without reading the items.
+/// Key component that identifies the rows with configurations of PEP nodes. It follows the account
+/// in the key, so an account's configurations can be listed without reading the items.
 const NODES: &str = "n";
-/// Marks the key of a row that contains an item.
+/// Key component that identifies the rows with items. It follows the account in the key.
 const ITEMS: &str = "i";
-/// Marks the key of a row that contains a subscriber.
+/// Key component that identifies the rows with subscribers. It follows the account in the key.
 const SUBSCRIBERS: &str = "s";
 
-/// Maximum number of rows that are removed in one transaction. The keys of this many rows take less
-/// than 200 KiB, which leaves space to store an item of the maximum size in the same transaction.
+/// Maximum number of rows that are removed in one transaction. A transaction is limited to 512 KiB
+/// (`CHANGE_BYTES_MAX`), and the keys of the removed rows take less than 200 KiB. The rest is
+/// enough to store an item of the default maximum size.
 pub const BATCH_MAX: usize = 32;
 
 /// A published item.
@@ -180,18 +181,18 @@ impl<'a> PepStore<'a> {
         Ok(())
     }
 
-    /// Change that creates a node, or replaces its configuration.
+    /// Returns the change that creates a PEP node, or replaces its configuration.
     pub fn put_node(&self, node: &str, options: &PepNodeOptions) -> DurableChange {
         DurableChange::put(Table::Pubsub, node_key(self.account, node), encode(options))
     }
 
-    /// Change that deletes a node, but neither its items nor its subscribers, which have rows of
-    /// their own.
+    /// Returns the change that deletes a PEP node. The items and the subscribers remain, because
+    /// they have rows of their own.
     pub fn remove_node(&self, node: &str) -> DurableChange {
         DurableChange::remove(Table::Pubsub, node_key(self.account, node))
     }
 
-    /// Change that stores an item. It replaces an item with the same id.
+    /// Returns the change that stores an item. An existing item with the same id is replaced.
     pub fn put_item(&self, node: &str, id: &str, item: &PepItem) -> DurableChange {
         DurableChange::put(Table::Pubsub, item_key(self.account, node, id), encode(item))
     }
@@ -203,21 +204,22 @@ impl<'a> PepStore<'a> {
         DurableChange::put(Table::Pubsub, key, encode(jid))
     }
 
-    /// Change that removes a subscriber of a node.
+    /// Returns the change that removes a subscriber of a PEP node.
     pub fn remove_subscriber(&self, node: &str, reader: &BareJid) -> DurableChange {
         DurableChange::remove(Table::Pubsub, subscriber_key(self.account, node, reader))
     }
 
-    /// Change that removes an item.
+    /// Returns the change that removes an item.
     pub fn remove_item(&self, node: &str, id: &str) -> DurableChange {
         DurableChange::remove(Table::Pubsub, item_key(self.account, node, id))
     }
 }
 
-/// Returns the key prefix for one kind of an account's rows. `what` is the kind, such as [`ITEMS`].
+/// Returns the key prefix of an account's configuration rows, item rows or subscriber rows. `what`
+/// selects the kind of row, for example [`ITEMS`].
 ///
-/// The prefix is passed to `DurableTables::rows_of_owner` as the owner. In other tables the owner
-/// is just the account. Here it includes the kind, so that each kind can be listed separately.
+/// In other tables, the prefix is just the account. Here it includes the kind, so that each kind
+/// can be listed separately.
 fn key_prefix(account: &BareJid, what: &str) -> String {
     format!("{account}\0{what}")
 }

@@ -86,8 +86,8 @@ pub(super) fn list_subscriptions(store: &PepStore<'_>, from: &Jid, only: Option<
     Ok(pubsub_xml::subscriptions(&all).into())
 }
 
-/// Removes all subscribers of a deleted node. To be called before a new node with the same name is
-/// created.
+/// Removes all subscribers of a PEP node. Called just before a PEP node is created, because a
+/// deleted one with the same name may have left subscribers behind.
 pub(super) async fn remove_subscribers(
     store: &PepStore<'_>,
     node: &str,

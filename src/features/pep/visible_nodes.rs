@@ -20,9 +20,9 @@ impl PepStore<'_> {
         Ok(stored.or_else(|| bookmarks::default_options(node)))
     }
 
-    /// Returns the nodes that service discovery lists: the stored nodes and, if the account has
-    /// bookmarks, the bookmark node of older clients. Whether that bookmark node is stored makes no
-    /// difference.
+    /// Returns the PEP nodes that service discovery lists. These are the stored PEP nodes, with one
+    /// exception: the bookmark node of older clients (XEP-0048). That PEP node is generated, and is
+    /// listed whenever the account has bookmarks.
     ///
     /// # Errors
     ///

@@ -41,18 +41,19 @@ limit!(
     1..=100
 );
 
-/// Maximum size in bytes of the name of a push service's PubSub node. This is an
-/// unmeasured default, chosen to be far above what push services use and far below the limit for
-/// keys of the storage.
+/// Maximum size in bytes of the name of a push service's PubSub node. The name becomes part of a
+/// database key. This is an unmeasured default, far above what push services use and far below the
+/// maximum key size.
 const NODE_BYTES_MAX: usize = 1_023;
 
-/// Maximum size in bytes of the form that is sent with each notification. This is an
-/// unmeasured default. It is small because the form contains only the secrets that the service
-/// requires.
+/// Maximum size in bytes of the publish-options form in a client's registration. The server sends
+/// that form with each notification. This is an unmeasured default. It is small because the form
+/// contains only the secrets that the service requires.
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
-/// Age up to which a stored registration is not written again when the client repeats it unchanged.
-/// This saves writes, because clients repeat their registration whenever they connect.
+/// Age at which a stored registration is due to be written again. Clients repeat their registration
+/// whenever they connect. To save writes, the server skips an unchanged registration until the
+/// stored one has this age.
 ///
 /// The stored time of registration can therefore be out of date. That is harmless: it is only used
 /// to find an account's oldest registration.
@@ -191,7 +192,7 @@ fn is_unchanged(known: &PushRegistration, new: &PushRegistration) -> bool {
 }
 
 /// Returns the registrations that must be removed to make room for a new one, the oldest first.
-/// `others` are the account's registrations, without the one that has the same key as the new one.
+/// `others` are the account's registrations, except any that the new registration replaces.
 fn surplus(mut others: Vec<PushRegistration>, registrations_max: usize) -> Vec<PushRegistration> {
     others.sort_by_key(|registration| registration.stored.registered_micros);
     others.truncate((others.len() + 1).saturating_sub(registrations_max));

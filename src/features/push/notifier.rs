@@ -190,8 +190,9 @@ impl PushNotifier {
 /// Whether a client should be notified of messages that wait in `place`. `client` is the client's
 /// resource, and `entries` are the sessions of its account.
 ///
-/// - Offline store: all clients that are not connected are notified.
-/// - Archive: all clients without a session are notified.
+/// - Offline store: a client is notified if it has no session, or if its session has lost the
+///   connection and waits for resumption.
+/// - Archive: a client is notified only if it has no session at all.
 /// - A session's queue: only the client of that session is notified.
 fn is_recipient(client: &str, place: WaitingPlace<'_>, entries: &SessionEntries) -> bool {
     match place {
@@ -204,7 +205,7 @@ fn is_recipient(client: &str, place: WaitingPlace<'_>, entries: &SessionEntries)
     }
 }
 
-/// The sessions of the client with this resource. There is usually at most one.
+/// The sessions in `entries` whose resource is `client`. There is usually at most one.
 fn sessions_of_client<'a>(
     client: &'a str,
     entries: &'a SessionEntries,

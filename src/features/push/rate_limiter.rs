@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Pause after the first notification, so that a burst of messages causes one alert. Prosody uses
-/// the same value.
+/// Pause between the first notification and the second. All messages that arrive during the pause
+/// share the second notification. Prosody uses the same value.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Longest pause between two notifications. Each pause is twice as long as the previous one, up to
@@ -71,8 +71,8 @@ impl PushRateLimiter {
     }
 
     /// Resets the message count and the pauses, and cancels a scheduled notification. The next
-    /// message causes a notification at once. Called when the client is connected, or was until a
-    /// moment ago.
+    /// message causes a notification at once. Called when the client fetches its stored messages,
+    /// resumes its session or loses its connection.
     pub(super) fn reset(&mut self) {
         *self = Self { failing_since: self.failing_since, ..Self::default() };
     }

@@ -68,7 +68,7 @@ pub enum RegisterQuery {
         username: String,
         /// The password.
         password: Zeroizing<String>,
-        /// The token of an invitation that the person has typed into the form.
+        /// The invitation token, if the user has typed one into the registration form.
         invitation: Option<Zeroizing<String>>,
     },
 }
@@ -77,11 +77,11 @@ pub enum RegisterQuery {
 pub struct NewAccountRequest {
     /// The account's address.
     pub account: BareJid,
-    /// The password. It obeys the [`RegistrationRules`]. Its characters are checked later, when the
-    /// SCRAM keys are derived from it.
+    /// The password, already checked against the [`RegistrationRules`]. It may still contain
+    /// characters that SCRAM forbids. Those are detected later, when the SCRAM keys are derived.
     pub password: Zeroizing<String>,
-    /// The invitation that the client presented, if any. A request without one has already been
-    /// checked: invitations are not required, and the username is not reserved.
+    /// The invitation that the client presented. `None` only if the server requires no invitation
+    /// and the username is not reserved.
     pub invitation: Option<PresentedInvitation>,
 }
 
@@ -97,9 +97,10 @@ impl RegisterQuery {
     /// Parses a request in the registration namespace.
     ///
     /// # Errors
-    /// The stanza error to send to the client. It is `bad-request` if the payload is not a
-    /// registration `<query/>`, or if `<remove/>` is not the only child. It is `not-acceptable` if
-    /// the username or the password is missing.
+    /// The stanza error to send to the client:
+    /// - `bad-request` if the payload is not a registration `<query/>`.
+    /// - `bad-request` if the query has `<remove/>` together with other children.
+    /// - `not-acceptable` if the username or the password is missing.
     pub fn read(request: &Stanza) -> Result<Self, StanzaError> {
         let query = Element::parse(&request.payload, CLIENT).ok();
         let query = query.filter(|query| query.is("query", REGISTER));

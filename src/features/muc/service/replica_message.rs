@@ -57,14 +57,16 @@ pub(super) enum ReplicaMessage {
     },
 }
 
-/// Messages of which only some parts have arrived, by sending node and room.
+/// Buffers for messages that have arrived only in part. The key is the sender's node id and the
+/// room's name.
 #[derive(Debug, Default)]
 pub(super) struct PartialReplicaMessages(DashMap<(NodeId, Box<str>), Vec<u8>>);
 
 /// Encodes a message about the room `name`.
 ///
-/// A snapshot is followed by the room's fork record, if it has one: the room's state at the time a
-/// node was lost, kept for a later merge. Server versions that do not know this record ignore it.
+/// If the message is a `Snapshot` of a room with a pending merge, the room's `Fork` is appended to
+/// the bytes. A `Fork` holds the room's state from before a network split. Older versions of the
+/// server ignore the appended bytes.
 pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     let fork = match message {
         ReplicaMessage::Snapshot(snapshot) => snapshot.state.fork.as_ref(),
@@ -73,8 +75,8 @@ pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     encode_with_fork(&(name, message), fork)
 }
 
-/// Encodes `value` and appends `fork`, if given. A fork record holds a room's state at the time a
-/// node was lost, for a later merge.
+/// Encodes `value` and appends `fork`, if given. A `Fork` holds a room's state from before a
+/// network split. That state is needed to merge the copies of the room when the split ends.
 pub(super) fn encode_with_fork(value: &impl Serialize, fork: Option<&Fork>) -> Bytes {
     let mut bytes = postcard::to_stdvec(value).expect("it has only fields that postcard knows");
     bytes.extend(fork.map(Fork::encode).unwrap_or_default());

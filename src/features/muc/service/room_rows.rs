@@ -30,8 +30,8 @@ pub(super) fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>)
 }
 
 impl MucService {
-    /// Writes or removes the row of a persistent room, if the change of the room (`step`) affects
-    /// it.
+    /// Writes or removes the row of a persistent room after an event in the room. `step` is the
+    /// result of the event. Does nothing if `step` does not affect the row.
     pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) {
         let (mut written, mut known) = (None, None);
         let change = match (step.row_action, &step.closed) {

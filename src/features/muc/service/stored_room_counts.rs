@@ -1,7 +1,8 @@
-//! Counts, per owner, the persistent rooms for which this node is the home node (the node that
-//! makes all changes to a room). A room without occupants or history exists only as a row on disk,
-//! so the numbers come from a full scan of the rows, called a count. Between counts, they are
-//! updated whenever this node writes a row.
+//! Counts the persistent rooms that have this node as their home node, in total and per owner. A
+//! room's home node makes all changes to the room.
+//!
+//! Not all rooms are in memory, so the numbers come from a scan of all rows on disk. Between scans,
+//! this node updates the numbers whenever it writes a row.
 
 use std::collections::HashMap;
 use std::collections::hash_map::{Entry, RandomState};
@@ -20,25 +21,25 @@ use crate::store::fields::without_field_times;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// How long the result of a count stays valid. After this time, the next room creation starts a new
-/// count, because operators may have imported or restored rooms. This is an unmeasured default.
+/// How long the result of a scan stays valid. After this time, the next room creation starts a new
+/// scan, because operators may have imported or restored rooms. This is an unmeasured default.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Rows that are read at a time.
 const READ_ROWS: usize = 256;
 
-/// How many rooms there are in total, and how many of them one account owns.
+/// Number of rooms that have this node as their home node: in total, and owned by one account.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RoomCount {
     pub(super) total: usize,
     pub(super) owned: usize,
 }
 
-/// The number of persistent rooms whose home node is this one.
+/// Numbers of the persistent rooms that have this node as their home node: in total, and per owner.
 #[derive(Debug, Default)]
 pub(super) struct StoredRoomCounts {
-    /// Computes hashes of the addresses of rooms and owners. Only the hashes are kept, because a
-    /// room may have thousands of owners.
+    /// Hasher for the addresses of rooms and of their owners. A room may have thousands of owners,
+    /// so hashes are kept instead of addresses to save memory.
     hasher: RandomState,
     state: Mutex<CountState>,
 }
@@ -46,11 +47,11 @@ pub(super) struct StoredRoomCounts {
 #[derive(Debug, Default)]
 struct CountState {
     owners: RoomOwners,
-    /// Start time of the last count, and the cluster members at that time. The members matter
+    /// Start time of the last scan, and the cluster members at that time. The members matter
     /// because they determine each room's home node.
     counted: Option<(Instant, Arc<ClusterMembers>)>,
-    /// Changes of room owners since the running count began, or `None` if no count is running. The
-    /// scan may miss these changes, so they are applied to the scan's result afterwards.
+    /// Changes of room owners since the current scan began, or `None` if no scan is in progress.
+    /// The scan may miss these changes, so they are applied to the scan's result afterwards.
     changes: Option<Vec<OwnersChange>>,
 }
 
@@ -90,7 +91,8 @@ impl RoomOwners {
 }
 
 impl StoredRoomCounts {
-    /// The number of all persistent rooms, and of those that `account` owns.
+    /// Returns how many persistent rooms have this node as their home node, and how many of those
+    /// `account` owns.
     pub(super) fn count(&self, account: &BareJid) -> RoomCount {
         let account = self.hash(account.as_str().as_bytes());
         let state = self.lock();
@@ -98,8 +100,8 @@ impl StoredRoomCounts {
         RoomCount { total: state.owners.by_room.len(), owned }
     }
 
-    /// Updates the numbers after a room's row was written. `stored` is the new content of the row,
-    /// or `None` if the room is no longer persistent.
+    /// Updates the numbers of rooms, in total and per owner, after a room's row was written.
+    /// `stored` is the new content of the row, or `None` if the room is no longer persistent.
     pub(super) fn record(&self, room: &BareJid, stored: Option<&StoredRoom>) {
         let change = self.owners_change(room.as_str().as_bytes(), stored);
         let mut state = self.lock();
@@ -109,11 +111,11 @@ impl StoredRoomCounts {
         state.owners.apply(change);
     }
 
-    /// Marks a new count as running if one is due, and returns whether it did. After `true`, the
-    /// caller must scan the rows and then call [`Self::finish_count`].
+    /// Records the start of a scan of the rooms' rows, if a scan is due. Returns `true` in that
+    /// case. The caller must then do the scan and call [`Self::finish_count`].
     ///
-    /// A count is due if the last one has expired or the cluster members have changed. Only one
-    /// count runs at a time.
+    /// A scan is due if the last result has expired or the cluster members have changed. Only one
+    /// scan runs at a time.
     fn begin_count(&self, members: &Arc<ClusterMembers>) -> bool {
         let mut state = self.lock();
         let is_valid = state.counted.as_ref().is_some_and(|(begin, counted)| {
@@ -127,8 +129,8 @@ impl StoredRoomCounts {
         true
     }
 
-    /// Ends the running count, and replaces the numbers with its result `counted`. If the count has
-    /// failed, `counted` is `None` and the old numbers are kept.
+    /// Records the end of a scan, and replaces the numbers of rooms with the scan's result,
+    /// `counted`. If the scan has failed, `counted` is `None` and the old numbers are kept.
     fn finish_count(&self, counted: Option<RoomOwners>) {
         let mut state = self.lock();
         let changes = state.changes.take().unwrap_or_default();
@@ -155,8 +157,8 @@ impl StoredRoomCounts {
 }
 
 impl MucService {
-    /// Starts a new count in the background if the last one has expired or the cluster members have
-    /// changed.
+    /// Starts a background scan of the rooms' rows, to count the persistent rooms again. Does so
+    /// only if the last result has expired or the cluster members have changed.
     pub(super) fn update_stored_room_counts(&self) {
         let members = self.modules.cluster.members();
         let Some(service) = self.this.upgrade() else { return };
@@ -243,7 +245,7 @@ mod tests {
         let me = ClusterMember { node, state: NodeState::Serving, arrival: 0 };
         let members = Arc::new(ClusterMembers::new(me, []));
         assert!(counts.begin_count(&members) && !counts.begin_count(&members));
-        // the count has read these rows before the changes that follow
+        // the scan has read these rows before the changes that follow
         let mut counted = RoomOwners::default();
         for (room, owner) in [(&one, "ann@im"), (&three, "bob@im")] {
             let stored = owned_by(&[owner]);

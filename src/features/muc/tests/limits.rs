@@ -4,7 +4,8 @@ use super::{JOIN, RoomScenario, check, jid};
 use crate::features::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
 use crate::features::muc::step::RoomOutput;
 
-/// The error stanza that the sender got for the last stanza; empty if the room has sent nothing.
+/// Returns the error with which the room has answered the most recent stanza. The result is empty
+/// if the room has sent nothing.
 fn refusal(scenario: &RoomScenario) -> String {
     let Some(RoomOutput::Stanza(_, answer)) = scenario.last.outputs.last() else {
         return String::new();

@@ -104,7 +104,8 @@ impl RoomScenario {
         self.deliver(&step)
     }
 
-    /// Handles a stanza, but does not pass the resulting step to the copy of the room.
+    /// Lets the room under test handle a stanza, and returns the resulting step. Does not apply the
+    /// step to the scenario's backup copy, `self.copy`.
     fn handle(&mut self, from: &Jid, stanza: &str) -> RoomStep {
         let stanza = Stanza::parse_bytes(Bytes::copy_from_slice(stanza.as_bytes()));
         let stanza = Stanza { from: Some(from.clone()), ..stanza.expect("a stanza") };
