@@ -56,7 +56,7 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         true
     }
 
-    /// Forgets a message, because it is no longer stored.
+    /// Removes the record of a message, because the message is no longer stored.
     pub(super) fn forget(&self, account: &str, key: &[u8]) {
         self.accounts.remove_if_mut(account, |_, holders| {
             holders.remove(key);
@@ -64,8 +64,8 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         });
     }
 
-    /// Forgets the messages of all accounts for which `is_kept` returns `false`. This is used when
-    /// another node has become the home node of those accounts.
+    /// Removes the records of all accounts for which `is_kept` returns `false`. The stored messages
+    /// are not affected. Called when another node has become the home node of those accounts.
     pub(super) fn retain_accounts(&self, is_kept: impl Fn(&str) -> bool) {
         self.accounts.retain(|account, _| is_kept(account));
     }

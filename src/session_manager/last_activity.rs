@@ -22,7 +22,8 @@ pub struct LastSeen {
     durable: Arc<DurableTables>,
 }
 
-/// When an account's last session ended, and its last status text. New fields may only be appended.
+/// The time at which an account's last session ended, and the account's last status text. This type
+/// is stored on disk, so add new fields only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastActivity {
     /// When the session ended, in seconds since 1970.
@@ -51,7 +52,7 @@ impl LastActivity {
 }
 
 impl LastSeen {
-    /// Creates the store for the last activities in `durable`.
+    /// Creates a `LastSeen` that keeps its rows in `durable`.
     pub fn new(durable: Arc<DurableTables>) -> Self {
         Self { durable }
     }

@@ -37,8 +37,8 @@ pub(super) const WEBSOCKET: &[u8] = b"websocket";
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long new clients wait for this node to join the cluster, before they are sent to other
-/// nodes. This is an unmeasured default. A node that rejoins the cluster already has its data, and
-/// starts to serve in less than a second.
+/// nodes. This is an unmeasured default, chosen to be long enough for a restart. A restarted node
+/// still has its data, and starts to serve in less than a second.
 const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// How often a draining node asks the other nodes for the addresses at which clients reach them.
@@ -58,7 +58,7 @@ const PEER_WAIT_MAX: Duration = Duration::from_secs(1);
 const MOVE_BATCH_MAX: usize = 50;
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The drain state of this node, and the client addresses of the other nodes.
+/// The drain state of this node, and the addresses at which the other nodes accept clients.
 #[derive(Debug)]
 pub struct NodeDrain {
     cluster: Arc<Cluster>,
@@ -90,7 +90,8 @@ struct State {
     is_stopping: bool,
     deadline: Option<SystemTime>,
     task: Option<AbortHandle>,
-    /// Where clients reach the other serving nodes. The next client is sent to the first one.
+    /// The addresses at which the other serving nodes accept clients. A redirect uses the first
+    /// entry and moves that entry to the end, so the nodes take turns.
     endpoints: Vec<(NodeId, ClientEndpoint)>,
 }
 
@@ -112,8 +113,8 @@ pub enum DrainOutcome {
         /// Number of sessions on this node.
         stay: usize,
     },
-    /// Another command, or the end of the process, has ended this drain before all clients were
-    /// asked to reconnect.
+    /// Another command or a shutdown of this node has interrupted the drain, before all clients
+    /// were asked to reconnect.
     Replaced,
 }
 
@@ -214,9 +215,9 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Returns when this node counts as slow to join the cluster: `JOIN_WAIT_MAX` after it first
-    /// sees another node that serves. This function does not check whether this node has joined
-    /// meanwhile. In that case, the caller must drop the future.
+    /// Waits until this node counts as slow to join the cluster. The wait ends `JOIN_WAIT_MAX`
+    /// after this node first sees another serving node. If this node joins meanwhile, the caller
+    /// must drop the future, because the function does not notice the join.
     ///
     /// Returns whether new clients can be redirected, which requires the address of another node.
     /// If they cannot, the caller should close the client port: a client that cannot connect tries
@@ -239,8 +240,8 @@ impl NodeDrain {
         is_known
     }
 
-    /// Keeps the client addresses of the other nodes up to date, until this node has joined. Asking
-    /// once is not enough, because the addresses are stored by node id, and a node that restarts
+    /// Repeatedly asks the other nodes where they accept clients, until this node has joined.
+    /// Asking once is not enough, because the addresses are stored by node id, and a restarted node
     /// gets a new id.
     async fn refresh_until_joined(self: Arc<Self>) {
         while self.is_joining() {
@@ -254,8 +255,8 @@ impl NodeDrain {
         members.get(members.me()).is_none_or(|me| me.state == NodeState::Joining)
     }
 
-    /// The stream error that sends a new client to another node. `None` if this node accepts the
-    /// client.
+    /// The stream error that redirects a new client to another node. `None` if this node accepts
+    /// the client.
     pub fn new_client_error(&self) -> Option<StreamError> {
         if self.is_joining() {
             return Some(self.redirect_error());
@@ -301,8 +302,9 @@ impl NodeDrain {
         None
     }
 
-    /// Keeps the addresses of the other nodes up to date. When the deadline has passed, asks all
-    /// clients to reconnect, and sends the result to `done`.
+    /// Runs the background task of a drain. The task repeatedly asks the other nodes for the
+    /// addresses to which clients can be redirected. After the deadline, the task asks all clients
+    /// to reconnect, and sends the result to `done`.
     async fn run(self: Arc<Self>, deadline: Option<Instant>, done: oneshot::Sender<DrainOutcome>) {
         let mut done = Some(done);
         self.refresh_endpoints().await;
@@ -418,16 +420,16 @@ impl NodeDrain {
         }
     }
 
-    /// Locks the state. A poisoned lock is used as well, because no code can panic half-way through
-    /// a change of the state.
+    /// Locks the state. Ignores poisoning of the lock, because no code can panic half-way through a
+    /// change of the state.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ClientEndpoint {
-    /// The error that sends a client to this address. If the address is empty, the client is only
-    /// asked to connect again.
+    /// The stream error that redirects a client to this address. If the address is empty, the
+    /// client is only asked to connect again.
     fn redirect_error(&self) -> StreamError {
         let error = match &*self.address {
             "" => StreamError::new(StreamCondition::Reset, "other nodes serve you; connect again"),

@@ -48,28 +48,33 @@ pub(super) const BATCH_MESSAGES_MAX: usize = 256;
 /// stored alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Tolerated difference between the clocks of two nodes, in microseconds. Two messages from one
-/// sender can be stored in the wrong order only if they are sent through different nodes, less than
-/// this time apart. This is an unmeasured default.
+/// Tolerated difference between the clocks of two nodes, in microseconds. This is an unmeasured
+/// default.
+///
+/// Two messages from one sender can be stored in the wrong order only if both conditions hold:
+/// - The messages pass through different nodes.
+/// - The second message is sent within this time of the first.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// Limits how late a repeated message may arrive and still be ordered by its sending time, in
-/// microseconds. If the latest stored message is newer by this time or more, the repeated message
-/// is stored after all others.
+/// Maximum delay of a repeated message, in microseconds. The delay counts from the message's
+/// sending time to the time of the latest stored message. Below this limit, the repeated message is
+/// ordered by its sending time. Otherwise it is stored after all others.
 ///
 /// If a home node does not answer, a message may need 10 seconds to reach the new home node
-/// (`CoreSettings::unreachable_max`). The value is above that.
+/// (`CoreSettings::unreachable_max`). The limit must be longer than those 10 seconds.
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take
 /// about 2 MB (not measured).
 ///
-/// When the newer map is full, the older one is discarded. The entries only serve to recognise
-/// repeated messages, and no message is repeated after [`RETURN_TIME_MAX`].
+/// New entries go into one map. When that map is full, it replaces the other map, whose entries are
+/// lost. An entry is needed only for [`RETURN_TIME_MAX`], because no message is repeated later. So
+/// the loss is harmless unless a map fills within that time.
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
-/// Finds the row of a repeated message whose key does not contain its sending time. The home node
-/// assigns another time to some messages (see `time_for`), and this type remembers those times.
+/// The times that the home node has put into row keys instead of the sending times (see
+/// `time_for`). If one of those messages is repeated, the home node needs the assigned time to find
+/// the existing row.
 ///
 /// In both maps, the key is the row key that the message would have with its sending time, and the
 /// value is the assigned time. New entries go into `recent`. When `recent` is full, it replaces
@@ -100,9 +105,10 @@ pub struct OfflineStore {
     /// Tracks the offline copies of messages that were written to clients of this node but are not
     /// acknowledged yet.
     pub copies: OfflineCopies,
-    /// Keys of stored messages that are being delivered to clients of this node, or were delivered
-    /// and are not removed yet. Messages whose delivery has failed too often stay here, so that
-    /// they are not fetched again.
+    /// Keys of the stored messages that this node must not deliver again:
+    /// - Messages that are being delivered to clients of this node.
+    /// - Messages that were delivered but are not yet removed from the store.
+    /// - Messages that this node has given up after too many failed deliveries.
     pub(super) delivering: DashSet<Vec<u8>>,
     /// Number of failed deliveries of each message to clients of this node, by the message's key.
     pub(super) failed_deliveries: DashMap<Vec<u8>, u8>,
@@ -110,7 +116,8 @@ pub struct OfflineStore {
     pub(super) recovery: RecoverySender,
     /// The last result of [`OfflineStore::next_sent_time`].
     last_sent_time: AtomicU64,
-    /// Used at the home node to find the rows of repeated messages.
+    /// The times that this node, as home node, has put into row keys instead of the sending times.
+    /// Needed to find the existing row if a message is repeated.
     reassigned_times: Mutex<ReassignedTimes>,
 }
 
@@ -133,15 +140,18 @@ pub struct OfflineMessage {
 /// The result of storing messages.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OfflineStoreResult {
-    /// Number of messages that were processed, counted from the start of the slice that was passed
-    /// to [`OfflineStore::store`].
+    /// Number of input messages that were either stored or refused. They are the first messages of
+    /// the slice that was passed to [`OfflineStore::store`]. The rest of the slice has failed with
+    /// the error in `failed`.
     pub count: usize,
-    /// Indexes of the processed messages that were refused for lack of space. The other processed
-    /// messages are on disk.
+    /// The messages that were refused for lack of space, as indexes into the input slice. All other
+    /// messages among the first `count` are on disk.
     pub refused: Vec<usize>,
-    /// For each processed message, the time in its key. 0 if the message was refused.
+    /// For each of the first `count` messages, the time in its row key. 0 if the message was
+    /// refused.
     pub times: Vec<u64>,
-    /// Why the remaining messages were not processed. `None` if all were processed.
+    /// The error that has interrupted the storing. `None` if every message was either stored or
+    /// refused.
     pub failed: Option<ChangeError>,
 }
 
@@ -248,8 +258,9 @@ impl OfflineStore {
         result
     }
 
-    /// Prepares one transaction that stores as many messages as fit, from the start of `messages`.
-    /// Adds these messages to `usage`.
+    /// Prepares one transaction that stores messages from the start of `messages`, up to the size
+    /// limits of a transaction. Messages that exceed their quota are marked as refused. The
+    /// accepted messages are added to `usage`, the count of what is stored for the account.
     fn batch(
         &self,
         account: &BareJid,
@@ -305,10 +316,12 @@ impl OfflineStore {
     /// `token` is the responsibility for the message. The returned [`OfflineCopy`] holds it until
     /// the copy is on disk.
     ///
-    /// This function stores nothing. The caller has two choices:
-    /// - Normally, it must ask the home node to store the copy, with `time` in its key.
-    /// - If another node may already have stored a copy, it must not request a second one. It
-    ///   passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with `CopyStage::Unknown`.
+    /// This function stores nothing. There are two cases for the caller:
+    /// - Normally, the caller must ask the home node to store the copy. `time` is the sending time
+    ///   for the copy's row key.
+    /// - If another node may already have stored a copy, the caller must not request a second one.
+    ///   The caller passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with
+    ///   `CopyStage::Unknown`.
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -320,9 +333,11 @@ impl OfflineStore {
         copy
     }
 
-    /// Starts to track a message from the offline store that is being written to a client. The
-    /// message's existing row serves as its offline copy (see `add_copy`), so the caller need not
-    /// store one.
+    /// Tracks an already stored message until the client acknowledges it. Called when the message
+    /// is being written to `client`.
+    ///
+    /// The message's existing row serves as the "offline copy", which preserves the message in case
+    /// the client never acknowledges it. So the caller need not store a copy.
     pub fn add_stored_copy(
         &self,
         client: &FullJid,
@@ -393,8 +408,10 @@ impl OfflineStore {
         DurableChange::put(Table::Offline, message_key(account, time, dedup_id), message)
     }
 
-    /// Number of messages that are being delivered to sessions of this node, or were delivered and
-    /// are not removed yet. This includes messages whose delivery has failed too often.
+    /// Number of stored messages that are in one of these states on this node:
+    /// - Being delivered to a session.
+    /// - Delivered, but not yet removed from the store.
+    /// - Given up after too many failed deliveries.
     pub fn delivering_count(&self) -> usize {
         self.delivering.len()
     }
@@ -490,8 +507,8 @@ impl OfflineStore {
     }
 }
 
-/// Finds out which quota a sender's messages count against in the offline store of one account, and
-/// remembers the result for each sender.
+/// A cache of which quota applies to each sender of offline messages to one account. A contact has
+/// a quota of its own. All other senders share one quota per domain.
 #[derive(Debug)]
 pub struct SenderQuotas<'a> {
     account: &'a BareJid,
@@ -534,8 +551,8 @@ impl<'a> SenderQuotas<'a> {
 /// In these cases, the message gets a new time that places it after all stored messages:
 /// - The sending time is unknown (0), or too far in the future.
 /// - The message is too late: a stored message is newer by `delay_max` or more.
-/// - The message would overtake one that got a new time: `sent` is not later than
-///   [`OfflineUsage::latest_assigned`].
+/// - The message would be sorted before an earlier arrival that got a new time. That happens if
+///   `sent` is at most [`OfflineUsage::latest_assigned`].
 fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
     let is_plausible = sent != 0 && sent <= now.saturating_add(CLOCK_SKEW_MAX);
     match is_plausible

@@ -21,7 +21,8 @@ use crate::session_manager::recovery::RecoveryItem;
 use crate::session_manager::session_ref::SessionRef;
 use crate::xmpp::jid::{BareJid, FullJid};
 
-/// Type code of the request that asks an account's home node to store copies.
+/// Topic (type code) of the request that asks an account's home node to store copies of
+/// unacknowledged messages.
 pub const TOPIC: u8 = 19;
 
 /// The copies of messages that were written to sessions of this node, by deduplication id. Each
@@ -48,11 +49,13 @@ pub struct OfflineCopy {
 #[derive(Debug)]
 struct State {
     stage: CopyStage,
-    /// The time in the copy's key, in microseconds since 1970.
+    /// The timestamp under which the offline store keeps the copy, in microseconds since 1970. The
+    /// timestamp is part of the row key, and orders the account's stored messages.
     time: u64,
     token: Option<DeliveryToken>,
-    /// Rows of the offline store that contain this message, and that the home node has handed out
-    /// to this node. They are removed when the client acknowledges the message.
+    /// The stored rows of the copy, if the home node has handed them out to this node. The rows are
+    /// removed when the client acknowledges the message. There are several only if the copy was
+    /// stored under different timestamps.
     rows: Vec<OfflineDelivery>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
@@ -60,7 +63,7 @@ struct State {
     is_acknowledged: bool,
 }
 
-/// Whether the offline copy of a message is stored.
+/// The progress of storing the offline copy of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyStage {
     /// The account's home node was asked to store the copy.
@@ -90,18 +93,20 @@ pub struct OfflineCopyRequest {
 pub struct MessageToCopy {
     /// The message's deduplication id.
     pub dedup_id: DedupId,
-    /// The time for the key of the copy, in microseconds since 1970.
+    /// When the copy was created, in microseconds since 1970. The home node normally uses this
+    /// timestamp to order the copy among the account's stored messages.
     pub time: u64,
     /// The serialised stanza.
     pub message: Bytes,
 }
 
-/// The answer to an [`OfflineCopyRequest`]. For each message, it has the time in the key of the
-/// copy, or `None` if the offline store is full.
+/// The answer to an [`OfflineCopyRequest`], with one entry per message. An entry is the timestamp
+/// under which the home node has stored the copy, or `None` if the offline store is full.
 pub type OfflineCopyAnswer = Vec<Option<u64>>;
 
 impl OfflineCopies {
-    /// Adds the copy of a message that is about to be written to a client.
+    /// Starts to track `copy` in memory, before its message is written to a client. Does not store
+    /// the copy.
     pub(super) fn register(&self, copy: &Arc<OfflineCopy>) {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
@@ -164,8 +169,8 @@ impl OfflineCopy {
         Self { offline, account, resource, dedup_id, was_stored: false, state }
     }
 
-    /// Creates the state for a message that came out of the offline store and stays there until the
-    /// client acknowledges it.
+    /// Creates an `OfflineCopy` for a message that was read from the offline store. The existing
+    /// row serves as the copy, and stays until the client acknowledges the message.
     pub(super) fn from_offline_store(
         offline: &Weak<OfflineStore>,
         client: &FullJid,
@@ -187,20 +192,21 @@ impl OfflineCopy {
         self.lock().stage == CopyStage::Stored
     }
 
-    /// Makes the stored message available to other sessions of the account. Called when the client
-    /// to which it was written has lost its connection.
+    /// Makes the stored copy available to other sessions of the account. Called when the receiving
+    /// client has lost its connection.
     pub fn release_rows(&self) {
         let rows = std::mem::take(&mut self.lock().rows);
         rows.into_iter().for_each(OfflineDelivery::keep);
     }
 
-    /// Whether it is unknown if the home node has stored the copy ([`CopyStage::Unknown`]).
+    /// Returns `true` if this node does not know whether the home node has stored the copy
+    /// ([`CopyStage::Unknown`]).
     pub fn is_unknown(&self) -> bool {
         self.lock().stage == CopyStage::Unknown
     }
 
-    /// Notes that the copy is on disk, with this time in its key. Ends the message's delivery
-    /// token.
+    /// Notes that the copy is on disk, and ends the message's delivery token. `time` is the
+    /// timestamp under which the home node has stored the copy.
     pub fn note_stored(&self, time: u64) {
         let (token, is_acknowledged) = {
             let mut state = self.lock();
@@ -230,8 +236,12 @@ impl OfflineCopy {
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// If it is unknown whether the copy was stored, acknowledges the message to the client or node
-    /// that sent it (see [`DeliveryToken::release_sender`]). Otherwise does nothing.
+    /// Acknowledges the message to the sending client or node, if the stage is
+    /// `CopyStage::Unknown`. Does nothing in other stages.
+    ///
+    /// In that stage, no confirmation of the copy is expected, for example because the home node
+    /// did not answer. So the sender would keep waiting for the receiving client. The caller
+    /// accepts that the message may be lost with this node (see [`DeliveryToken::release_sender`]).
     pub(super) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -239,9 +249,9 @@ impl OfflineCopy {
         });
     }
 
-    /// If another node has sent the message and still waits for the acknowledgement, ends the
-    /// delivery token without waiting for the copy or the client. That node then need not keep the
-    /// message.
+    /// Ends the delivery token early, if the message came from another node that still waits for an
+    /// acknowledgement. That node then need not keep the message. This happens even though no copy
+    /// is stored and the client has not acknowledged the message.
     pub fn acknowledge_sender(&self) {
         let token = {
             let mut state = self.lock();
@@ -261,8 +271,8 @@ impl OfflineCopy {
         state.token.take().unwrap_or_default()
     }
 
-    /// Removes the copy, even if it is still being stored, because the client has acknowledged the
-    /// message.
+    /// Removes the copy from the offline store. Called when the client has acknowledged the
+    /// message. The copy is removed even if the home node has not finished writing it.
     pub(super) fn note_acknowledged(&self) {
         // set this first, so that a copy whose storing ends at the same time is removed too
         self.lock().is_acknowledged = true;
@@ -282,10 +292,11 @@ impl OfflineCopy {
     }
 
     /// Stops tracking the copy, and returns three things for the caller to clean up:
-    /// - The message's rows that the home node has handed out to this node.
+    /// - The stored rows of the copy, if the home node has handed them out to this node. Normally
+    ///   there is at most one.
     /// - The message's delivery token.
-    /// - The key under which the copy may be stored. It is `None` if the copy is among those rows,
-    ///   if it was refused, or if its key is not known.
+    /// - The row key that the copy has if it was stored. `None` if the first result has a row, if
+    ///   the home node has refused the copy, or if the key is unknown.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;
@@ -297,9 +308,9 @@ impl OfflineCopy {
 }
 
 impl Drop for OfflineCopy {
-    /// Recovers the message if neither `note_acknowledged` nor `keep` was called. If the copy is on
-    /// disk, another session fetches it. Otherwise the delivery token is dropped too, which causes
-    /// the message to be routed again.
+    /// Makes sure that the message is not lost if neither `note_acknowledged` nor `keep` was
+    /// called. If the copy is on disk, the router is told to fetch it for a session. Otherwise the
+    /// delivery token is dropped too, and so the router routes the message again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

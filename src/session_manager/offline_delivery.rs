@@ -30,11 +30,11 @@ use crate::xmpp::jid::BareJid;
 /// Type codes of the requests about stored messages that other nodes send to an account's home
 /// node.
 pub mod topic {
-    /// Asks the home node to hand out the messages that are stored for an account to one of its
-    /// sessions.
+    /// Type code of the request for an account's stored messages. The home node hands them out to
+    /// the session named in the request.
     pub const HAND_OUT: u8 = 10;
-    /// Asks the home node to remove the messages with the keys in the request, because they were
-    /// delivered.
+    /// Type code of the request to remove delivered messages from the store. The request contains
+    /// their keys.
     pub const DELIVERED: u8 = 11;
 }
 
@@ -45,8 +45,8 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Number of rows that are read at a time to hand out messages.
 pub(super) const READ_ROWS: usize = 32;
 
-/// Maximum number of messages whose failed deliveries are counted. At this limit, all counts start
-/// again at 0.
+/// Maximum number of entries in the map that counts the failed deliveries of each message. A full
+/// map is cleared.
 const FAILED_DELIVERIES_MAX: usize = 1_000;
 
 /// How long the account's home node may take to answer a request about stored messages.
@@ -140,7 +140,8 @@ impl OfflineDelivery {
         dedup_id_of(&self.key)
     }
 
-    /// The time in the message's key, in microseconds since 1970.
+    /// The timestamp that orders the message in the offline store, in microseconds since 1970.
+    /// Normally it tells when a node first sent the message to the home node.
     pub fn time(&self) -> u64 {
         time_in(&self.key)
     }
@@ -184,8 +185,9 @@ impl OfflineStore {
     /// Starts the delivery of the stored message with this key. Returns `None` if this node is
     /// already delivering the message.
     ///
-    /// `page` is dropped once the message is written to the client. To wait for a whole page, pass
-    /// a clone for each message, and wait until the channel closes.
+    /// `page` is the sending end of a channel, and is dropped once the message is written to the
+    /// client. To wait for several messages, pass a clone of `page` with each one, and wait until
+    /// the channel closes.
     pub fn begin_delivery(&self, key: &[u8], page: mpsc::Sender<()>) -> Option<OfflineDelivery> {
         let offline = self.me.upgrade()?;
         self.delivering.insert(key.to_vec()).then(|| OfflineDelivery {
@@ -296,9 +298,11 @@ impl OfflineStore {
         self.sync_wait.wait(unsynced).await
     }
 
-    /// Forgets the handed-out messages of accounts whose home node is no longer this node. Must be
-    /// called when the members of the cluster change. Deliveries are reported only to the new home
-    /// node, so this node would otherwise keep the records forever.
+    /// Removes this node's records of which messages were handed out, for accounts that now have
+    /// another home node. The messages stay stored.
+    ///
+    /// Must be called when the members of the cluster change. Deliveries are reported only to the
+    /// new home node, so this node would otherwise keep the records forever.
     pub fn home_nodes_changed(&self, members: &ClusterMembers) {
         let me = self.cluster.me().id;
         self.handed_out.retain_accounts(|account| members.home_node(account.as_bytes()) == me);
@@ -385,7 +389,9 @@ impl OfflineStore {
     }
 }
 
-/// Removes delivered messages from the offline store, with one request for each account.
+/// Runs the task that removes delivered messages from the offline store. The task reads the
+/// messages' keys from `delivered` in batches. For each account in a batch, the task sends one
+/// request to the account's home node.
 pub(super) async fn remove_delivered(
     offline: Weak<OfflineStore>,
     mut delivered: mpsc::UnboundedReceiver<Vec<u8>>,

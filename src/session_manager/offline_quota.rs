@@ -21,9 +21,11 @@ use crate::xmpp::jid::{BareJid, Jid};
 /// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Limits how much of an account's offline store one contact can fill. The contact's next message
-/// is accepted only while its stored messages take at most this many times the space that is still
-/// free. So one contact can fill three quarters of an empty store. This is an unmeasured default.
+/// Factor that limits how much of an account's space one contact can fill. A contact's next message
+/// is accepted only if `used <= CONTACT_SHARE * free`. Here `used` is the space that the contact's
+/// stored messages take, and `free` is the account's free space.
+///
+/// So one contact can fill three quarters of an account's space. This is an unmeasured default.
 const CONTACT_SHARE: usize = 3;
 
 /// A sender, or group of senders, with a quota of its own in the offline store of an account.
@@ -36,8 +38,9 @@ pub enum QuotaOwner {
 }
 
 impl QuotaOwner {
-    /// The owner of the quota that messages from `sender` count against. `is_contact` says whether
-    /// `sender` is a contact of the recipient.
+    /// Returns whose quota a message from `sender` counts against. If `sender` is a contact of the
+    /// recipient (`is_contact`), the result is that contact. Otherwise the result stands for all
+    /// strangers from the sender's domain.
     pub fn of(sender: &Jid, is_contact: bool) -> Self {
         match is_contact {
             true => Self::Contact(sender.bare_str().into()),
@@ -82,9 +85,12 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The latest time in the keys of the stored messages, in microseconds since 1970.
     pub latest: u64,
-    /// Keeps new messages from overtaking one whose key does not contain its sending time. This is
-    /// the latest time that the home node has assigned in place of a sending time, in microseconds
-    /// since 1970. Messages that are stored from now on must get a later time.
+    /// The latest timestamp that the home node has assigned to a message, in microseconds since
+    /// 1970.
+    ///
+    /// Stored messages are normally ordered by their sending times. But the home node assigns a new
+    /// timestamp to some messages, for example to very late ones. Messages that arrive afterwards
+    /// must get a later timestamp, so that they stay in order.
     pub latest_assigned: u64,
     counted: Instant,
 }
@@ -180,7 +186,9 @@ impl OfflineQuotas {
         self.cached.remove(account);
     }
 
-    /// Whether one more message of this size fits into the store and into the quota of `owner`.
+    /// Whether one more message of size `bytes` fits into the account's space, and into the
+    /// sender's quota. `usage` is what is stored for the account, and `owner` identifies the
+    /// sender's quota.
     pub fn fits(&self, usage: &OfflineUsage, owner: &QuotaOwner, bytes: usize) -> bool {
         let own = usage.by_owner.get(owner).copied().unwrap_or_default();
         let half =

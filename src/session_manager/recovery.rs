@@ -1,8 +1,10 @@
 //! Recovery of abandoned messages. A delivery token stands for the responsibility for a message,
 //! and must be ended by an explicit call. If the token is dropped instead, for example in a panic,
-//! the message is "abandoned". The router receives abandoned messages through a channel, and routes
-//! them again. Messages from other nodes do not use this channel: `cluster::ack_duty` passes them
-//! back to the router.
+//! the message is "abandoned". The router receives abandoned messages through the "recovery
+//! channel", and routes them again.
+//!
+//! Messages from other nodes do not use the recovery channel. If one of them is abandoned,
+//! `cluster::ack_duty` passes it to this node's router again.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -13,9 +15,9 @@ use crate::util::metrics;
 use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::stanza::Stanza;
 
-/// Number of times a message may be abandoned before its sender gets an error. This is an
-/// unmeasured default, chosen on the assumption that a transient fault is over after this many
-/// attempts.
+/// Maximum number of attempts to handle a message. If the message is abandoned in the last attempt
+/// too, its sender gets an error. This is an unmeasured default, chosen on the assumption that a
+/// transient fault is over after this many attempts.
 pub const TRIES_MAX: u8 = 3;
 
 /// An abandoned message or request, which is sent to the router.
@@ -56,9 +58,10 @@ pub struct AbandonedMessage {
     pub token: DeliveryToken,
 }
 
-/// Responsibility for a message that waits in a queue of this node and that no other node or client
-/// will send again. If it is dropped before [`Self::done`] is called, the router routes the message
-/// again.
+/// A guard inside a delivery token that keeps a copy of a queued message. The guard is needed if no
+/// client or other node would send the message again.
+///
+/// If the guard is dropped before [`Self::done`] is called, the router routes the copy again.
 #[derive(Debug)]
 #[must_use]
 pub struct QueueDuty {
@@ -70,8 +73,8 @@ pub struct QueueDuty {
     tries: u8,
 }
 
-/// Responsibility for answering a request. If it is dropped before [`Self::done`] is called, the
-/// sender of the request gets an error.
+/// Responsibility for answering a request. If this value is dropped before [`Self::done`] is
+/// called, the sender of the request gets an error.
 #[derive(Debug)]
 #[must_use]
 pub struct ReplyDuty {
@@ -91,7 +94,8 @@ impl QueueDuty {
         self.dedup_id
     }
 
-    /// Ends the responsibility: the message has been handled, or another holder is responsible for
+    /// Discards the copy, so that the router does not route the message again. Called when the
+    /// message has been handled, or when another task, node or server has become responsible for
     /// it.
     pub fn done(mut self) {
         self.stanza = None;
@@ -138,7 +142,7 @@ impl Drop for ReplyDuty {
 #[derive(Debug, Clone)]
 pub struct RecoverySender(mpsc::UnboundedSender<RecoveryItem>);
 
-/// Receiving end of the recovery channel, read by the router.
+/// Receiving end of the recovery channel. The router reads abandoned messages and requests from it.
 pub type RecoveryReceiver = mpsc::UnboundedReceiver<RecoveryItem>;
 
 /// Creates the recovery channel.

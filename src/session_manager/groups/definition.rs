@@ -30,7 +30,7 @@ pub struct GroupDefinition {
     /// The groups that this group's members see in their rosters. If `None`, they see only this
     /// group.
     pub sees: Option<BTreeSet<String>>,
-    /// The accounts that are members, with their names in rosters.
+    /// The member accounts, each with the name that rosters show for it.
     pub accounts: BTreeMap<BareJid, String>,
     /// The domains whose accounts are all members.
     pub domains: BTreeSet<Domain>,
@@ -47,7 +47,7 @@ pub enum GroupMember {
     Domain(Domain),
 }
 
-/// Why a text is not a valid name or member.
+/// Why a text is not valid as the name of a group, or as the name or address of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GroupDefinitionError {
     /// The name is empty, too long, or has control characters.
@@ -94,8 +94,8 @@ impl GroupDefinition {
         domains.chain(accounts.map(|(jid, name)| GroupMember::Account(jid.clone(), name.clone())))
     }
 
-    /// Whether the definition lists `member`. An account is not listed if only its domain is a
-    /// member.
+    /// Whether the definition lists `member`. Returns `false` for an account that belongs to the
+    /// group only through its domain.
     pub fn contains(&self, member: &GroupMember) -> bool {
         match member {
             GroupMember::Account(jid, _) => self.accounts.contains_key(jid),

@@ -32,16 +32,17 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// failure, up to the configured interval. This is an unmeasured default.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// Every node tries to read the directory once no node has read it successfully for this many
-/// configured intervals. Normally only the home node reads it. But that node may be unable to reach
-/// the directory, or may run a version without this feature.
+/// Number of configured intervals without a successful read before all nodes try to read the
+/// directory. Normally only the home node reads it. But the home node may be unable to reach the
+/// directory, or may run a version of the server without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
 /// How long the stored groups are kept when no node reads the directory any more. After this time,
 /// a home node without `[directory_groups]` in its configuration removes them.
 ///
-/// The wait is for other nodes that may still have that section. They start to read the directory
-/// after [`TAKEOVER_INTERVALS`] intervals, which is at most three days.
+/// The delay gives other nodes time to take over, in case they still have that section. They take
+/// over [`TAKEOVER_INTERVALS`] configured intervals after the last successful read. An interval is
+/// at most one day, so the takeover needs at most three days.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.
@@ -206,13 +207,14 @@ impl SharedGroups {
 struct GroupsUpdate {
     /// The new groups.
     after: GroupDefinitions,
-    /// Messages about groups and members that were left out.
+    /// Warnings for the log about skipped groups and members.
     omissions: BTreeSet<String>,
-    /// Whether this counts as a successful reading, whose time is stored. That requires the members
-    /// of at least one domain to be updated.
+    /// Whether the reading was usable for at least one domain. Only then does the caller store the
+    /// time of the reading as the last success.
     is_useful: bool,
-    /// The reason why the members from some domain were not updated. `None` if all domains were
-    /// updated.
+    /// Why a domain's directory could not be used. The group members from that domain stay as they
+    /// were. If several domains have failed, only one error is kept. `None` if no domain has
+    /// failed.
     error: Option<DirectoryUpdateError>,
 }
 
@@ -247,8 +249,8 @@ fn plan_update(before: &GroupDefinitions, reading: DirectoryReading) -> GroupsUp
     GroupsUpdate { after, omissions, is_useful: !read.is_empty(), error }
 }
 
-/// Undoes the update for one domain: in `after`, replaces all members from `domain` with those in
-/// `before`.
+/// Restores the group members from `domain` to their state in `before`. Changes the groups in
+/// `after`.
 fn keep_members(domain: &Domain, before: &GroupDefinitions, after: &mut GroupDefinitions) {
     let is_member = |jid: &BareJid| jid.domain() == domain.as_str();
     for group in after.values_mut() {

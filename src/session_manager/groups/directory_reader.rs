@@ -31,8 +31,8 @@ const LOOKUPS_MAX: usize = 1_000;
 /// [`MEMBERS_MAX`] members that a shared group may have.
 const VALUE_PARTS_MAX: usize = 20;
 
-/// Time limit for reading all groups. The timeout of each request is not enough, because reading
-/// may take thousands of requests. This is an unmeasured default.
+/// Time limit for reading all groups. A timeout per request alone would allow a very long total,
+/// because reading may take thousands of requests. This is an unmeasured default.
 pub(super) const READING_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The groups that were read from the directories of all domains.
@@ -42,8 +42,8 @@ pub struct DirectoryReading {
     pub groups: GroupDefinitions,
     /// Groups with more than [`MEMBERS_MAX`] members. They are not in `groups`.
     pub oversized: BTreeSet<String>,
-    /// Messages for the log about groups and members that are left out, except the groups in
-    /// `oversized`.
+    /// Warnings for the log about groups and members that are missing from `groups`. The groups in
+    /// `oversized` are missing too, but have no warning here.
     pub omissions: BTreeSet<String>,
     /// The domains whose directories were read.
     pub domains: BTreeSet<Domain>,
@@ -62,7 +62,7 @@ struct DirectoryIndex {
     /// The accounts for each user entry in the directory. An entry with several user names has
     /// several accounts.
     accounts: HashMap<String, Vec<BareJid>>,
-    /// For each account, its name in rosters, which may be empty.
+    /// For each account, the name that rosters show. The name may be empty.
     names: HashMap<BareJid, String>,
     /// The members of each group.
     groups: HashMap<String, Vec<String>>,
@@ -174,7 +174,8 @@ impl DirectoryReading {
         Ok(())
     }
 
-    /// Reads the members of nested groups that `directory_groups.filter` does not find.
+    /// Adds missing nested groups to `index`, with their members. A nested group is missing if the
+    /// search with `directory_groups.filter` has not returned that group.
     async fn read_nested_groups(
         &mut self,
         section: &DirectoryGroupsConfig,
@@ -284,7 +285,9 @@ impl DirectoryReading {
 }
 
 impl DirectoryIndex {
-    /// Whether a member is a distinguished name whose entry was not read yet.
+    /// Whether `member` refers to a directory entry that has not been read yet. `member` is a value
+    /// from a group's member list: a distinguished name or a plain user name. Returns `false` for a
+    /// user name.
     fn is_unknown(&self, member: &str) -> bool {
         member.contains('=')
             && !self.accounts.contains_key(member)

@@ -45,15 +45,15 @@ use crate::xmpp::jid::BareJid;
 /// take only 2 % of the time, even while an import keeps creating accounts.
 const SEARCH_PAUSE_FACTOR: u32 = 50;
 
-/// Minimum pause after a search for accounts: see [`SEARCH_PAUSE_FACTOR`].
+/// Minimum pause between two account searches: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Time allowed for telling all clients about a change of the groups.
+/// Time allowed for telling all clients about a change of the groups. This is an unmeasured
+/// default, chosen to be enough for a change of a large group.
 ///
-/// During this time, a client's roster may still lack the change. Roster pushes for the account's
-/// own contacts then carry no roster version, because a version would tell the client that its
-/// roster is up to date. This is an unmeasured default, chosen to be enough for a change of a large
-/// group.
+/// During this time, a client's roster may still lack the change. Roster pushes for other changes,
+/// such as an edited contact, then carry no roster version. A version would tell the client that
+/// its roster is up to date.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -87,18 +87,20 @@ pub struct SharedGroups {
     directory_groups: StoredGroups,
     directory: DirectoryGroupsConfig,
     directory_fault: Mutex<Option<DirectoryFault>>,
-    /// Tells when this node must load the directory's groups from the store again.
+    /// The record of which stored rows of the LDAP groups this node has loaded. Used to detect that
+    /// the groups must be loaded again.
     directory_rows: Mutex<RowsInUse>,
     configured: RwLock<Arc<GroupDefinitions>>,
-    /// Number of times that the groups of the configuration were replaced.
+    /// Number of times that a reload of the configuration has replaced `configured`.
     configured_changes: AtomicU64,
     current: RwLock<CurrentGroups>,
-    /// Lets lookups return at once on the many servers that have no groups. If the last computation
-    /// found no groups, this holds its [`SharedGroups::version`], and the shortcut applies while
-    /// that version is current. `u64::MAX` if there are groups, or if they were not computed yet.
+    /// The value of [`SharedGroups::version`] at the last computation, if that computation found no
+    /// groups. `u64::MAX` if there are groups, or before the first computation.
+    ///
+    /// While the version keeps this value, lookups return at once. The shortcut exists because many
+    /// installations have no groups.
     empty_at: AtomicU64,
-    /// The accounts of those domains that are members of groups. Locked while the groups are
-    /// computed.
+    /// The result of the last account search. Locked while the groups are computed.
     search: Mutex<DomainMemberSearch>,
     announced: AnnouncedGroups,
 }
@@ -109,20 +111,21 @@ struct CurrentGroups {
     /// The value of [`SharedGroups::version`] when the groups were computed.
     version: u64,
     snapshot: Arc<GroupSnapshot>,
-    /// The groups of the LDAP directory from which the current groups were computed.
+    /// The LDAP groups as they were when `snapshot` was computed.
     directory_groups: Arc<GroupDefinitions>,
     changed_at: Option<Instant>,
 }
 
-/// The result of the last search for the accounts of domains that are members of groups.
+/// The result of the last account search. For each domain that is a group member, the result lists
+/// the domain's accounts.
 #[derive(Debug, Default)]
 struct DomainMemberSearch {
     domain_accounts: DomainAccounts,
     /// Domains whose accounts are left out, because the domain has more than [`MEMBERS_MAX`]
     /// accounts. They are recorded so that each domain is logged only once.
     large_domains: BTreeSet<Box<str>>,
-    /// Detects that accounts may have been created or removed, so that a new search is needed.
-    /// Holds the write counter of the table `accounts` as of the last search.
+    /// Number of writes to the table `accounts` at the time of the last search. If the number has
+    /// changed, accounts may have been created or removed, and a new search is needed.
     account_changes: u64,
     next_search: Option<Instant>,
 }
@@ -164,7 +167,8 @@ impl SharedGroups {
         Self { directory, ..self }
     }
 
-    /// Replaces the groups of the configuration, after the configuration was loaded again.
+    /// Uses `configured` in place of the groups that came from the configuration file. Called after
+    /// a reload of the configuration.
     pub fn configure(&self, configured: GroupDefinitions) {
         *self.configured.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(configured);
         self.configured_changes.fetch_add(1, Ordering::AcqRel);
@@ -222,7 +226,8 @@ impl SharedGroups {
         self.with_directory_groups(&directory_groups)
     }
 
-    /// Like [`Self::by_source`], but uses `directory_groups` as the groups of the LDAP directory.
+    /// Returns the groups of each source separately, in order of precedence: configuration,
+    /// commands, LDAP directory. The caller supplies the LDAP groups in `directory_groups`.
     fn with_directory_groups(
         &self,
         directory_groups: &GroupDefinitions,

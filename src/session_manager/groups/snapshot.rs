@@ -26,7 +26,7 @@ const CACHED_ITEMS_BYTES_MAX: usize = 64 << 20;
 /// Appends a contact to the buffer, as an item of a roster.
 pub type WriteRosterItem = fn(&Contact, &mut Vec<u8>);
 
-/// The accounts of each domain that is a member of a group.
+/// A map from a domain to all its accounts. Contains only the domains that are group members.
 pub(super) type DomainAccounts = BTreeMap<Box<str>, Arc<[BareJid]>>;
 
 /// All shared groups, and who sees whom because of them. A snapshot never changes: a new one is
@@ -38,8 +38,9 @@ pub struct GroupSnapshot {
     groups: Vec<IndexedGroup>,
     classes: Vec<Class>,
     positions: HashMap<BareJid, ClassPosition>,
-    /// For each domain that is a member of a group, the index of the class of its accounts. An
-    /// account that a group also lists individually may be in another class.
+    /// The class of each domain's accounts, as an index into `classes`. Contains only the domains
+    /// that are group members. An account may be in another class if a group also names the account
+    /// individually.
     domains: BTreeMap<Box<str>, usize>,
     item_cache: Mutex<RosterItemCache>,
 }
@@ -83,17 +84,18 @@ struct ClassPosition {
     index: usize,
 }
 
-/// The relation between one account and the members of a class: whether the account sees the
-/// members, and whether the members see the account.
+/// The relation between a view's account and the members of one class, called the "target class".
+/// The relation says whether the account sees those members, and whether they see the account.
 struct ClassRelation {
-    /// The labels of the groups through which the account sees the members of the class. Clients
-    /// show these labels as roster groups. Empty if the account does not see the members.
+    /// The labels of the groups through which the view's account sees the members of the target
+    /// class. Clients show these labels as roster groups. Empty if the account does not see those
+    /// members.
     groups: BTreeSet<String>,
-    /// Whether the accounts of the class see the account.
+    /// Whether the members of the target class see the view's account.
     is_subscriber: bool,
 }
 
-/// Cached roster items, by the class of the accounts that see them.
+/// For each class, the cached roster items that the accounts of the class have in common.
 #[derive(Debug, Default)]
 struct RosterItemCache {
     by_class: HashMap<usize, Arc<ClassRosterItems>>,
@@ -106,9 +108,9 @@ struct ClassRosterItems {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which the XML of each roster item ends.
     ends: Vec<usize>,
-    /// Where the roster items of each visible class begin. The key is the index of that class. The
-    /// value is the index in `ends` of the item for its first member. The items for its other
-    /// members follow in order.
+    /// For each class of contacts, the number of the first roster item of that class. The items of
+    /// a class are consecutive, in the order of its members. The map's key is the class index.
+    /// Items are numbered from 0, in the order in which `bytes` holds them.
     first: HashMap<usize, usize>,
 }
 
@@ -144,8 +146,8 @@ fn intersect(left: &[usize], right: &[usize]) -> bool {
 }
 
 impl GroupSnapshot {
-    /// Computes who sees whom from the definitions of the groups. An account that a group lists
-    /// individually is left out if `exists` returns `false` for it.
+    /// Builds a snapshot from the `definitions` of the groups. If a definition names an account
+    /// individually, the account is included only if `exists` returns `true`.
     pub(super) fn new(
         definitions: &GroupDefinitions,
         domain_accounts: &DomainAccounts,
@@ -240,7 +242,8 @@ impl GroupSnapshot {
         self.groups.is_empty()
     }
 
-    /// Whether two snapshots have the same groups, members and names.
+    /// Whether two snapshots have the same groups and the same members. The names of both groups
+    /// and members must match too.
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
         let classes = |snapshot: &Self| snapshot.classes.len();
         let mut pairs = self.classes.iter().zip(&other.classes);
@@ -358,7 +361,7 @@ impl GroupView {
     }
 
     /// The version of the account's roster: see [`roster_summary::RosterSummary::version`]. `own`
-    /// are the contacts that the account has apart from shared groups.
+    /// holds the account's contacts that do not come from shared groups.
     pub fn version(&self, own: &[Contact]) -> String {
         let sum_of = |class: &Class| {
             let Some(relation) = self.relation(class) else { return 0 };
@@ -387,8 +390,8 @@ impl GroupView {
         roster_summary::version(sum)
     }
 
-    /// All items of the account's roster, written by `write`. `own` are the contacts that the
-    /// account has apart from shared groups.
+    /// Serialises all items of the account's roster, and returns the bytes. `write` serialises one
+    /// item. `own` holds the account's contacts that do not come from shared groups.
     pub fn items(&self, own: &[Contact], write: WriteRosterItem) -> Vec<u8> {
         let class_items = self.class_items(write);
         let mut out = Vec::with_capacity(class_items.bytes.len() + 256 * own.len());

@@ -34,12 +34,12 @@ pub(super) const DIRECTORY: &str = "groups of the directory";
 /// Key of the row that contains the time at which a node last read the LDAP directory.
 const DIRECTORY_READ: &str = "reading of the directory";
 
-/// How long this node waits for the rest of an incomplete update of the LDAP groups. After that, it
-/// uses the rows that have arrived.
+/// How long this node waits for the rest of an incomplete update of the LDAP groups. After that,
+/// this node uses the rows that have arrived. This is an unmeasured default, chosen to be longer
+/// than one transaction takes.
 ///
-/// The node that reads the directory writes an update in several transactions. It marks the end
-/// with a [`DirectoryReadRow`]. If that node stops halfway, the marker never arrives. This is an
-/// unmeasured default, chosen to be longer than one transaction takes.
+/// One node writes an update in several transactions, and marks the end with a
+/// [`DirectoryReadRow`]. If the writing node stops halfway, the marker never arrives.
 const READ_TIME_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The row of a group, without its members. New fields are only ever added at the end.
@@ -55,8 +55,8 @@ struct GroupMemberRow {
     name: String,
 }
 
-/// The row that a node stores after it has read the LDAP directory and stored its groups. New
-/// fields are only ever added at the end.
+/// The row with the time of the last reading of the LDAP directory. The reading node writes this
+/// row last, after all rows of the groups. New fields are only ever added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct DirectoryReadRow {
     /// When the node read the directory, in seconds since 1970.
@@ -87,18 +87,18 @@ pub(super) fn directory_read_change(read_at: Option<u64>) -> DurableChange {
     }
 }
 
-/// Write counters of the rows in which the groups of the LDAP directory are stored. Each write
-/// increases them, so they show whether the rows have changed.
+/// The numbers of writes to the rows that store the LDAP groups. If the numbers are unchanged, the
+/// rows are unchanged too.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DirectoryWriteCounts {
-    /// Write counter of the [`DirectoryReadRow`].
+    /// Number of writes to the [`DirectoryReadRow`].
     readings: u64,
-    /// Write counter of the rows of groups and members.
+    /// Number of writes to the rows of groups and members.
     groups: u64,
 }
 
 impl DirectoryWriteCounts {
-    /// The present counters of this node.
+    /// Returns the current numbers of writes in this node's store.
     pub(super) fn of(durable: &DurableTables) -> Self {
         // the order matters: if `readings` includes an update from the directory, `groups` must
         // include all rows of that update
@@ -108,26 +108,30 @@ impl DirectoryWriteCounts {
     }
 }
 
-/// Decides when this node reloads the LDAP groups from the store.
+/// The record of which stored rows of the LDAP groups this node has loaded. Used to decide when to
+/// load the groups again.
 ///
-/// An update of the groups takes many transactions, and should not be used while it is half
-/// written. So this node keeps the old groups until one of these things happens:
-/// - The `DirectoryReadRow` arrives, which marks the end of the update.
+/// The node that reads the directory stores an update in many transactions. A half-written update
+/// should not be used. So this node keeps the old groups until one of these things happens:
+/// - The last row of the update, the `DirectoryReadRow`, arrives in this node's store.
 /// - No further row has arrived for [`READ_TIME_DELAY_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct RowsInUse {
-    /// The write counters when the groups were last read from the store. `None` if they were not
-    /// read yet.
+    /// The numbers of writes to the rows of the LDAP groups, at the time when this node last loaded
+    /// the groups. `None` before the first load.
     counts: Option<DirectoryWriteCounts>,
-    /// Measures how long no further row of an update has arrived. Holds the latest value of the
-    /// groups' write counter, and when this node first saw that value. `None` if this node has
-    /// loaded all rows that have arrived.
+    /// A record of the rows that have arrived but are not loaded yet. `None` if there are no such
+    /// rows.
+    ///
+    /// Holds the latest number of writes to the groups' rows, and the time when this node first saw
+    /// that number. The time shows for how long no further row has arrived.
     unused: Option<(u64, Instant)>,
 }
 
 impl RowsInUse {
-    /// Whether the groups must be read from the store again. `present` holds the current values of
-    /// the write counters.
+    /// Whether this node must load the LDAP groups from the store again. `present` holds the
+    /// current numbers of writes to the groups' rows. They are compared with the numbers at the
+    /// last load.
     pub(super) fn are_outdated(&mut self, present: DirectoryWriteCounts, now: Instant) -> bool {
         let Some(counts) = &mut self.counts else { return true };
         if counts.groups == present.groups {
@@ -140,8 +144,9 @@ impl RowsInUse {
         counts.readings != present.readings || now.duration_since(since) >= READ_TIME_DELAY_MAX
     }
 
-    /// Records that the groups were read from the store. `counts` must have been taken before the
-    /// groups were read.
+    /// Records that this node has loaded the LDAP groups from the store. `counts` holds the numbers
+    /// of writes to the groups' rows. The caller must take `counts` before loading, so that a write
+    /// during the load causes another load.
     pub(super) fn set_read(&mut self, counts: DirectoryWriteCounts) {
         *self = Self { counts: Some(counts), unused: None };
     }
@@ -164,7 +169,8 @@ impl StoredGroups {
         self.durable.write_count_of_owner(Table::Settings, self.owner)
     }
 
-    /// All groups of this source.
+    /// Reads the groups from the store: either those that commands define, or those of the LDAP
+    /// directory. `self.owner` selects which.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
