@@ -74,9 +74,13 @@ impl Vcard4 {
     }
 }
 
-/// Returns the vCard to users who may read the PEP node. If there is no vCard, contacts get an
-/// empty one (§4.1.1). Other users get an error, so that they cannot find out whether the account
-/// exists (RFC 6121 §8.5.1).
+/// Answers a request for an account's vCard. A user who may not read the vCard's PEP node gets an
+/// error.
+///
+/// If there is no vCard, the answer depends on who asks:
+/// - Users who may see the account's presence get an empty vCard (§4.1.1).
+/// - All others get an error, so that they cannot find out whether the account exists (RFC
+///   6121 §8.5.1).
 fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     let (Some(from), Some(to)) = (&request.from, &request.to) else {
         return Err(StanzaCondition::BadRequest.into());

@@ -14,8 +14,9 @@ pub enum AckSupport {
     Offered,
     /// Stream management is not available on this stream.
     None,
-    /// We have resumed an earlier stream to the remote server. Contains the `h` of its
-    /// `<resumed/>`: the number of our stanzas that it has received since the earlier stream began.
+    /// We have resumed an earlier stream to the remote server. The value is the number of our
+    /// stanzas that the remote server has received since the earlier stream began (`h` in
+    /// `<resumed/>`).
     Resumed(u32),
 }
 

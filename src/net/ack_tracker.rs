@@ -1,9 +1,11 @@
 //! Tracks which stanzas a peer with stream management (XEP-0198) has acknowledged.
 //!
 //! An item is a serialized element from the outbox, the queue of data to be written to a
-//! connection. Written stanzas are kept until the peer acknowledges them. If the peer does not
-//! answer a request for an acknowledgement (`<r/>`) in time, it counts as lost. This module treats
-//! items as bytes. The XML of stream management is in `net::ack`.
+//! connection. Written stanzas are kept until the peer acknowledges them. This module treats items
+//! as bytes. The XML of stream management is in `net::ack`.
+//!
+//! This server requests an acknowledgement with `<r/>`. After a short wait, the tracker reports to
+//! the connection's task that the answer is overdue. After a longer wait, the peer counts as lost.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
@@ -45,7 +47,8 @@ impl OutboxToken for () {}
 /// Parameters of stream management on one stream.
 #[derive(Debug, Clone)]
 pub struct AckSettings {
-    /// Tells from the bytes of an item whether the peer counts it.
+    /// Classifies an item by its bytes, for example as a stanza. The peer counts only stanzas in
+    /// its acknowledgements.
     pub role: fn(&[u8]) -> AckRole,
     /// The request for an acknowledgement (`<r/>`).
     pub request: Bytes,
@@ -58,11 +61,12 @@ pub struct AckSettings {
 }
 
 /// Time after which a requested acknowledgement is overdue. The value is longer than an awake phone
-/// takes to answer (not measured). It is also the minimum interval between two reports of overdue
-/// items.
+/// takes to answer (not measured).
 ///
-/// An overdue acknowledgement does not end the connection. The task that owns the connection gets
-/// the unacknowledged items from `StreamConnection::take_overdue`, and can store copies of them.
+/// An overdue acknowledgement does not end the connection. The tracker only reports it to the
+/// connection's task. The task can then get the unacknowledged items from
+/// `StreamConnection::take_overdue`, and store copies of them. The value is also the minimum
+/// interval between two reports.
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
 /// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from
@@ -74,13 +78,14 @@ const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 /// clients, and could wait for those acknowledgements forever.
 const UNREAD_FACTOR: usize = 16;
 
-/// How late a peer's answer to a request for an acknowledgement is.
+/// The time limit that a peer has missed in answering `<r/>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckTimeout {
-    /// The answer has taken longer than [`ACK_OVERDUE_AFTER`]. This is reported again for the same
-    /// request only if:
+    /// The peer has acknowledged nothing new within [`ACK_OVERDUE_AFTER`]. The request stays
+    /// pending until the peer acknowledges a stanza. Meanwhile, `Overdue` is reported again only
+    /// if:
     /// - more stanzas have been written since the last report, or
-    /// - the peer has answered, but has acknowledged nothing new.
+    /// - the peer has sent an answer that only repeats its previous count.
     Overdue,
     /// The answer has taken longer than [`AckSettings::timeout`]: the peer counts as lost.
     Lost,
@@ -92,8 +97,8 @@ pub(super) struct AckTracker<T> {
     settings: AckSettings,
     /// Creates the empty token for an `<r/>` item, since every item needs a token.
     ///
-    /// This field and the next two store functions of `T` as pointers. That way, `new` is the only
-    /// method that needs `T` to implement [`OutboxToken`].
+    /// This field, `note_written` and `delivered` are pointers to functions of `T`. That way, `new`
+    /// is the only method that needs `T` to implement [`OutboxToken`].
     empty_token: fn() -> T,
     note_written: fn(&T),
     delivered: fn(T),
@@ -115,13 +120,13 @@ pub(super) struct AckTracker<T> {
 struct PendingAckRequest {
     /// When the request was sent, or the time limit was last restarted.
     waiting_since: Instant,
-    /// When the outstanding items were last reported as overdue.
+    /// When the tracker last told the connection's task that the acknowledgement is overdue.
     reported_at: Option<Instant>,
     /// Whether a stanza was written after `reported_at`.
     has_newer_stanzas: bool,
-    /// Marks an answer without progress: the peer has answered the latest `<r/>`, but has
-    /// acknowledged nothing new. The request then stays pending. The server sends another `<r/>`,
-    /// and the time limit keeps running.
+    /// Whether the peer has answered the latest `<r/>` without acknowledging anything new. The
+    /// request then stays pending: this server sends another `<r/>`, and the time limit keeps
+    /// running.
     is_answered: bool,
 }
 
@@ -135,8 +140,9 @@ impl PendingAckRequest {
         }
     }
 
-    /// The time at which the unacknowledged items must next be reported as overdue. Returns `None`
-    /// if there is nothing new to report.
+    /// Returns when the tracker must next tell the connection's task that the acknowledgement is
+    /// overdue. Returns `None` if the task was already told, no stanza was written since, and the
+    /// peer has not answered.
     fn overdue_at(&self) -> Option<Instant> {
         match self.reported_at {
             None => Some(self.waiting_since + ACK_OVERDUE_AFTER),
@@ -233,8 +239,8 @@ impl<T> AckTracker<T> {
     /// Handles an acknowledgement of the first `h` stanzas of the stream, and reports their tokens
     /// as delivered.
     ///
-    /// Returns whether the acknowledgement settles the server's request. It does not if stanzas are
-    /// outstanding and the peer acknowledges none of them. The time limit then keeps running.
+    /// Returns whether the pending request (`<r/>`) is finished. The result is `false` if stanzas
+    /// are outstanding and the peer acknowledges none of them. The time limit then keeps running.
     pub(super) fn acknowledge(&mut self, h: u32) -> Result<bool, AckTooHigh> {
         let delivered = self.window.acknowledge(h)?;
         if delivered.is_empty() && !self.window.is_empty() {
@@ -258,16 +264,16 @@ impl<T> AckTracker<T> {
         }
     }
 
-    /// How long the server has been waiting for the peer to acknowledge further stanzas; zero if it
-    /// waits for no acknowledgement.
+    /// How long the pending request (`<r/>`) has waited for the peer to acknowledge at least one
+    /// stanza. Zero if no request is pending.
     pub(super) fn time_without_ack(&self) -> Duration {
         self.pending_request
             .as_ref()
             .map_or(Duration::ZERO, |request| request.waiting_since.elapsed())
     }
 
-    /// Number of stanzas sent to the peer since stream management was enabled, modulo 2^32 as the
-    /// peer counts them.
+    /// Number of stanzas sent to the peer since stream management was enabled, acknowledged or not.
+    /// The number wraps at 2^32, like the peer's counter.
     pub(super) fn sent_count(&self) -> u32 {
         self.window.sent_count()
     }

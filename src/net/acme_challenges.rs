@@ -19,7 +19,7 @@ pub const HTTP_PATH: &str = "/.well-known/acme-challenge/";
 /// The ALPN protocol id of the TLS handshake by which the authority checks a name (RFC 8737).
 pub const ALPN: &[u8] = b"acme-tls/1";
 
-/// Age at which the answer to a challenge expires. An expired answer is still served until new
+/// Age from which the answer to a challenge may be removed. The removal happens the next time that
 /// challenges are added. This is an unmeasured default, chosen to be longer than a certificate
 /// order takes.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(3_600);

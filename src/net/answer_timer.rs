@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A connection counts as busy if two answers arrive at most this far apart. This is an
+/// Longest time between two consecutive answers for which a connection counts as busy. This is an
 /// unmeasured default.
 ///
 /// On a busy connection, the Tokio timer (`AnswerTimer::sleep`) keeps running and is reused. That
@@ -20,9 +20,11 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 /// Tells when the answer of a peer is overdue.
 #[derive(Debug, Default)]
 pub struct AnswerTimer {
-    /// The underlying Tokio timer, or `None` if none is running. A reused timer still has the
-    /// deadline for which it was started. It therefore fires too early, and `poll` then restarts it
-    /// with the current deadline.
+    /// The underlying Tokio timer, or `None` if none is running.
+    ///
+    /// On a busy connection, resetting the timer for each awaited answer would be slow. So the
+    /// timer keeps its old deadline and fires early. `poll` then restarts it with the current
+    /// deadline.
     sleep: Option<Pin<Box<Sleep>>>,
     /// When the last answer arrived.
     answered_at: Option<Instant>,

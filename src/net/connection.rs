@@ -137,9 +137,9 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         poll_fn(|cx| self.poll_next_event(cx, outbox)).await
     }
 
-    /// Waits until data arrives or the peer closes its sending direction, and writes nothing. Use
-    /// this after the server has ended its stream, when the peer may still be sending. Safe to
-    /// cancel.
+    /// Waits until data arrives or the peer closes its sending direction. This method does not
+    /// write. Use it after the server has ended its stream, when the peer may still be sending.
+    /// Safe to cancel.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].
@@ -150,9 +150,9 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         }
     }
 
-    /// Writes what the outbox contains now, reads nothing, and returns when all of it is flushed.
-    /// Items that have to wait for an acknowledgement of earlier ones stay in the outbox. Safe to
-    /// cancel.
+    /// Writes and flushes as many items of the outbox as may be sent now, without reading. With
+    /// stream management, the size of unacknowledged stanzas is limited. At that limit, the
+    /// remaining items stay in the outbox. Safe to cancel.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].
@@ -214,11 +214,12 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Ok(())
     }
 
-    /// Gives access to all unacknowledged items when the peer is late with an acknowledgement. The
-    /// items stay with the connection, and the caller can store copies of them.
+    /// Gives access to all unacknowledged items if an acknowledgement has become overdue since the
+    /// last call. Otherwise returns `None`. The call clears only the overdue flag. The items stay
+    /// with the connection, and the caller can store copies of them.
     ///
-    /// To be called after each [`ConnectionEvent::Read`]. Returns `None` if no acknowledgement has
-    /// become overdue since the last call.
+    /// To be called after each [`ConnectionEvent::Read`], because that event also signals an
+    /// overdue acknowledgement.
     pub fn take_overdue(&mut self) -> Option<impl Iterator<Item = &mut OutboxItem<T>>> {
         let ack_tracker =
             self.ack_tracker.as_mut().filter(|ack_tracker| ack_tracker.has_overdue)?;
@@ -232,14 +233,15 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         self.first_item_written_bytes == 0
     }
 
-    /// Number of stanzas that were sent to the peer since stream management was enabled, modulo
-    /// 2^32 as the peer counts them. Returns 0 if stream management is not enabled.
+    /// Number of stanzas sent to the peer since stream management was enabled, acknowledged or not.
+    /// The number wraps at 2^32, like the peer's counter. Returns 0 if stream management is not
+    /// enabled.
     pub fn sent_count(&self) -> u32 {
         self.ack_tracker.as_ref().map_or(0, |ack_tracker| ack_tracker.sent_count())
     }
 
-    /// How long the server has been waiting for the peer to acknowledge further stanzas; zero if it
-    /// waits for no acknowledgement.
+    /// How long this server's pending request (`<r/>`) has waited for the peer to acknowledge at
+    /// least one stanza. Zero if no request is pending.
     pub fn time_without_ack(&self) -> Duration {
         self.ack_tracker
             .as_ref()
@@ -366,8 +368,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes and flushes the items taken from the outbox. Items for which the peer sends no
-    /// acknowledgement count as delivered after the flush.
+    /// Writes and flushes the items taken from the outbox. With stream management, stanzas then
+    /// wait for the peer's acknowledgement. All other items count as delivered after the flush.
     fn poll_write_items(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unwritten_items.is_empty() {
             let Poll::Ready(count) = self.poll_write_some(cx) else {
@@ -474,7 +476,7 @@ pub(super) mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-    /// Length of an item that no kernel accepts at once.
+    /// An item length so large that no kernel accepts the item in a single write.
     const LONG: usize = 64 << 20;
 
     /// Both ends of a TCP connection.

@@ -67,7 +67,8 @@ pub enum ListenError {
 #[derive(Debug)]
 pub struct Listener {
     listener: TcpListener,
-    /// Limit of open connections. Further ones wait in the kernel's queue.
+    /// Semaphore from which each open connection holds one permit. When no permit is left, new
+    /// connections wait in the kernel's queue.
     connection_permits: Arc<Semaphore>,
 }
 
@@ -122,8 +123,8 @@ impl Listener {
 
     /// Closes the socket: connections are refused until [`ClosedListener::reopen`].
     ///
-    /// Returns `None` if the system does not report the socket's address. The socket is then closed
-    /// too, but cannot be reopened.
+    /// Returns `None` if the system does not report the socket's address. The socket is still
+    /// closed in that case, but cannot be reopened.
     pub fn close(self) -> Option<ClosedListener> {
         let address = self.address().ok()?;
         Some(ClosedListener { address, connection_permits: self.connection_permits })

@@ -1,5 +1,8 @@
 //! The outbox: a queue of items to be written to one connection, bounded in bytes.
 //!
+//! The bound, `bytes_max`, is a soft limit. Some outboxes may exceed it briefly, during a burst:
+//! items then arrive faster than the peer reads them.
+//!
 //! An item is a serialized element with a delivery token, a value through which the item's delivery
 //! is reported. The connection takes items from the outbox and writes them. Code that fills the
 //! outbox decides what happens to items that are refused or returned.
@@ -17,24 +20,25 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-/// Maximum number of items that the connection takes from the outbox at once. 64 chat messages fill
-/// a socket buffer (not measured).
+/// Maximum number of items that the connection takes from the outbox at once. The value assumes
+/// that 64 chat messages are enough to fill a socket buffer (not measured).
 const ITEMS_PER_WRITE_MAX: usize = 64;
 
 /// Maximum number of bytes that the connection takes from the outbox at once, unless the first item
-/// alone is larger. 64 KiB fill a socket buffer (not measured). A higher value would weaken the
-/// outbox's size limit, because items stop counting towards that limit once they are taken.
+/// alone is larger. The value assumes that 64 KiB is enough to fill a socket buffer (not measured).
+/// A higher value would weaken the outbox's size limit, because items stop counting towards that
+/// limit once they are taken.
 const BYTES_PER_WRITE_MAX: usize = 64 << 10;
 
-/// Sets the hard limit of a resumable stream's outbox: the soft limit (`bytes_max`) times this
-/// factor. If the outbox allows bursts, the hard limit is also multiplied by [`BURST_FACTOR`].
+/// Ratio of the hard limit to the soft limit (`bytes_max`) in the outbox of a resumable stream. If
+/// the outbox allows bursts, the hard limit is also multiplied by [`BURST_FACTOR`].
 ///
-/// Exceeding the soft limit ends the connection, but not the stream. Items keep arriving until the
-/// connection has ended. The outbox accepts them up to the hard limit, and the client gets them
-/// after it has resumed the stream.
+/// When the soft limit is exceeded, the server closes the connection but keeps the stream. Closing
+/// takes a moment, during which more items arrive. The outbox accepts them up to the hard limit,
+/// and the client gets them after it has resumed the stream.
 const OVERRUN_FACTOR: usize = 2;
 
-/// An outbox from [`Outbox::with_bursts`] may briefly hold this many times its limit, because a
+/// Factor by which an outbox from [`Outbox::with_bursts`] may briefly exceed its soft limit. A
 /// burst of items can arrive faster than the client reads. For example, a client that logs in may
 /// get half a kilobyte of presence from each of 5,000 contacts.
 const BURST_FACTOR: usize = 3;
@@ -95,10 +99,11 @@ pub struct Outbox<T> {
     bytes_max: usize,
     /// Result of [`Outbox::counted_bytes`]. It is updated under the lock, and read without it.
     counted_bytes: AtomicUsize,
-    /// Notified when the connection has to end because the limit was exceeded. Set only if the
-    /// stream can be resumed.
+    /// Signal that the connection has to end because the outbox is full. The `OnceLock` is empty
+    /// unless the stream can be resumed.
     overrun_notify: OnceLock<Arc<Notify>>,
-    /// During a burst, the outbox may contain this multiple of `bytes_max`.
+    /// Factor by which the outbox may briefly exceed `bytes_max`. It is 1 if the outbox allows no
+    /// bursts.
     burst_factor: usize,
 }
 
@@ -108,19 +113,20 @@ struct OutboxQueue<T> {
     /// Items that wait until older ones are written: see [`Outbox::hold_back`].
     held_back: VecDeque<OutboxItem<T>>,
     hold_count: usize,
-    /// Keeps held-back items apart from the others after the connection has ended. Set by
-    /// [`Outbox::take_separately`]. From then on, held-back items are never released for writing.
-    /// They stay in `held_back` until a caller takes them out.
+    /// Whether held-back items are no longer released for writing, because the connection has
+    /// ended. They then stay in `held_back` until a caller takes them out. Set by
+    /// [`Outbox::take_separately`].
     is_detached: bool,
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
-    /// Total size in bytes of the items that an earlier connection left unwritten. They are added
-    /// by [`Outbox::put_back`] and [`Outbox::push_returned`]. Their size is included in `bytes`,
-    /// but does not count towards the soft limit.
+    /// Total size in bytes of the items that were taken over from an earlier connection to the
+    /// peer, for example at resumption. [`Outbox::put_back`] and [`Outbox::push_returned`] add
+    /// these items. Their size is included in `bytes`, but does not count towards the soft limit
+    /// (`bytes_max`).
     returned_bytes: usize,
-    /// Start of the current burst, that is, the time at which the outbox went above its soft limit.
-    /// Reset to `None` whenever the connection takes items, so `BURST_TIME_MAX` runs out only if
-    /// the peer reads nothing.
+    /// The time at which the outbox went above its soft limit (`bytes_max`). The outbox counts as
+    /// full `BURST_TIME_MAX` later. The field is reset to `None` whenever the connection takes
+    /// items, so only a peer that reads nothing reaches that deadline.
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
@@ -175,20 +181,22 @@ impl<T> Outbox<T> {
         Self { burst_factor: BURST_FACTOR, ..Self::new(bytes_max) }
     }
 
-    /// Marks the stream as resumable: from now on, exceeding the limit ends the connection but not
-    /// the stream. `overrun` is notified when the connection has to end for this reason.
+    /// Marks the stream as resumable. From now on, an outbox that exceeds its size limit ends only
+    /// the connection, not the stream. `overrun` is notified when the connection has to end for
+    /// this reason.
     pub fn set_resumable(&self, overrun: Arc<Notify>) {
         // a stream becomes resumable once
         let _ = self.overrun_notify.set(overrun);
     }
 
-    /// Whether the connection has to end because the limit was exceeded.
+    /// Whether the connection has to end because the outbox has exceeded its size limit.
     pub fn is_overrun(&self) -> bool {
         self.lock().is_overrun
     }
 
-    /// Total size of the waiting items that count towards the soft limit [`Self::bytes_max`]. Items
-    /// added by [`Self::put_back`] and [`Self::push_returned`] do not count.
+    /// Total size of the queued items that count towards the outbox's size limit,
+    /// [`Self::bytes_max`]. Items added by [`Self::put_back`] and [`Self::push_returned`] do not
+    /// count.
     pub fn counted_bytes(&self) -> usize {
         self.counted_bytes.load(Ordering::Relaxed)
     }
@@ -201,8 +209,8 @@ impl<T> Outbox<T> {
         self.push_or_hold(bytes, token, |_| true)
     }
 
-    /// Puts items in front of all others, for example those that were not written on an earlier
-    /// connection to the peer. They may exceed the limit, because they were accepted before.
+    /// Puts items in front of all others, for example items that an earlier connection to the peer
+    /// left unwritten. The outbox takes them even if it is full, because they were accepted before.
     pub fn put_back(&self, items: Vec<OutboxItem<T>>) {
         let mut queue = self.lock();
         let bytes: usize = items.iter().map(|item| item.bytes.len()).sum();
@@ -214,8 +222,8 @@ impl<T> Outbox<T> {
         queue.wake_reader();
     }
 
-    /// Appends an item that was not written on an earlier connection to the peer. It may exceed the
-    /// limit, because it was accepted before.
+    /// Appends an item that an earlier connection to the peer left unwritten. The outbox takes the
+    /// item even if it is full, because the item was accepted before.
     ///
     /// # Errors
     /// Returns the item if the connection is closing or closed.
@@ -231,8 +239,8 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    /// Appends an item, or holds it back while [`Self::hold_back`] is in effect. An item for whose
-    /// bytes `passes` returns true is never held back. The limits are the same as for
+    /// Appends an item, or holds it back while [`Self::hold_back`] is in effect. If
+    /// `passes(&bytes)` returns `true`, the item is never held back. The limits are the same as for
     /// [`Self::push`].
     ///
     /// # Errors
@@ -291,8 +299,8 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Whether growing to `counted_bytes`, which is above the soft limit, is allowed as a burst. It
-    /// is if the outbox allows bursts, and this burst stays within `BURST_FACTOR` and
+    /// Whether the outbox may grow beyond `bytes_max` to `counted_bytes`, as part of a burst.
+    /// Returns `true` if the outbox allows bursts, and this burst stays within `BURST_FACTOR` and
     /// `BURST_TIME_MAX`. Starts timing the burst if it is a new one.
     fn is_allowed_burst(&self, queue: &mut OutboxQueue<T>, counted_bytes: usize) -> bool {
         counted_bytes <= self.bytes_max.saturating_mul(self.burst_factor)
@@ -324,16 +332,18 @@ impl<T> Outbox<T> {
         self.take_items(&mut queue)
     }
 
-    /// Takes all waiting items. The outbox stays open for further ones.
+    /// Takes all items, including those that are held back. The outbox stays open for further ones.
     pub fn take_all(&self) -> Vec<OutboxItem<T>> {
         self.take_items(&mut self.lock())
     }
 
-    /// Takes all waiting items after the connection has ended. Returns two lists: the items that
-    /// were ready to be written, and the items that were held back.
+    /// Takes all items, and returns two lists: the items that were ready to be written, and the
+    /// items that were held back. To be called when the connection has ended and the stream moves
+    /// to another connection.
     ///
-    /// The outbox stays open. From now on, [`Self::push_or_hold`] holds back new items, and never
-    /// releases them for writing.
+    /// The outbox stays open, because more items may arrive during the move. From now on,
+    /// [`Self::push_or_hold`] holds new items back, and they are never released for writing. The
+    /// caller collects them with another call, or with `close_separately`.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {
@@ -343,9 +353,12 @@ impl<T> Outbox<T> {
         self.take_both_lists(&mut queue)
     }
 
-    /// Closes the outbox like [`Self::close`], but returns the items in two lists: those that were
-    /// ready to be written, and those that were held back. [`Self::take_separately`] must have been
-    /// called before.
+    /// Closes the outbox, and returns the items that have arrived since [`Self::take_separately`].
+    /// The first list has the items that were ready to be written, the second those that were held
+    /// back.
+    ///
+    /// [`Self::take_separately`] must be called first, because that call stops held-back items from
+    /// being released into the first list.
     pub fn close_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         queue.state = OutboxState::Closed;
@@ -387,7 +400,8 @@ impl<T> Outbox<T> {
         self.take_items(&mut queue)
     }
 
-    /// The soft limit in bytes, as passed to [`Self::new`].
+    /// The outbox's size limit in bytes, as passed to [`Self::new`]. The limit is soft: the outbox
+    /// may exceed it during a burst, or if the stream is resumable.
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }

@@ -54,8 +54,8 @@ pub fn server_config(
     Ok(Arc::new(config))
 }
 
-/// TLS configuration for outgoing connections from a local domain, whose certificate is presented.
-/// With an empty `alpn`, no protocol is negotiated.
+/// TLS configuration for outgoing connections from the local domain `domain`. This server presents
+/// the certificate of that domain. With an empty `alpn`, no protocol is negotiated.
 ///
 /// # Errors
 /// Only if the crypto provider lacks TLS 1.2 or 1.3.

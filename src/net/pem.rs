@@ -18,14 +18,14 @@ use crate::units::utf8;
 /// (RFC 7468 §11). The second is a header line in the older format (RFC 1421 §4.6.1.1).
 const ENCRYPTED_MARKERS: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Type: 4,ENCRYPTED"];
 
-/// A certificate and the domains that it is used for.
+/// Configuration entry for one certificate: the paths of its files, and the domains that use it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateConfig {
     /// The domains that the certificate is used for. An empty list makes it a default certificate.
     ///
-    /// A domain without a certificate of its own gets the first default certificate that is issued
-    /// for that domain. Failing that, it gets the first of all default certificates.
+    /// A domain that no entry lists gets the first default certificate that is valid for the
+    /// domain's name. If there is none, the domain gets the first default certificate.
     #[serde(default)]
     pub domains: Vec<String>,
     /// The file with the certificate and its chain, in PEM.

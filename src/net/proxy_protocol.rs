@@ -71,7 +71,8 @@ pub fn parse(bytes: &[u8]) -> Result<ProxyHeader, ProxyHeaderError> {
     }
 }
 
-/// Parses a header of version 1, after its first word (§2.1).
+/// Parses a header of version 1 (§2.1). `rest` is the part that follows the word `PROXY` and the
+/// space.
 fn parse_v1(rest: &[u8]) -> Result<ProxyHeader, ProxyHeaderError> {
     let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
         let bytes_left = (LINE_BYTES_MAX - "PROXY ".len()).saturating_sub(rest.len());

@@ -43,9 +43,8 @@ impl TrafficRateLimit {
 #[derive(Debug, Clone, Copy)]
 pub struct TrafficMeter {
     rate: TrafficRateLimit,
-    /// Tracks how far the traffic is ahead of the byte limit. Holds the time at which all counted
-    /// bytes would have passed, had they been sent at the permitted rate. `None` if no bytes were
-    /// counted, or if their rate is not limited.
+    /// The time at which a sender at the permitted rate would finish sending all counted bytes.
+    /// `None` if no bytes were counted, or if their rate is not limited.
     bytes_until: Option<Instant>,
     /// As `bytes_until`, for stanzas.
     stanzas_until: Option<Instant>,
@@ -74,15 +73,16 @@ impl TrafficMeter {
         until.checked_sub(self.rate.burst.get()).filter(|until| *until > now)
     }
 
-    /// Whether the counted traffic is no longer ahead of the limit. The meter then behaves like a
-    /// new one, so it can be discarded.
+    /// Whether enough time has passed to send all counted traffic at the permitted rate. The meter
+    /// then behaves like a new one, so it can be discarded.
     pub fn is_idle(&self, now: Instant) -> bool {
         self.bytes_until.max(self.stanzas_until).is_none_or(|until| until <= now)
     }
 }
 
-/// Records `count` bytes or stanzas: advances `until` by the time that they take at a rate of
-/// `per_second`.
+/// Adds `count` bytes or stanzas to the counted traffic. `until` is the time at which a sender at
+/// the rate `per_second` would finish sending all counted traffic. This function moves `until`
+/// later by the time that `count` takes at that rate.
 fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Instant) {
     if per_second == 0 || count == 0 {
         return;
@@ -104,7 +104,8 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
 pub struct UseRateLimit {
     /// Time that an empty quota takes to refill completely.
     pub interval: Duration,
-    /// Time that the quota takes to regain one use.
+    /// Refill interval for a single use. Each time this interval passes, the action is allowed once
+    /// more.
     pub use_interval: Duration,
 }
 

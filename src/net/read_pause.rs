@@ -17,8 +17,8 @@ use crate::net::outbox::Outbox;
 pub type ReadPause = Option<Pin<Box<Sleep>>>;
 
 impl<T: OutboxToken + Unpin> StreamConnection<T> {
-    /// As [`StreamConnection::next_event`], but if `is_paused`, the connection is only written to,
-    /// not read. Safe to cancel.
+    /// Waits for the next event, like [`StreamConnection::next_event`]. If `is_paused` is true,
+    /// this method only writes to the connection, and does not read. Safe to cancel.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].
@@ -36,9 +36,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
 
     /// Waits for the next event, or for the end of a pause in reading. Safe to cancel.
     ///
-    /// While the timer `pause` runs, the connection is only written to, as in
-    /// [`Self::next_event_unless_paused`]. When the timer fires, the result is `None`. The caller
-    /// then decides whether to pause again.
+    /// While the timer `pause` runs, this method only writes to the connection, and does not read.
+    /// When the timer fires, the result is `None`. The caller then decides whether to pause again.
     ///
     /// # Errors
     /// As [`StreamConnection::next_event`].

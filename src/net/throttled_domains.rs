@@ -1,7 +1,7 @@
 //! Limits how fast stanzas are read from other servers and components while the queues of their
 //! recipients are full. A domain under this limit is called slowed. The limit applies to all
-//! streams of the domain together. It applies only for a short time, because such a stream carries
-//! the messages of many users.
+//! streams of the domain together. A domain is slowed only for a short time, because its streams
+//! carry the messages of many users.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -23,8 +23,9 @@ pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Maximum time for which a domain is slowed without a break. This time is a budget: each second of
-/// slowing uses one second of it, and each second at full speed gives one back.
+/// Size of each domain's time budget for being slowed. Each second of slowing takes one second from
+/// the budget. Each second at full speed returns one, up to this size. When the budget is used up,
+/// the slowing ends.
 ///
 /// The value is meant to be shorter than the time after which other servers give up a connection
 /// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a
@@ -38,7 +39,8 @@ const DOMAINS_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub struct ThrottledDomains {
     domains: Mutex<HashMap<Box<str>, DomainThrottle>>,
-    /// Number of entries in `domains`. Usually it is 0, and then stanzas need not take the lock.
+    /// Number of entries in `domains`. It is usually 0, and `domains` then need not be locked for
+    /// each stanza.
     domain_count: AtomicUsize,
 }
 
@@ -95,9 +97,11 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Slows a domain for the duration `time`, or until its budget (`THROTTLE_TIME_MAX`) is used up
-    /// if that is sooner. Returns `true` if the caller must tell the other nodes that the domain is
-    /// slowed.
+    /// Slows a domain for the duration `time`. Returns `true` if the caller must tell the other
+    /// nodes that the domain is slowed.
+    ///
+    /// The slowing ends early if the domain uses up its time budget. The budget allows
+    /// `THROTTLE_TIME_MAX` of slowing, and refills while the domain is not slowed.
     ///
     /// Returns `false`, and does not start or prolong the slowing, if:
     /// - the domain is already slowed, and the nodes were told less than `interval` ago,
@@ -127,8 +131,8 @@ impl ThrottledDomains {
         is_extended
     }
 
-    /// Ends the slowing of a domain, so that it is read at full speed again. Returns whether it was
-    /// slowed.
+    /// Stops slowing a domain, so that its streams are read at full speed again. Returns whether
+    /// the domain was slowed.
     pub fn release(&self, domain: &str) -> bool {
         let (now, mut domains) = (Instant::now(), self.lock());
         let throttle = domains.get_mut(domain).filter(|throttle| throttle.until > now);
@@ -173,7 +177,7 @@ impl ThrottledDomains {
         Some(next_allowed.min(now + THROTTLE_CHECK_INTERVAL))
     }
 
-    /// Locks the map. The lock is held for arithmetic only, so a poisoned map is still consistent.
+    /// Locks the map, and ignores poisoning: no code under the lock can leave the map half changed.
     fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, DomainThrottle>> {
         self.domains.lock().unwrap_or_else(PoisonError::into_inner)
     }

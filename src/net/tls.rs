@@ -55,8 +55,9 @@ impl fmt::Debug for ClientTlsInfo {
 #[derive(Debug)]
 pub struct Certificates {
     files: RwLock<Vec<CertificateConfig>>,
-    /// The entries of `files` that are no longer in the configuration: see
-    /// `replace_and_keep_removed`. Their certificates stay in use, even if the files are deleted.
+    /// Certificate entries that were removed from the configuration but stay in use (see
+    /// `replace_and_keep_removed`). They remain in the field `files` as well. Their certificates
+    /// are kept even if the PEM files are deleted from the disk.
     removed: RwLock<Vec<CertificateConfig>>,
     /// The folder with the certificates that the cluster has obtained by ACME. Each file contains a
     /// certificate chain and its private key.
@@ -119,7 +120,8 @@ pub fn parse_combined(path: &Path, text: &[u8]) -> Result<CertifiedKey, TlsError
     parse_pair(&combined_file(path.to_owned()), text, text)
 }
 
-/// Describes a file that contains both a certificate chain and its private key.
+/// Returns the configuration entry for a file that contains both a certificate chain and its
+/// private key.
 fn combined_file(path: PathBuf) -> CertificateConfig {
     CertificateConfig { domains: Vec::new(), certificate: path.clone(), key: path }
 }
@@ -133,8 +135,8 @@ impl Certificates {
         Self::read_with_acme(files, None)
     }
 
-    /// Reads all files, and the certificates in `acme_folder`, which the cluster has obtained by
-    /// ACME. The folder need not exist yet.
+    /// Reads the certificates and keys listed in `files`, and the ACME certificates in
+    /// `acme_folder`. The folder need not exist yet.
     ///
     /// # Errors
     /// [`TlsError`], with the path of one of the `files`.
@@ -225,8 +227,8 @@ impl Certificates {
         Ok(())
     }
 
-    /// The path and the certificate chain of each file. A chain begins with the server's
-    /// certificate.
+    /// Returns the path and the certificate chain of each loaded certificate file. A chain begins
+    /// with the server's certificate.
     pub fn chains(&self) -> Vec<(PathBuf, Vec<CertificateDer<'static>>)> {
         let loaded = self.loaded();
         loaded.files.iter().map(|(path, key)| (path.clone(), key.cert.clone())).collect()
@@ -363,9 +365,11 @@ impl Certificates {
 }
 
 impl LoadedCertificates {
-    /// Reads the certificates and keys in `files` and `acme_files`. `removed_keys` lists the files
-    /// that are no longer configured, each with the certificate that was last read from it. If such
-    /// a file can no longer be read, that certificate is used instead.
+    /// Reads the certificates and keys in `files` and `acme_files`.
+    ///
+    /// `files` may include entries that were removed from the configuration but stay in use.
+    /// `removed_keys` has the last loaded certificate and private key of each removed entry. They
+    /// are used if the entry's files can no longer be read.
     fn read(
         files: &[CertificateConfig],
         acme_files: &[CertificateConfig],
@@ -429,9 +433,9 @@ impl LoadedCertificates {
         self.find_own(domain).or_else(|| self.fallback()).cloned()
     }
 
-    /// Finds a certificate that is meant for `domain`. The first choice is the one that is
-    /// configured for the domain. The second is a default or ACME certificate that names the domain
-    /// (see `find_valid`).
+    /// Finds a certificate that is meant for `domain`. The first choice is the certificate whose
+    /// configuration lists the domain. Otherwise `find_valid` looks for a certificate that is
+    /// issued for the domain.
     fn find_own(&self, domain: &str) -> Option<&Arc<CertifiedKey>> {
         let name = dns_name(domain);
         self.by_domain.get(&name).or_else(|| self.find_valid(&name))
@@ -443,11 +447,12 @@ impl LoadedCertificates {
         self.fallbacks.first().or(self.acme.first()).map(|certificate| &certificate.key)
     }
 
-    /// Finds a default or ACME certificate that is issued for `name`, and prefers one that has not
-    /// expired. `name` must be in ASCII form, as [`dns_name`] returns it.
+    /// Finds a certificate that is issued for `name`, and prefers one that has not expired. The
+    /// candidates are the ACME certificates, and the certificates whose configuration lists no
+    /// domains. `name` must be in ASCII form, as [`dns_name`] returns it.
     ///
-    /// If the node has only one default or ACME certificate in total, returns `None` without
-    /// checking its names. `fallback` then supplies that certificate for every name.
+    /// If there is only one candidate, returns `None` without checking it. `fallback` then supplies
+    /// that certificate for every name.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {

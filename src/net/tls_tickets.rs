@@ -45,7 +45,7 @@ const PEER_KEYS_MAX: usize = 4_096;
 const NAME_BYTES: usize = 16;
 const NONCE_BYTES: usize = 24;
 
-/// A key as nodes send it to each other.
+/// A ticket key in the form in which nodes exchange it.
 #[derive(Serialize, Deserialize)]
 struct SentTicketKey {
     name: [u8; NAME_BYTES],
@@ -134,7 +134,7 @@ impl TicketKeys {
         true
     }
 
-    /// Encrypts the `state` of a TLS session into a ticket. `digest` is a hash of the node's
+    /// Encrypts the `state` of a TLS session into a ticket. `digest` is a hash of this node's
     /// certificates, and [`Self::open`] needs the same value to decrypt the ticket. Returns `None`
     /// if the encryption fails.
     pub(super) fn seal(&self, state: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
@@ -146,9 +146,9 @@ impl TicketKeys {
         Some([&key.name[..], &nonce, &sealed.ok()?].concat())
     }
 
-    /// Decrypts a ticket of any node whose keys this node has. Returns `None` if the ticket's key
-    /// is unknown or has expired. Also returns `None` if the ticket was issued with a different
-    /// `digest`, which is a hash of the node's certificates.
+    /// Decrypts a ticket that this node or another node has issued. `digest` is a hash of this
+    /// node's certificates. Returns `None` if the issuing node used a different `digest`, or if the
+    /// ticket's key is unknown or has expired.
     pub(super) fn open(&self, ticket: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
         let (name, rest) = ticket.split_at_checked(NAME_BYTES)?;
         let (nonce, sealed) = rest.split_at_checked(NONCE_BYTES)?;

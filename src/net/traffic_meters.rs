@@ -10,11 +10,10 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// Number of meters at which the table is first swept. A sweep removes the unused meters. This is
-/// an unmeasured default.
+/// Minimum number of meters before the unused ones are removed. This is an unmeasured default.
 ///
-/// A later sweep needs at least this number too, and twice as many meters as the last sweep left.
-/// That keeps the average cost of adding a meter constant.
+/// After a removal, the next one also waits until the number of meters has doubled. That keeps the
+/// average cost of adding a meter constant.
 const SWEEP_METERS_MIN: usize = 1_024;
 
 /// The meters for one direction of traffic: one for each remote domain or each account. All streams
@@ -27,7 +26,8 @@ pub struct TrafficMeters {
 #[derive(Debug, Default)]
 struct TrafficMeterTable {
     all: HashMap<Box<str>, Arc<SharedTrafficMeter>>,
-    /// Number of meters after unused ones were last removed.
+    /// Number of meters that remained after the last removal of unused meters. The next removal
+    /// waits until there are at least twice as many.
     left_after_sweep: usize,
 }
 
@@ -77,8 +77,8 @@ impl SharedTrafficMeter {
         self.lock().next_allowed_at(Instant::now())
     }
 
-    /// Locks the meter. The lock is held for arithmetic only, so a poisoned meter is still
-    /// consistent.
+    /// Locks the meter, and ignores poisoning: no code under the lock can leave the meter half
+    /// changed.
     fn lock(&self) -> MutexGuard<'_, TrafficMeter> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -19,10 +19,10 @@ use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::namespaces::{CLIENT, FRAMING, STREAM, STREAM_ERRORS};
 
 /// Converts a received WebSocket message into bytes of a stream. The caller has checked the size of
-/// the message. The framer that reads the stream checks everything else, with its limits.
+/// the message. The other limits for XML are checked later, when the stream is parsed.
 ///
 /// # Errors
-/// [`XmlError`] if the message is not a complete XML document, or if the framing does not allow it.
+/// [`XmlError`] if the message is not a complete XML document, or is not allowed by RFC 7395.
 pub fn decode_message(message: Bytes) -> Result<Bytes, XmlError> {
     if message.first() != Some(&b'<') {
         return Err(XmlError::TextBetweenStanzas);
@@ -112,9 +112,9 @@ impl WebSocketEncoder {
     /// Sends an element as a WebSocket message. The message is a document of its own, so this
     /// function declares the namespace that the element would inherit from the stream.
     ///
-    /// A stream error that redirects the client is replaced, because a WebSocket client can only be
-    /// redirected to a URI:
-    /// - If the error contains a URI, nothing is sent now. The URI is sent later in `<close/>`.
+    /// A stream error that redirects the client (`<see-other-host/>`) is not sent, because a
+    /// WebSocket client can only be redirected to a URI. Instead:
+    /// - If the error contains a URI, that URI is sent later in `<close/>`.
     /// - Otherwise the stream error `<reset/>` is sent, which makes the client reconnect.
     fn send_element(&mut self, raw: &Raw, send: &mut impl FnMut(&[&[u8]])) {
         let declared = match raw.head.ns {

@@ -21,8 +21,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the name of the queue in which stanzas wait while `account` is looked up.
 ///
-/// The lookup cannot run in the account's usual queue. It adds a job to that queue to create the
-/// account's row, and waits for the job. In a single queue, the two would wait for each other.
+/// The lookup needs a queue of its own, because it waits for a job in the account's usual queue.
+/// That job creates the account's row. In a single queue, the lookup and the job would wait for
+/// each other.
 fn lookup_queue(account: &BareJid) -> String {
     format!("directory {account}")
 }

@@ -19,15 +19,15 @@ type AccountJob = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The waiting jobs of one account.
 ///
-/// The mutex only makes the type `Sync`, which the jobs are not. No task ever waits for it, because
-/// the map `AccountQueues::queues` already gives exclusive access.
+/// Jobs are not `Sync`, so the mutex is there only to make the queue `Sync`. The mutex is never
+/// contended, because the map `AccountQueues::queues` already gives exclusive access.
 type AccountQueue = Mutex<VecDeque<AccountJob>>;
 
 /// The queues of all accounts.
 #[derive(Default)]
 pub struct AccountQueues {
-    /// The waiting jobs of each account that has unfinished jobs. For each account in this map, a
-    /// task runs the jobs.
+    /// The queue of each busy account, with the jobs that have not started yet. Each entry has one
+    /// task, which runs these jobs.
     queues: DashMap<Box<str>, AccountQueue>,
 }
 

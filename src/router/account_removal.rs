@@ -27,8 +27,8 @@ use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::BareJid;
 
 /// Maximum total size in bytes of the keys that are deleted in one transaction. It is half the size
-/// limit of a transaction. The value is large because each transaction has to wait for the other
-/// nodes.
+/// limit of a transaction. Large batches save time, because each transaction has to wait for the
+/// other nodes.
 const REMOVED_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
 /// How often this node searches for sessions of removed accounts. This is an unmeasured default,
@@ -95,7 +95,8 @@ impl Router {
         Ok(confirmation)
     }
 
-    /// Deletes all data of an account that no longer exists, except for the mark of its removal.
+    /// Deletes all data of an account that is removed, or marked as being removed. The mark itself
+    /// stays.
     pub(super) async fn delete_account_data(
         &self,
         account: &BareJid,
@@ -176,12 +177,13 @@ impl Router {
         }
     }
 
-    /// Continues the interrupted removals of accounts whose home node is this one. Called when this
-    /// node starts and whenever nodes join or leave.
+    /// Starts a task that continues interrupted removals of accounts. The task handles only the
+    /// accounts that have this node as their home node. Called when this node starts and whenever
+    /// nodes join or leave.
     ///
-    /// A task searches this node's database for such accounts. A node that has just joined may know
-    /// of further removals, so the task searches again once the database rows of that node have
-    /// arrived.
+    /// The task searches this node's database for the accounts. A node that has just joined may
+    /// know of further removals. So the task searches again once the database rows of that node
+    /// have arrived.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {
@@ -262,9 +264,9 @@ impl Router {
         self.modules.accounts.may_be_used(account).is_ok_and(|is_usable| !is_usable)
     }
 
-    /// Queues interrupted removals of accounts whose home node is this one. If `is_synced` is true,
-    /// also queues the deletion of data that removed accounts have left behind. `is_synced` means
-    /// that this node has received the database rows of all other nodes.
+    /// Queues the interrupted removals of accounts that have this node as their home node. If
+    /// `is_synced` is true, also queues the deletion of data that removed accounts have left
+    /// behind. `is_synced` means that this node has received the database rows of all other nodes.
     fn queue_unfinished_removals(&self, is_synced: bool) -> Result<(), StoreError> {
         let mut from = String::new();
         loop {
@@ -313,9 +315,10 @@ impl Router {
         }
     }
 
-    /// Queues the deletion of old data for an account that was removed and then created again. Data
-    /// of the removed account may still be on disk. It is hidden while the new account exists, but
-    /// would become visible if that account were removed too.
+    /// Queues the deletion of the rows that an earlier incarnation of `account` has left on disk.
+    ///
+    /// The store hides these rows, because they do not belong to the current incarnation. But they
+    /// would become visible again if the current incarnation were removed too.
     fn queue_former_data_deletion(&self, account: BareJid) {
         let Some(router) = self.this.upgrade() else { return };
         let name = account.clone();

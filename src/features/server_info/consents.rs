@@ -21,9 +21,9 @@ const KNOWN_TIME: Duration = Duration::from_secs(86_400);
 /// Delay before a server that did not answer is queried again. This is an unmeasured default.
 const RETRY_TIME: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of servers in each generation (`recent` and `older`) of the cache
-/// [`KnownConsents`]. It is greater than `LISTED_MAX`, so that the cache can hold the answers of
-/// all servers in the published item.
+/// Maximum number of servers in each half (`recent` and `older`) of the cache [`KnownConsents`].
+/// This server publishes the names of at most `LISTED_MAX` other servers. The limit is higher, so
+/// that the cache has room for an answer from each of them.
 const HALF_MAX: usize = 5_000;
 
 /// Maximum number of servers that wait to be queried. If the queue is full, a server is skipped
@@ -44,8 +44,9 @@ struct ServerInfoConsent {
     next_query: Instant,
 }
 
-/// Bounded cache of the answers of other servers, in two generations. Using an answer moves it to
-/// `recent`. When `recent` is full, it replaces `older`, whose answers are forgotten.
+/// Bounded cache of the answers of other servers, in two halves: `recent` and `older`. An answer
+/// that is used moves to `recent`. When `recent` is full, the answers in `older` are dropped, and
+/// those in `recent` take their place.
 #[derive(Debug, Default)]
 struct KnownConsents {
     recent: HashMap<Box<str>, ServerInfoConsent>,
@@ -108,9 +109,9 @@ impl ServerInfoConsents {
         }
     }
 
-    /// Records whether the server `theirs` allows publishing its name. `answer` is `None` if the
-    /// server did not answer, or if the answer was an error. Its previous answer then remains
-    /// valid.
+    /// Records whether the server `theirs` allows publishing its name. `answer` is `None` if that
+    /// server did not answer, or returned an error. In both cases, the server's previous answer
+    /// remains valid.
     fn note_answer(&self, theirs: &str, answer: Option<bool>, now: Instant) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let last_answer = known.get(theirs).is_some_and(|known| known.has_consented);
@@ -119,7 +120,8 @@ impl ServerInfoConsents {
         known.insert(theirs, ServerInfoConsent { has_consented, next_query });
     }
 
-    /// The queue of servers to query; `None` if a task has taken it already.
+    /// Takes the receiving end of the queue of servers to query. Every call after the first returns
+    /// `None`.
     fn take_queries(&self) -> Option<Receiver<DomainPair>> {
         self.query_receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

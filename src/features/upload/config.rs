@@ -37,7 +37,8 @@ pub struct Config {
     pub profile_keep: Option<Span>,
 }
 
-/// The `https` URL at which clients reach the nodes. It has no query string.
+/// The `https` base URL at which clients reach the cluster for file transfers or invitation pages.
+/// The server appends paths to this URL, so it has no query string.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HttpsBaseUrl(String);
@@ -47,7 +48,8 @@ pub struct HttpsBaseUrl(String);
 #[error("expected the HTTPS address of the nodes: \"https://files.example.org\"")]
 pub struct InvalidHttpsBaseUrl;
 
-/// How the base URL of file uploads or web pages is chosen for the users of a domain.
+/// Rule that gives the base URL for the users of a domain. The base URL is the start of their links
+/// to uploaded files or to invitation pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DomainBaseUrl {
     /// One URL for all domains.

@@ -25,10 +25,11 @@ pub struct DiskSpace {
 /// stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileOrigin {
-    /// A file that a client uploads. If it is refused, the client still has it.
+    /// A file that a client uploads to this node. It must leave all of the reserved space free. A
+    /// refusal loses no data, because the client still has the file.
     Upload,
-    /// A copy of a file that another node has accepted. Users expect to download that file, so the
-    /// copy may use up to half of the space that is otherwise kept free.
+    /// This node's copy of a file that was uploaded to another node. Users expect to download that
+    /// file, so the copy may use up to half of the space that is otherwise kept free.
     Copy,
 }
 

@@ -22,9 +22,10 @@ const PARTIAL_FOLDER: &str = "half";
 /// Maximum number of unfinished uploads of one slot; further ones are refused.
 const UPLOADS_PER_SLOT_MAX: u32 = 2;
 
-/// Reserves a share of the storage for profile files, such as avatars. The share is the limit for
-/// all files together (`bytes_max`), divided by this number. As long as profile files fit into
-/// their share, none is removed to make room for files sent in messages.
+/// Divisor for the share of the storage that is reserved for profile files, such as avatars. The
+/// share is `bytes_max / PROFILE_SHARE`, where `bytes_max` is the limit for all files together. As
+/// long as profile files fit into their share, none is removed to make room for files sent in
+/// messages.
 const PROFILE_SHARE: u64 = 4;
 
 #[derive(Debug)]

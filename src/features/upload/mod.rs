@@ -46,27 +46,29 @@ use crate::units::Size;
 use crate::util::unix_time::now_seconds;
 
 /// Maximum number of uploads and downloads at a time; further ones are refused. Each transfer uses
-/// a few buffers of 32 KiB. A single client cannot occupy them all: `[c2s.per_address]` limits the
-/// transfers of each IP address, and a transfer that makes no progress is ended.
+/// a few buffers of 32 KiB.
+///
+/// A single client cannot use up this limit. `[c2s.per_address]` limits the transfers of each IP
+/// address, and the server ends a transfer that makes no progress.
 const TRANSFERS_MAX: usize = 2_000;
 
 /// Maximum number of files that are fetched from other nodes at a time; further ones wait. This is
 /// an unmeasured default.
 const FETCHES_MAX: usize = 8;
 
-/// Maximum total size of an account's profile files, such as avatars. A further one is not refused,
-/// but is kept only as long as a file sent in a message. This is an unmeasured default, chosen to
-/// be enough for a few avatars, each in several formats.
+/// Maximum total size of an account's profile files, such as avatars. A profile file that would
+/// exceed this limit is accepted, but expires like an ordinary upload. This is an
+/// unmeasured default, chosen to be enough for a few avatars, each in several formats.
 const PROFILE_BYTES_MAX: u64 = 16 << 20;
 
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Period in which the server checks whether a slot was used, in seconds after the slot was
-/// granted. If no node has the slot's file, the slot stops counting against the account's quota.
+/// Range of a slot's age, in seconds, during which the server checks whether the slot was used. If
+/// no node has the slot's file, the slot stops counting against the account's quota.
 ///
-/// The period begins an hour after the deadline for starting the upload, so that even the slowest
-/// upload has ended. It lasts half an hour, so that [`Uploads::remove_expired_files`] can try again
+/// The range begins an hour after the deadline for starting the upload, so that even the slowest
+/// upload has ended. It spans half an hour, so that [`Uploads::remove_expired_files`] can try again
 /// if a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
@@ -202,7 +204,8 @@ impl Uploads {
         Ok(self.disk_space.reserve(partial, slot.size, FileOrigin::Upload).await?)
     }
 
-    /// Stores a complete file, and a copy on another node if one is reachable.
+    /// Stores a completely received file on this node. Then has another node store a copy, if one
+    /// is reachable.
     ///
     /// # Errors
     /// [`PutError`]: why the file is not accepted. The file is then removed.
@@ -235,7 +238,7 @@ impl Uploads {
     /// Grants a slot if the account's limits allow it.
     ///
     /// Normally runs on the account's home node, which counts the account's files. If the home node
-    /// does not answer, it runs on the node that has asked for the slot.
+    /// does not answer, the client's node runs this function instead.
     async fn grant_slot(
         &self,
         request: &UploadSlotRequest,

@@ -23,13 +23,13 @@ use crate::util::supervision::spawn;
 
 /// The numbers that identify each kind of request between nodes about files.
 mod topic {
-    /// Request for a slot.
+    /// Request to grant an upload slot for a file that is sent in a message.
     pub(super) const GRANT: u8 = 60;
     /// Request for the part of a file that begins at an offset.
     pub(super) const PART: u8 = 61;
-    /// Request to store a copy of a file, by fetching it from the requesting node.
+    /// Request that the receiving node fetch a file from the sending node, and keep a copy.
     pub(super) const COPY: u8 = 62;
-    /// Request for the slot of a file that belongs to a profile.
+    /// Request to grant an upload slot for a file in a user's profile, such as an avatar.
     pub(super) const GRANT_PROFILE: u8 = 63;
 }
 
@@ -40,16 +40,17 @@ const PART_BYTES: u64 = 256 << 10;
 /// Time limit for the answer to a request. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Assumed minimum rate, in bytes per second, at which another node fetches a file. The time limit
-/// for storing a copy is computed from this rate. This is an unmeasured default, chosen to be far
-/// below the speed of links between nodes.
+/// Assumed minimum transfer rate between nodes, in bytes per second. When this node asks another
+/// node to store a copy, the other node fetches the file before it answers. The time limit for that
+/// answer is computed from this rate. This is an unmeasured default, chosen to be far below the
+/// speed of links between nodes.
 const FETCH_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// Maximum number of nodes that are asked, one after the other, to store a copy. This is an
-/// unmeasured default.
+/// Maximum number of attempts to store the one copy of an uploaded file. Each attempt asks a
+/// different node. This is an unmeasured default.
 ///
-/// It is small because the upload waits for a timeout at each node that does not answer. Nodes of
-/// older versions never answer.
+/// The limit is small because the upload waits for a timeout at each node that does not answer.
+/// Nodes with older versions of the server never answer.
 const COPY_NODES_ASKED_MAX: usize = 3;
 
 /// Request of a client for a slot.
@@ -63,9 +64,10 @@ pub struct UploadSlotRequest {
     pub media_type: Box<str>,
 }
 
-/// Answer to a request for a slot. `Ok` contains the token for the slot's URL, which identifies the
-/// slot on all nodes. `Err` means that the account has reached a limit, and contains the time at
-/// which it may ask again, in seconds since 1970.
+/// Answer to a request for a slot.
+/// - `Ok` contains the token for the slot's URL. The token identifies the slot on all nodes.
+/// - `Err` means that the account has reached a limit. The value is the time at which the account
+///   may ask again, in seconds since 1970.
 pub type UploadSlotGrant = Result<String, u64>;
 
 /// Answer of a node that was asked to store a copy.
@@ -73,7 +75,7 @@ pub type UploadSlotGrant = Result<String, u64>;
 enum FileCopyResult {
     /// The copy is stored.
     Stored,
-    /// The node already had a file for this slot.
+    /// The answering node already had a file for this slot.
     AlreadyStored,
     /// Storing the copy failed.
     Failed,
@@ -132,9 +134,9 @@ impl Uploads {
     /// Asks other nodes, one after the other, to store a copy of the slot's file, until one does.
     /// Also succeeds if no node answers.
     ///
-    /// This also detects a client that uses one slot to upload to two nodes. All nodes ask in the
-    /// same order, so the second upload reaches a node that already has the file, and fails with
-    /// `PutError::Used`.
+    /// Fails with `PutError::Used` if a client has used the same slot to upload to two nodes. Both
+    /// nodes try the other nodes in the same order. So the second copy is offered to a node that
+    /// already has the file.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));

@@ -38,10 +38,11 @@ const MEDIA_TYPE_BYTES_MAX: usize = 100;
 /// file systems allow.
 const NAME_BYTES_MAX: usize = 200;
 
-/// The bit of [`FileId::stamp`] that marks profile files, such as avatars.
+/// The bit of [`FileId::stamp`] that marks profile files, such as avatars. The other bits hold the
+/// time at which the slot was granted.
 ///
-/// Earlier versions of the server do not know this mark. To them, the stamp is a time in the far
-/// future, so they do not delete the file as old.
+/// Earlier versions of the server do not know this bit. They read a marked stamp as a time in the
+/// far future, so they do not delete the file as old.
 const PROFILE_BIT: u64 = 1 << 36;
 
 /// What a file is for (XEP-0363 §5).
@@ -118,7 +119,8 @@ impl FileId {
         }
     }
 
-    /// File name on disk. The names of files with the same purpose sort by age, the oldest first.
+    /// File name on disk. The names sort by age, the oldest first, except that profile files such
+    /// as avatars follow all other files.
     pub(super) fn file_name(&self) -> String {
         format!("{:010x}{:032x}", self.stamp, u128::from_be_bytes(self.seal))
     }

@@ -26,8 +26,8 @@ const WRONG_PASSWORD_ATTEMPTS: u32 = 10;
 /// defines which requests are large.
 const LARGE_REQUESTS_MAX: u32 = 8;
 
-/// A failed registration costs an address only a fraction of what a new account costs: this many
-/// failures count as one account. This is an unmeasured default.
+/// Number of failed registrations that count as one new account towards the limit of an address.
+/// This is an unmeasured default.
 ///
 /// If failures were free, a client could try to register many names to find out which accounts
 /// exist.
@@ -186,8 +186,9 @@ impl AddressLimiter {
         self.registrations.acquire(address, now)
     }
 
-    /// Gives an address back most of the quota that [`Self::admit_registration`] took. To be called
-    /// when the registration has failed.
+    /// Records that a registration has failed, so that it counts as only a fraction of a new
+    /// account. [`Self::admit_registration`] has counted it in full. The fraction remains so that a
+    /// client cannot try names without limit, to find out which accounts exist.
     pub fn refund_registration(&self, address: IpAddr) {
         self.registrations.refund(address, FAILED_REGISTRATIONS_PER_ACCOUNT);
     }

@@ -52,9 +52,10 @@ impl AddressRateLimiter {
 
     /// Takes one use from the address's quota.
     ///
-    /// It is enough if more than half a use is left. This matters after [`Self::refund`], which
-    /// gives back slightly less than a whole use. Otherwise an address with a quota of one
-    /// registration could not try again at once after a failure.
+    /// The quota can hold fractions of a use, and the call succeeds if more than half a use is
+    /// left. This tolerance is needed because [`Self::refund`] returns slightly less than a whole
+    /// use. Without it, an address that is allowed one registration could not retry at once after a
+    /// failure.
     ///
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.
@@ -83,8 +84,9 @@ impl AddressRateLimiter {
         }
     }
 
-    /// Gives most of one use back to an address's quota. To be called when the counted event, such
-    /// as a registration, has failed. The failure then costs only `1 / failures_per_use` of a use.
+    /// Lowers the cost of a failed event, such as a failed registration. The event has taken one
+    /// use from the address's quota. This call refunds a part, so that `failures_per_use` failures
+    /// together cost one use.
     pub fn refund(&self, address: IpAddr, failures_per_use: u32) {
         if let Some(full_at) = self.lock().full_at.get_mut(&network::client_key(address)) {
             let use_interval = self.limit.use_interval;

@@ -11,8 +11,9 @@ use crate::net::network::Network;
 /// durable table.
 pub const STANZA_BYTES_MAX: usize = 512 << 10;
 
-/// The section `proxy_protocol` of `[c2s]`, `[s2s]` and `[component]`: separate listeners for load
-/// balancers.
+/// The section `proxy_protocol` of `[c2s]`, `[s2s]` and `[component]`: additional listeners for
+/// connections from load balancers. Each connection must begin with a PROXY protocol header, which
+/// carries the address of the real peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProxyProtocol {
