@@ -159,8 +159,8 @@ tables! {
     Archive = 12,
     /// Persistent chat rooms. Key: the room's address.
     Rooms = 13,
-    /// Push registrations. Key: account, address of the push service, and its pubsub node
-    /// (XEP-0357).
+    /// Push registrations (XEP-0357). Key: account, address of the push service, and the service's
+    /// pubsub node.
     Push = 14,
 }
 
@@ -226,8 +226,8 @@ pub struct DurableTables {
     runtime: Handle,
     started: Instant,
     next_number: AtomicU64,
-    /// Wakes the task [`Self::keep_in_sync`] early. Used when another node may have missed rows, so
-    /// that the task can at once ask that node to check for them.
+    /// Signal that wakes the task [`Self::keep_in_sync`] early. Used when a peer may have missed
+    /// rows. The task then asks the peer at once to compare its rows with this node's.
     tick_due: Notify,
     change_permits: Semaphore,
     /// Has a single permit, so that only one page of rows is read for other nodes at a time.
@@ -411,13 +411,12 @@ impl DurableTables {
         self.commit_handle.watch_finished()
     }
 
-    /// Returns a counter that shows whether the rows of `owner` in `table` may have changed. Data
-    /// read from those rows is up to date as long as the counter stays the same. Read the counter
-    /// before the rows, so that a concurrent change is noticed.
+    /// Returns a counter that increases with each write to the rows of `owner` in `table`. Writes
+    /// of archived messages are not counted. All other data read from those rows is up to date as
+    /// long as the counter stays the same.
     ///
-    /// Each write to those rows increases the counter, except a write of an archived message.
-    /// Several owners share one counter, so it may also increase when the rows of `owner` have not
-    /// changed.
+    /// Read the counter before the rows, so that a concurrent change is noticed. Several owners
+    /// share one counter, so it may also increase when the rows of `owner` have not changed.
     pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
         let counters = self.commit_handle.write_counters();
         let count_of = |table| counters.of_owner(table, owner.as_bytes());
@@ -425,15 +424,15 @@ impl DurableTables {
         count_of(table) + if table.belongs_to_accounts() { count_of(Table::Accounts) } else { 0 }
     }
 
-    /// Returns the number of late acknowledgements from each other node since this process started.
-    /// A node must acknowledge each change that this node sends to it. A change is counted if the
-    /// node acknowledges it too late, does not acknowledge it, or refuses to store the rows.
+    /// For each other node, returns the number of changes that it acknowledged late, never
+    /// acknowledged, or refused to store. The counts cover the changes that this node has sent
+    /// since this process started.
     pub fn late_acks_by_node(&self) -> BTreeMap<NodeId, u64> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).late_acks().clone()
     }
 
-    /// Waits until all changes that have reached this node so far are on its disk. Does not wait
-    /// for rows that could not be written.
+    /// Waits until this node has finished writing all changes that have reached it so far. A failed
+    /// write also counts as finished, although its rows are not on the disk.
     pub async fn flush(&self) {
         self.commit_handle.flush().await;
     }

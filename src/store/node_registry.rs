@@ -29,8 +29,9 @@ use crate::util::unix_time::now_millis;
 /// several commits in a row share one check.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
-/// Interval at which this node checks whether its own address has changed. The node also checks
-/// after commits to the durable tables.
+/// Maximum pause between two checks of this node's own address. If the address has changed, this
+/// node updates its row in the table `nodes`. Any commit to the durable tables ends the pause
+/// early, because the same loop also looks for removed nodes.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two attempts to add this node to the table of nodes.
@@ -97,8 +98,8 @@ impl KnownNodes for NodeRegistry {
 }
 
 impl NodeRegistry {
-    /// Creates the registry for the table `nodes` in `durable`, and installs it as the cluster's
-    /// registry.
+    /// Creates the registry for the table `nodes` in `durable`. Also gives the `Cluster` a
+    /// reference to the registry, so that the cluster can look up addresses and removed nodes.
     pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
         let registry = Arc::new(Self { durable, cache: ValueCache::default() });
         // this fails if the cluster has a registry already, which it keeps using

@@ -25,11 +25,11 @@ pub(super) struct CallerChange {
     pub(super) change_id: u64,
     pub(super) changes: Vec<DurableChange>,
     pub(super) tries: u32,
-    /// The home node that did not answer the previous attempt at this change, if any. If that node
-    /// is still the home node, this node makes the change itself.
+    /// The home node that did not answer the previous attempt at this change, if any. If the home
+    /// node is still the same, the next attempt is made locally.
     pub(super) silent_home: Option<NodeId>,
-    /// Lower bound for the timestamps of the changed rows: the time when the change was requested
-    /// or last retried. Has the format of [`RowTimestamp::time`](super::row::RowTimestamp::time).
+    /// Lower bound for the timestamps of the changed rows: the time at which the current attempt
+    /// began. Has the format of [`RowTimestamp::time`](super::row::RowTimestamp::time).
     pub(super) time_min: u64,
 }
 
@@ -83,11 +83,11 @@ pub(super) enum PendingIntent {
         request: u64,
         from: NodeId,
     },
-    /// Stores newer versions of rows that this node has just changed. Other nodes have sent these
-    /// versions in their answers to the changed rows.
+    /// Stores rows that supersede changes made at this node. This node has sent its changed rows to
+    /// the other nodes, and some have answered with still newer versions.
     ///
-    /// Contains the origin of each change that was superseded. Once the newer versions are stored,
-    /// each such change is retried or fails.
+    /// Contains the requester of each superseded change. Once the newer versions are stored, each
+    /// of these changes is retried or fails.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

@@ -237,7 +237,8 @@ impl DurableTables {
         Ok((values.map(|(key, value)| (without_first_bytes(key, 1), value)).collect(), next))
     }
 
-    /// Returns the keys and values of stored rows, without tombstones and rows of removed accounts.
+    /// Decodes `rows`, and returns their keys and values. Skips tombstones, and skips the rows of
+    /// removed accounts.
     fn live_values(&self, rows: StoredRows) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
         let mut values = Vec::with_capacity(rows.len());
         let mut owners = RowOwnerCache::default();

@@ -12,9 +12,9 @@ use crate::store::requests::{
 };
 use crate::store::row::DurableRow;
 
-/// Target size in bytes of an answer that returns the rows of buckets. Rows are added until this
-/// size is reached, so the last row may take the answer above it. The request can set a lower
-/// target with a [`PageLimit`].
+/// Target size in bytes of an answer that returns the rows of buckets. Rows are added until the
+/// target is reached, so the answer may exceed it by one row. The request can set a lower target
+/// with a [`PageLimit`].
 const PART_BYTES: usize = 256 << 10;
 
 /// Target size in bytes of an answer that returns the rows of key ranges. Rows are added until this
@@ -114,8 +114,10 @@ fn bucket_rows(
     Ok(BucketRowsAnswer { rows, next: None })
 }
 
-/// Reads rows from the start of the requested ranges of keys. Stops when the total size of the rows
-/// reaches `part_bytes`, or when the next row would take it above [`ANSWER_BYTES_MAX`].
+/// Reads the rows in `ranges`, one range after the other, until the answer is full.
+///
+/// `part_bytes` is the target size of the answer, which the last row may exceed.
+/// [`ANSWER_BYTES_MAX`] is the hard limit: a row that does not fit is left for the next answer.
 fn rows_in_ranges(
     reader: &dyn StoreReader,
     ranges: Vec<KeyRange>,

@@ -34,9 +34,9 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// This is an unmeasured default: a million rows take a few seconds to transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits for members that other nodes are connected to, but that it does
-/// not see yet itself. If it served clients without seeing such a member, it would assume that the
-/// member's sessions are lost.
+/// How long a starting node waits for connections to the nodes that its peers already see. If it
+/// served clients without seeing one of those nodes, it would assume that the sessions there are
+/// lost.
 ///
 /// This is an unmeasured default, far longer than a node needs to connect to the whole cluster.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
@@ -156,10 +156,11 @@ fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
     )
 }
 
-/// Whether this new node may serve clients. `others` are the other members that it sees. The node
-/// may serve in two cases:
-/// - One of `others` is already serving, so this node has joined a cluster.
-/// - A survey of the seeds shows no sign of an existing cluster, so this node may form one.
+/// Whether this new node may begin a cluster, or has already joined one. In both cases it may serve
+/// clients. `others` are the other members that it sees.
+///
+/// - It has joined a cluster if one of `others` is already serving.
+/// - It may begin a cluster if a survey of the seeds shows no sign of an existing one.
 async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[PeerView]) -> bool {
     let mut is_first = cluster.readiness.is_first.subscribe();
     if others.iter().any(|other| other.state != NodeState::Joining) {
@@ -192,9 +193,9 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
 /// Returns why this new node may not form a cluster, as a message for the operator. Returns `None`
 /// if the `survey` of its seeds allows it to form one.
 ///
-/// `others` is the number of other new nodes that this node has found. If there are any, they may
-/// form a cluster together, unless a seed has refused this node. Such a seed may belong to an
-/// existing cluster with a different cookie (shared secret).
+/// `others` is the number of other new nodes that this node has found. If there are any, this node
+/// is allowed to form a cluster with them, unless a seed has refused it. A refusing seed might
+/// belong to an existing cluster with a different cookie (shared secret).
 fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     let may_begin = match others {
         0 => survey.may_begin_cluster(),

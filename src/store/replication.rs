@@ -42,7 +42,8 @@ const REQUEST_ROWS_BYTES: usize = 256 << 10;
 /// for the length prefixes of keys and rows.
 const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 
-/// How long a change waits until a second disk has its rows.
+/// Maximum time that a change waits for a second disk to store its rows. After this time, the
+/// change is confirmed with one disk.
 ///
 /// Must be less than `HOME_TIME_MAX` in `core`. That is how long another node waits for the answer
 /// after it has forwarded a change to this node. If no answer arrives in time, that node makes the
@@ -217,7 +218,8 @@ impl DurableCore {
         }
     }
 
-    /// Answers the callers of changes that have waited long enough for the slowest nodes.
+    /// Finishes each change that no longer has to wait for slow nodes, and answers its caller. The
+    /// wait for slow nodes ends after `ACKNOWLEDGE_TIME_MAX`, if enough disks have the change.
     pub(super) fn end_slow_replications(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let numbers: Vec<u64> = self.replications.keys().copied().collect();
         for number in numbers {
@@ -249,14 +251,16 @@ impl DurableCore {
         }
     }
 
-    /// Whether [`Self::notify_nodes_behind`] has work to do now: a node has missed rows, and the
-    /// next request asking it to compare its rows is due.
+    /// Whether [`Self::notify_nodes_behind`] has a notice to send now. A notice asks a peer to
+    /// compare its rows with this node's, because the peer may have missed rows.
     pub(super) fn has_due_notices(&self, at: ClockReading) -> bool {
         self.nodes_behind.values().any(|due| *due <= at.steady)
     }
 
-    /// Handles the outcome of asking `node` to compare its rows with this node's. `is_delivered`
-    /// says whether `node` has answered in time. If it has not, the request will be repeated.
+    /// Handles the answer to a notice. A notice asks `node` to compare its rows with this node's.
+    ///
+    /// `is_delivered` says whether `node` has confirmed receipt in time; the comparison itself may
+    /// still be pending. An unconfirmed notice is sent again.
     pub(super) fn handle_notice_answer(&mut self, node: NodeId, is_delivered: bool) {
         if is_delivered {
             self.nodes_behind.remove(&node);
@@ -328,8 +332,8 @@ impl DurableCore {
     /// Arranges the retry of a superseded change. A change is superseded if another node turns out
     /// to have a newer version of one of its rows. Called after this node has stored that version.
     ///
-    /// If a local caller requested the change, this node retries it. If another node requested it,
-    /// that node is told to retry.
+    /// If a local caller requested the change, this node retries it. If the change was forwarded to
+    /// this node, the forwarding node is told to retry.
     pub(super) fn handle_superseded(
         &mut self,
         at: ClockReading,
@@ -361,8 +365,9 @@ impl DurableCore {
         }
     }
 
-    /// Answers another node's request to store rows. Called after the rows have been written to the
-    /// local disk. `number` identifies the request.
+    /// Answers another node's request to merge rows into this node's store. Called only after the
+    /// write to the local disk has succeeded. `number` identifies the request, and `outcome` says
+    /// which rows were refused or outdated.
     pub(super) fn answer_merge_request(
         &mut self,
         at: ClockReading,

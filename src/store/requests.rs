@@ -32,8 +32,7 @@ pub mod topic {
     pub const BUCKET_CHECKSUMS: u8 = 4;
     /// Request the rows in some of the buckets.
     pub const ROWS: u8 = 5;
-    /// Tell the receiver which of its rows the sender has refused, because their timestamps are in
-    /// the future.
+    /// Tell a node that some of its rows were refused, because their timestamps are in the future.
     pub const FUTURE_ROWS: u8 = 6;
     /// Request an intact copy of a row that is damaged on the sender's disk.
     pub const DAMAGED_ROW: u8 = 7;
@@ -41,9 +40,9 @@ pub mod topic {
     /// some rows. The receiver may be unaware of that, for example if its process was suspended for
     /// a while.
     pub const COMPARE: u8 = 8;
-    /// Request the rows in ranges of keys. Older versions do not support this request. A node
-    /// signals its support by including a [`StoreSummary`](super::StoreSummary) in its answer to
-    /// [`GROUP_CHECKSUMS`].
+    /// Request the rows whose keys lie in the given ranges. Older versions of the server do not
+    /// support this request. A node signals its support by including a
+    /// [`StoreSummary`](super::StoreSummary) in its answer to [`GROUP_CHECKSUMS`].
     pub const KEY_RANGES: u8 = 9;
 }
 
@@ -51,15 +50,16 @@ pub mod topic {
 /// sent to the owner's home node, which makes all changes of the owner's rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeRequest {
-    /// Identifies the change in the rows that it writes. It stays the same when the change is
-    /// retried.
+    /// The id that is stored with the written rows. A retry of the change has the same id, and so
+    /// recognises the rows of an earlier attempt.
     pub change_id: u64,
     /// When the change was requested, in the format of [`RowTimestamp::time`]. The timestamps of
     /// the new rows are based on this time, not on the time at which the home node makes the
     /// change.
     ///
-    /// A suspended home node may make the change much later. The old timestamps then keep the
-    /// change from overwriting what other nodes have written meanwhile.
+    /// If the home node's process stalls, the home node may make the change much later. The new
+    /// rows then still get early timestamps, and so do not overwrite what other nodes have written
+    /// meanwhile.
     pub requested_at: u64,
     /// The rows to write or remove. They are changed atomically.
     pub changes: Vec<DurableChange>,
@@ -72,8 +72,9 @@ pub enum ChangeAnswer {
     Made(ChangeConfirmation),
     /// The change was not made.
     Refused(ChangeError),
-    /// The change was made, but was superseded by a later version of a row on another node. The
-    /// answering node has now stored that later version. The requesting node must retry the change.
+    /// The change was made, but one of its rows turned out to have a later version elsewhere in the
+    /// cluster. The answering node has now stored that later version. The requesting node must
+    /// retry the change.
     Superseded,
 }
 
@@ -95,14 +96,16 @@ pub struct MergeAnswer {
     pub wall: u64,
     /// The refused rows: their keys in the store and their timestamps.
     pub refused_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// The answering node's own versions of rows in the request, where those versions are later.
-    /// Once the list reaches a size limit, further entries have only a key and an empty row.
+    /// The answering node's version of each row that was outdated in the request.
+    ///
+    /// Once the list reaches a size limit, further rows are sent as a key with empty bytes. Such an
+    /// entry says only that the row was outdated.
     #[serde(with = "encoded_rows")]
     pub later_rows: StoredRows,
 }
 
-/// Request for the checksums of all groups of buckets, with which a comparison of two nodes' rows
-/// begins ([`topic::GROUP_CHECKSUMS`]).
+/// Request for the checksums of all groups of buckets ([`topic::GROUP_CHECKSUMS`]). It is the first
+/// request when two nodes compare their rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GroupChecksumsRequest {
     /// The time of the sender's clock, in milliseconds since 1970.
@@ -125,7 +128,7 @@ pub struct GroupChecksumsAnswer {
 }
 
 /// The size of the answering node's store, appended to the [`GroupChecksumsAnswer`]. Older versions
-/// do not send it, and ignore it if they receive it.
+/// of the server do not send it, and ignore it if they receive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSummary {
     /// The number of rows of the answering node, including tombstones.
@@ -133,7 +136,8 @@ pub struct StoreSummary {
 }
 
 /// The size of the page of rows that a node requests, appended to a [`BucketRowsRequest`] or a
-/// [`KeyRangesRequest`]. Older versions do not send it, and ignore it if they receive it.
+/// [`KeyRangesRequest`]. Older versions of the server do not send it, and ignore it if they receive
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageLimit {
     /// Requested size in bytes. The answer ends as soon as its rows have at least this size.
@@ -204,8 +208,8 @@ pub struct KeyRangesAnswer {
     pub rest: Vec<KeyRange>,
 }
 
-/// Tells a node which of its rows the sender has refused, because their timestamps are in the
-/// future ([`topic::FUTURE_ROWS`]).
+/// Tells a node that some of its rows were refused, because their timestamps are in the future
+/// ([`topic::FUTURE_ROWS`]).
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FutureRowsReport {
     /// The time of the sender's clock, in milliseconds since 1970.
@@ -240,9 +244,10 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Decodes a message and an optional value appended to it, which older versions do not send.
-/// Returns `None` if the message is malformed. Returns `Some((message, None))` if no value is
-/// appended.
+/// Decodes a request or an answer, and the optional value that follows it. Older versions of the
+/// server do not append that value; the second part of the result is then `None`.
+///
+/// Returns `None` if the request or answer is malformed.
 pub fn decode_with_addition<'a, T: Deserialize<'a>, A: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Option<(T, Option<A>)> {

@@ -44,17 +44,17 @@ pub struct RestoreSummary {
     pub kept: u64,
     /// Rows that were removed after the backup and stay removed.
     pub removed: u64,
-    /// Number of rows that are restored only with [`RestoreOptions::everything`], for each kind of
-    /// row, such as `waiting messages`.
+    /// Number of rows that were left out because [`RestoreOptions::everything`] was not set. The
+    /// key names the kind of row, such as `waiting messages`.
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Returns the label for [`RestoreSummary::left_out`] if a default restore leaves out the rows of
-/// `table`. Returns `None` if it restores them.
+/// Decides whether a restore without the option `everything` leaves out the rows of `table`. If so,
+/// returns the name under which [`RestoreSummary::left_out`] counts these rows.
 ///
-/// A restore normally leaves out rows that users may have read or deleted since the backup, such as
-/// offline messages or blocked addresses. `missing_were_removed` is `false` if missing rows count
-/// as lost, because the cluster has lost its data. Then only offline messages are left out.
+/// The rows are left out if users may have read or deleted them since the backup. Examples are
+/// offline messages and blocked addresses. If the cluster has lost its data, the caller passes
+/// `false` for `missing_were_removed`. Then only offline messages are left out.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
@@ -241,7 +241,8 @@ impl DurableTables {
         })
     }
 
-    /// Whether a row belonged to an account that was removed or replaced since the backup.
+    /// Whether the row's account has been removed since the backup. Also returns `true` if a new
+    /// account with the same name has been created after the removal.
     fn belonged_to_former_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         if !backup_row.table.belongs_to_accounts() {
             return Ok(false);

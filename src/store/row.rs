@@ -10,8 +10,8 @@ use crate::cluster::node::NodeId;
 /// The version of the row format, which is the first byte of a stored row.
 const VERSION: u8 = 2;
 
-/// Number of the lowest bits in [`RowTimestamp::time`] that count the changes within one
-/// millisecond.
+/// Width in bits of the counter at the low end of [`RowTimestamp::time`]. The counter orders the
+/// changes within one millisecond.
 const COUNTER_BITS: u32 = 16;
 
 /// A timestamp of a hybrid logical clock (Kulkarni et al., 2014). It follows the wall clock, but is
@@ -51,12 +51,12 @@ impl RowTimestamp {
     }
 }
 
-/// Converts a time of day, in milliseconds since 1970, to [`RowTimestamp::time`].
+/// Converts a wall-clock time, in milliseconds since 1970, to [`RowTimestamp::time`].
 pub fn hlc_from_millis(millis: u64) -> u64 {
     millis.saturating_mul(1 << COUNTER_BITS)
 }
 
-/// Converts [`RowTimestamp::time`] to a time of day, in milliseconds since 1970.
+/// Converts [`RowTimestamp::time`] to a wall-clock time, in milliseconds since 1970.
 pub fn millis_from_hlc(time: u64) -> u64 {
     time >> COUNTER_BITS
 }

@@ -1,6 +1,6 @@
-//! Decides which account a row belongs to. If an account is removed and created again, a node that
-//! missed the removal may still have rows of the former account. The new account must not see these
-//! rows.
+//! Decides whether a row belongs to the current account or to a removed account of the same name.
+//! If an account is removed and created again, a node that missed the removal may still have rows
+//! of the former account. The new account must not see these rows.
 
 use crate::store::change::DurableChange;
 use crate::store::engine::{StoreError, StoreReader};
@@ -43,9 +43,12 @@ pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
     split_field_times(&DurableRow::decode(&stored?)?.value?).1
 }
 
-/// Checks which account a row belongs to, without reading the account again for each row. It caches
-/// the field times (see `fields`) of the account that was looked up last, because they include the
-/// account's incarnation. One entry is enough, because an account's rows are read consecutively.
+/// Cache for checking whether rows belong to the current account or to a removed one of the same
+/// name.
+///
+/// It holds the creation time and other metadata (`FieldTimes`) of the last account, so that the
+/// account is not read again for each row. One entry is enough, because an account's rows are read
+/// consecutively.
 #[derive(Debug, Default)]
 pub(super) struct RowOwnerCache {
     last_account: Option<(Vec<u8>, Option<FieldTimes>)>,
@@ -53,8 +56,13 @@ pub(super) struct RowOwnerCache {
 
 impl RowOwnerCache {
     /// Whether a row belongs to the current account and not to a removed account of the same name.
-    /// `stored_key` is the row's key in the store. Also returns `true` if the table's rows are not
-    /// owned by accounts, or if the account does not exist or has no field times.
+    /// `stored_key` is the row's key in the store.
+    ///
+    /// Also returns `true` if there is no account creation time to check the row against:
+    ///
+    /// - The table's rows are not owned by accounts.
+    /// - The account does not exist. The row's owner may be a chat room, for example.
+    /// - An older version of the server wrote the account without that time.
     pub(super) fn is_owned(
         &mut self,
         reader: &dyn StoreReader,
@@ -104,9 +112,12 @@ impl DurableTables {
     /// Chooses the id of a change. The id is stored in every row that the change writes.
     ///
     /// The id identifies the incarnation of the rows' owner (an account or a chat room), so that a
-    /// later owner of the same name does not see these rows. Normally it consists of a hash of the
-    /// owner's creation time, and random bits. A change that only removes the owner gets a removal
-    /// id instead (see `incarnation`). If no owner is found, the whole id is random.
+    /// later owner of the same name does not see these rows. There are three kinds of ids:
+    ///
+    /// - Normally the id consists of a hash of the owner's creation time, and random bits.
+    /// - If the whole change is the removal of the owner's own row, the id contains the creation
+    ///   time itself (see `incarnation`).
+    /// - If the local store has no row for the owner, the whole id is random.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };

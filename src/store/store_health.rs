@@ -32,13 +32,13 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(120);
 struct State {
     /// The error with which the store is failing, or `None` if the store works.
     error: Option<StoreError>,
-    /// When the running commit began, or `None` if no commit is running.
+    /// Start time of the commit (the write to the disk) that is in progress, or `None` if there is
+    /// none.
     commit_started: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
-    /// Keeps this node from being a home node for a while after its store has recovered from a
-    /// failure or from a hanging commit. Holds the time of the recovery, and is `None` outside this
-    /// waiting period.
+    /// The time at which the store recovered from a failure or from a hanging commit. For a while
+    /// after that time, this node cannot be a home node. `None` outside that waiting period.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
     is_reported_down: bool,
@@ -101,7 +101,7 @@ impl StoreHealth {
         self.update(now, false, false);
     }
 
-    /// Records that a store that failed accepts changes again.
+    /// Records that the store works again after a failure.
     pub fn record_recovery(&self, now: Instant) {
         let mut state = self.lock();
         state.error = None;
@@ -111,9 +111,9 @@ impl StoreHealth {
     /// Checks whether this node can be a home node, and tells the cluster if the answer has
     /// changed. Must be called regularly.
     ///
-    /// `has_caught_up` says whether this node has fetched the rows that it missed from all other
-    /// nodes. `is_clock_in_sync` says whether this node's clock is close enough to cluster time for
-    /// the other nodes to accept its rows.
+    /// `has_caught_up` says whether this node has fetched, from every other node, the rows that it
+    /// missed. `is_clock_in_sync` says whether this node's clock is close enough to cluster time
+    /// for the other nodes to accept its rows.
     pub fn update(&self, now: Instant, has_caught_up: bool, is_clock_in_sync: bool) {
         let mut state = self.lock();
         let is_down = !(state.update(now, has_caught_up) && is_clock_in_sync);

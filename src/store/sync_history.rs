@@ -19,13 +19,16 @@ use crate::store::row::hlc_from_millis;
 /// one time. When the maximum is reached, a new name replaces the oldest one.
 const KNOWN_MAX: usize = 1_024;
 
-/// Tombstones expire in batches, and this is the number of batches per retention period. With a
-/// period of a week, one batch expires every hour. Batches let nodes whose clocks differ slightly
-/// remove the same tombstones.
+/// Number of batches in which tombstones expire per retention period. With a period of a week, one
+/// batch expires every hour. With batches, nodes remove the same tombstones even if their clocks
+/// differ slightly.
 const EXPIRY_STEPS: u64 = 168;
 
-/// Limits how long a node that is cut off from all other nodes keeps its tombstones: about this
-/// many retention periods. This is an unmeasured default.
+/// Approximate limit for how long an isolated node keeps its tombstones, in retention periods. This
+/// is an unmeasured default.
+///
+/// An isolated node keeps tombstones longer than usual, because the other nodes might not know of
+/// the removals yet.
 const ISOLATED_KEPT_FACTOR: u64 = 10;
 
 /// The on-disk record of when this node last ran, and when it was last in sync with other nodes.
@@ -36,16 +39,16 @@ pub struct SyncHistory {
     pub last_running: u64,
     /// When this node was last in sync with other nodes, or `None` if it has always been alone.
     pub last_in_sync: Option<u64>,
-    /// Marks this node's rows as possibly outdated. Holds the last period in which this node was
-    /// stopped for longer than the retention period. The mark is cleared when this node has either:
+    /// This node's last downtime that exceeded the retention period. While this field is set, the
+    /// node's rows may be outdated. The field is cleared when this node has either:
     /// - synchronised its rows with a more up-to-date node, or
     /// - been running for a full retention period.
     pub downtime: Option<Downtime>,
     /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
-    /// Lets [`Self::judge_downtime`] compute `downtime` again after a correction of the clock.
-    /// Holds the value that `last_running` had on the disk when this process started. `None` if
-    /// `downtime` is not to be computed again.
+    /// When this node last ran before the current process started. If the clock is corrected,
+    /// [`Self::judge_downtime`] needs this time to recompute how long the node was stopped. `None`
+    /// if no recomputation is needed.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
 }
@@ -62,8 +65,8 @@ pub struct Downtime {
 /// How current a node's rows are. Sent to other nodes when rows are compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFreshness {
-    /// Says whether the node has been out of sync for so long that it may have missed removals of
-    /// rows. The ranks of two nodes decide which node, if any, must discard old rows.
+    /// A rating of how likely the node is to have missed removals of rows. When two nodes compare
+    /// their rows, only the node with the worse rank may have to discard rows.
     pub rank: FreshnessRank,
     /// How many milliseconds ago the node was last in sync with another node, or `None` if it never
     /// was.
@@ -73,7 +76,7 @@ pub struct NodeFreshness {
     pub known_nodes: Vec<u64>,
 }
 
-/// How current a node's rows are, from the best rank to the worst.
+/// How current a node's rows are. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FreshnessRank {
     /// The node was never in a cluster, so no other node can have removed any of its rows.
@@ -94,11 +97,11 @@ pub enum StaleNode {
     /// Neither node discards rows: their rows are equally current, or the nodes were never in the
     /// same cluster.
     Neither,
-    /// This node is stale. If it has an old row that the other node lacks, the row was removed
-    /// while this node was away.
+    /// This node was away for longer than the retention period. It discards each row that the other
+    /// node lacks, if the row is so old that its tombstone could have expired.
     Local,
-    /// The other node is stale. If it has an old row that this node lacks, the row was removed
-    /// while the other node was away.
+    /// The other node was away for longer than the retention period. This node ignores each unknown
+    /// row from that node, if the row is so old that its tombstone could have expired.
     Remote,
 }
 
@@ -116,11 +119,13 @@ impl SyncHistory {
         history
     }
 
-    /// Computes `downtime` from how long this node was stopped before the current process started.
-    /// `downtime` is set only if the stop was longer than the retention period.
+    /// Checks whether this node was stopped for longer than the retention period before the current
+    /// process started. If so, records the stop in the field `downtime`. Otherwise clears that
+    /// field.
     ///
-    /// `started` is the start time of the process. A correction of the clock can change `started`,
-    /// so this method is called repeatedly. After [`Self::record_sync`], it does nothing.
+    /// `started` is the start time of the process: the current time minus the uptime. A correction
+    /// of the clock changes that value, so this method is called repeatedly. After
+    /// [`Self::record_sync`], it does nothing.
     pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
         if let Some(last_running) = self.last_running_before_start {
             let is_down = has_elapsed(last_running, started, tombstones_kept);
@@ -128,8 +133,11 @@ impl SyncHistory {
         }
     }
 
-    /// Records `synced_at` as the time when this node last had the same rows as other nodes. After
-    /// this call, `judge_downtime` no longer changes `downtime`.
+    /// Records `synced_at` as the time when this node last had the same rows as other nodes. `None`
+    /// means never.
+    ///
+    /// After a sync, it no longer matters how long this node was stopped before its start. So
+    /// `judge_downtime` stops checking that.
     pub fn record_sync(&mut self, synced_at: Option<u64>) {
         self.last_in_sync = synced_at;
         self.last_running_before_start = None;
@@ -140,8 +148,10 @@ impl SyncHistory {
         postcard::to_stdvec(self).expect("the history has only fields that postcard knows")
     }
 
-    /// Records that the node is running at `now`. Clears `downtime` once the node has been running
-    /// for a full retention period.
+    /// Records that the node is running at `now`.
+    ///
+    /// After a long stop, the field `downtime` marks the node's rows as possibly outdated. This
+    /// method clears the mark once the node has been running for a full retention period.
     pub fn record_running(&mut self, now: u64, tombstones_kept: Duration) {
         self.last_running = now;
         // a node that has run for this long without meeting a more current one counts as current
@@ -169,12 +179,12 @@ impl SyncHistory {
     /// `now` is the cluster's time in milliseconds. To allow for clock differences, tombstones are
     /// kept one eighth longer than `tombstones_kept`.
     ///
-    /// The cutoff stops advancing while other nodes may not know of the removals yet. That is so
-    /// if:
-    /// - this node was stopped for longer than the retention period (`downtime` is set), or
-    /// - this node has been alone for a retention period.
+    /// In two cases, tombstones are kept longer still, because other nodes might not know of the
+    /// removals yet:
+    /// - This node was stopped for longer than the retention period (`downtime` is set).
+    /// - This node has been alone for a retention period.
     ///
-    /// `ISOLATED_KEPT_FACTOR` limits how far the cutoff can fall behind.
+    /// Even then, tombstones expire after about `ISOLATED_KEPT_FACTOR` retention periods.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);

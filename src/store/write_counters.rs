@@ -22,7 +22,8 @@ const OWNER_COUNTERS: usize = 1_024;
 pub(super) struct WriteCounters {
     /// The number of writes to each table. The index is the first byte of the table's keys.
     tables: [AtomicU64; PREFIXES_MAX],
-    /// The counters for owners: [`OWNER_COUNTERS`] for each table, one table after the other.
+    /// The counters of writes per owner. Each table has a block of [`OWNER_COUNTERS`] consecutive
+    /// counters. A hash of the owner's name selects one counter in the block.
     owners: Box<[AtomicU64]>,
     hasher: DefaultHashBuilder,
 }
@@ -38,15 +39,15 @@ impl Default for WriteCounters {
 }
 
 impl WriteCounters {
-    /// The number of writes to this table.
+    /// The number of writes to `table`.
     pub(super) fn of_table(&self, table: Table) -> u64 {
         let count = self.tables.get(usize::from(table.prefix()));
         count.map_or(0, |count| count.load(Ordering::Acquire))
     }
 
-    /// The number of writes to the rows of `owner` in this table. Owners share counters, so the
-    /// number may include writes to other owners' rows. In the archive table, only writes of
-    /// archiving preferences are counted; archived messages are not.
+    /// The number of writes to the rows of `owner` in `table`. Owners share counters, so the number
+    /// may include writes to other owners' rows. In the archive table, only writes of archiving
+    /// preferences are counted; archived messages are not.
     pub(super) fn of_owner(&self, table: Table, owner: &[u8]) -> u64 {
         let count = self.owners.get(self.owner_index(table.prefix(), owner));
         count.map_or(0, |count| count.load(Ordering::Acquire))

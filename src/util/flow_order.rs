@@ -12,9 +12,11 @@ use dashmap::mapref::one::RefMut;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// How often the route of a waiting stanza is recomputed. The route may change back to the one that
-/// the stanzas in transit use, and the stanza can then stop waiting. This is an unmeasured default,
-/// short enough that users hardly notice the delay.
+/// How often the route of a waiting stanza is recomputed. This is an unmeasured default, short
+/// enough that users hardly notice the delay.
+///
+/// A stanza waits because its route differs from the route of the stanzas in transit. If a check
+/// finds both routes equal again, the wait ends.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tracks the current route of each flow. `K` identifies a flow, and `R` is a route. A flow uses
@@ -48,7 +50,8 @@ struct FlowState<R> {
     route: R,
     guard_count: usize,
     waiter_count: usize,
-    /// Notified when the last guard is dropped. `None` if no task has waited yet.
+    /// Signal for waiting tasks that no stanza of the flow is in transit any more. `None` if no
+    /// task has waited yet.
     drained: Option<Arc<Notify>>,
 }
 
@@ -59,7 +62,7 @@ impl<K: Eq + Hash, R> Default for FlowOrder<K, R> {
 }
 
 impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
-    /// Chooses the route for a stanza that does not wait, and marks the stanza as in transit.
+    /// Chooses a stanza's route without making the stanza wait, and marks the stanza as in transit.
     /// Normally returns the requested `route`. If earlier stanzas of the flow are still in transit,
     /// returns their route instead, so that the new stanza cannot overtake them.
     pub fn follow(self: &Arc<Self>, key: &K, route: R) -> (R, FlowGuard<K, R>) {

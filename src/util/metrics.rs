@@ -14,7 +14,7 @@ pub const GOSSIP_REFUSED: &str = "jabiru_cluster_gossip_refused_total";
 pub const MESH_REFUSED: &str = "jabiru_cluster_mesh_refused_total";
 /// Bytes of gossip datagrams that were sent, after encryption.
 pub const GOSSIP_BYTES: &str = "jabiru_cluster_gossip_bytes_total";
-/// Bytes that were written to connections between nodes, before TLS.
+/// Bytes that were written to connections between nodes, not counting the overhead of TLS.
 pub const MESH_BYTES: &str = "jabiru_cluster_mesh_bytes_total";
 /// Number of other nodes that are not acknowledging this node's envelopes. A node is counted when
 /// the oldest envelope in the queue for it has waited for at least `blocked_after` (see
@@ -29,7 +29,8 @@ pub const SESSIONS: &str = "jabiru_session_manager_sessions";
 pub const SESSIONS_BOUND: &str = "jabiru_session_manager_bound_total";
 /// Connected nodes of the cluster, this one included.
 pub const NODES: &str = "jabiru_cluster_nodes";
-/// Nodes that belong to the cluster but are not connected to it.
+/// Number of nodes that are registered in the cluster, but that this node does not see as live
+/// members.
 pub const NODES_GONE: &str = "jabiru_cluster_nodes_gone";
 /// Number of problems with this node's certificates, which `jabiru status` lists.
 pub const CERTIFICATE_FAULTS: &str = "jabiru_certificate_faults";
@@ -64,7 +65,8 @@ pub const COMPONENTS_REFUSED: &str = "jabiru_component_refused_total";
 pub const S2S_REFUSED: &str = "jabiru_s2s_refused_total";
 /// Failed attempts of other servers to authenticate.
 pub const S2S_AUTHENTICATION_FAILED: &str = "jabiru_s2s_proof_failed_total";
-/// Streams from other servers that this server has closed, by stream error.
+/// Incoming server-to-server streams that this node has closed with a stream error. The label is
+/// the error's condition.
 pub const S2S_CLOSED: &str = "jabiru_s2s_closed_total";
 /// Stanzas that this node has received from other servers.
 pub const S2S_STANZAS_IN: &str = "jabiru_s2s_stanzas_in_total";
@@ -74,7 +76,8 @@ pub const LINKS_OPENED: &str = "jabiru_s2s_manager_links_opened_total";
 pub const LINKS_FAILED: &str = "jabiru_s2s_manager_links_failed_total";
 /// Stanzas for other servers that were returned to their senders as errors, by reason.
 pub const S2S_RETURNED: &str = "jabiru_s2s_manager_returned_total";
-/// How often a rate limit has paused the traffic with another server, by direction.
+/// How often a rate limit has paused the traffic with another server. The label is the direction:
+/// `incoming` or `outgoing`.
 pub const S2S_THROTTLED: &str = "jabiru_s2s_manager_held_total";
 
 /// Subscription requests that were ignored because their recipient has too many unanswered ones.
@@ -416,13 +419,14 @@ impl Metric {
         }
     }
 
-    /// Adds 1 to a counter, for one of its [`Self::reasons`].
+    /// Adds 1 to this counter. `reason` is the value of the counter's label, and must be one of
+    /// [`Self::reasons`].
     pub fn count(&self, reason: &'static str) {
         debug_assert!(self.reasons.contains(&reason), "{} has no reason {reason:?}", self.name);
         metrics::counter!(self.name, "reason" => reason).increment(1);
     }
 
-    /// Adds `value` to a counter without labels.
+    /// Adds `value` to this counter, which must have no label.
     pub fn add(&self, value: usize) {
         add(self.name, value);
     }

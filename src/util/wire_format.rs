@@ -9,7 +9,8 @@ use std::path::Path;
 
 use data_encoding::HEXLOWER;
 
-/// One section of a file in `tests/wire`, and the encodings that were compared with it.
+/// A test that checks encodings against one section of a file in `tests/wire`. It collects the
+/// results of its checks until `finish` reports them.
 pub(crate) struct WireFormatTest {
     section: String,
     /// Name and bytes of each test vector in the section.
@@ -53,9 +54,11 @@ impl WireFormatTest {
         self.check_encoding(name, &encode(value));
     }
 
-    /// Checks that the test vector `name` decodes to `value`, but not that `value` is encoded as
-    /// this vector. Use this for encodings that only older versions write. `encode` helps to
-    /// compare the decoded value with `value`.
+    /// Checks only that the test vector `name` decodes to `value`. Use this for encodings that only
+    /// older versions of the server write.
+    ///
+    /// The decoded value counts as equal to `value` if both have the same `Debug` output, and
+    /// `encode` returns the same bytes for both.
     pub(crate) fn check_decoding<T: Debug>(
         &mut self,
         name: &str,

@@ -33,8 +33,9 @@ pub(super) struct Assembly {
     end: EndOfTag,
     head: Option<Head>,
     elements: u32,
-    /// Tells [`Self::inherit`] that the last error can be repaired. Holds a prefix that the element
-    /// uses, but that only the stream header declares.
+    /// A namespace prefix that the element uses, but that only the stream header declares. It is
+    /// set when reading fails on that prefix. [`Self::inherit`] then copies the declaration into
+    /// the element.
     inherited: Option<Box<str>>,
 }
 
@@ -42,8 +43,8 @@ pub(super) struct Assembly {
 #[derive(Debug, Clone, Copy)]
 struct OpenElement {
     name: Span,
-    /// Number of namespace declarations in force before this element. When the element ends, all
-    /// later declarations are removed.
+    /// Number of namespace declarations in force before this element. When the element ends, the
+    /// list of declarations is cut back to this length.
     mark: usize,
 }
 
@@ -272,7 +273,7 @@ impl Assembly {
     /// Resolves the namespace of an element's name.
     ///
     /// A prefix must be declared within the first-level element. If only the stream header declares
-    /// it, this function fails, and [`Self::inherit`] then copies the declaration into that
+    /// it, this function fails. [`Self::inherit`] then copies the declaration into the first-level
     /// element. As an exception, the name of the first-level element itself may use the header's
     /// stream or dialback prefix.
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
@@ -285,12 +286,12 @@ impl Assembly {
         ns.ok_or(XmlError::NotWellFormed)
     }
 
-    /// Repairs a first-level element on which `step` has failed because it uses a prefix that only
-    /// the stream header declares. Copies the header's namespace declarations into the element's
+    /// Repairs a first-level element that uses a prefix declared only in the stream header. Call
+    /// this after `step` has failed. Copies the header's namespace declarations into the element's
     /// start tag, so that the element has the same meaning on any other stream.
     ///
-    /// Returns `true` if the element was repaired. It is then read again from its beginning. After
-    /// any other error, returns `false` and changes nothing.
+    /// Returns `true` if the element was repaired. The element is then read again from its
+    /// beginning. If `step` failed for another reason, returns `false` and changes nothing.
     pub(super) fn inherit(&mut self, buffer: &mut BytesMut, root: &Root) -> bool {
         let Some(used) = self.inherited.take() else { return false };
         let mut reader = Reader::new(buffer, 0);
@@ -384,9 +385,9 @@ impl Assembly {
     }
 }
 
-/// Whether two namespaces may be equal. Both are passed with references unresolved, and are
-/// compared after resolving them, so `&#117;` equals `u`. If either is longer than
-/// [`COMPARED_NS_BYTES_MAX`], returns `true` without comparing.
+/// Whether two namespaces may be equal. Both arguments are still XML-escaped. They are unescaped
+/// for the comparison, so `&#117;` equals `u`. If either is longer than [`COMPARED_NS_BYTES_MAX`],
+/// returns `true` without comparing.
 fn may_be_same_ns(one: &str, other: &str) -> bool {
     one.len().max(other.len()) > COMPARED_NS_BYTES_MAX
         || attribute_value(one) == attribute_value(other)

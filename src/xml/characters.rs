@@ -15,8 +15,8 @@ pub fn plain_run(bytes: &[u8]) -> usize {
     run_until(bytes, |byte| !is_printed(byte) | (byte == b'<') | (byte == b'&') | (byte == b']'))
 }
 
-/// Number of bytes before the first one for which `stops` is true. If `stops` has no branches, the
-/// compiler vectorises the loop.
+/// Returns the number of bytes before the first byte that matches the predicate `stops`. Keep the
+/// predicate free of branches, so that the compiler can vectorise the loop.
 pub fn run_until(bytes: &[u8], stops: impl Fn(u8) -> bool) -> usize {
     let has_stop = |chunk: &[u8; CHUNK_BYTES]| {
         chunk.iter().fold(0, |stop, byte| stop | u8::from(stops(*byte))) != 0
@@ -66,16 +66,18 @@ pub fn letters(bytes: &[u8]) -> usize {
     bytes.len() - rest.len()
 }
 
-/// Result of reading one character or reference.
+/// Result of reading one character, or one XML reference such as `&amp;`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// An allowed character, or a reference to one, that takes this many bytes.
+    /// An allowed character, written literally or as an XML reference. Contains its length in the
+    /// input, in bytes.
     Character(usize),
     /// The input ends in the middle of a character or a reference.
     Cut,
 }
 
-/// Reads one character outside ASCII.
+/// Validates the non-ASCII character at the start of `bytes`. Returns its length in bytes, or
+/// `Step::Cut` if the input ends within the character.
 ///
 /// # Errors
 /// [`XmlError::NotWellFormed`] for invalid UTF-8, or a character that XML forbids.
@@ -94,8 +96,8 @@ pub fn wide(bytes: &[u8]) -> Result<Step, XmlError> {
     }
 }
 
-/// Maximum length of a reference in bytes; a longer one is rejected. This is enough for
-/// `&#x10FFFF;` with six leading zeros.
+/// Maximum length of an XML character reference or entity reference, in bytes. A longer one is
+/// rejected. The limit is enough for `&#x10FFFF;` with six leading zeros.
 const REFERENCE_BYTES_MAX: usize = 16;
 
 /// Reads one reference, such as `&amp;` or `&#x41;`. `bytes` start with the `&`.
@@ -169,7 +171,8 @@ const IN_NAMES: [bool; 256] = {
     names
 };
 
-/// Number of leading bytes that are ASCII characters of a name.
+/// Number of leading bytes that are ASCII characters allowed in XML names. The colon does not count
+/// as allowed.
 pub fn name_run(bytes: &[u8]) -> usize {
     let is_other = |byte: &u8| !IN_NAMES.get(usize::from(*byte)).copied().unwrap_or(false);
     bytes.iter().position(is_other).unwrap_or(bytes.len())

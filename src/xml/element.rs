@@ -54,8 +54,8 @@ impl Element {
     /// Parses an element. `default_ns` is the default namespace that applies around the element.
     ///
     /// # Errors
-    /// [`NotAnElement`]. An element that the framer has accepted fails only if the prefix of its
-    /// name is declared in the stream header alone, as in `stream:features`.
+    /// [`NotAnElement`]. For XML that the framer has accepted, there is one possible cause: only
+    /// the stream header declares the prefix of the element's name, as in `stream:features`.
     pub fn parse(bytes: &[u8], default_ns: &str) -> Result<Self, NotAnElement> {
         Self::parse_all(bytes, default_ns)?.into_iter().next().ok_or(NotAnElement)
     }

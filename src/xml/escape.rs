@@ -60,8 +60,8 @@ fn may_be_replaced(byte: u8) -> bool {
     (byte < b' ') | is_markup | (byte == b'\'') | (byte == b'"')
 }
 
-/// Text of an attribute value: references are resolved, and literal line breaks and tabs become
-/// spaces (XML 1.0 §3.3.3).
+/// Unescapes an attribute value. Resolves entity and character references, and turns literal line
+/// breaks and tabs into spaces (XML 1.0 §3.3.3).
 pub fn attribute_value(raw: &str) -> Cow<'_, str> {
     // nearly all values need no change
     if run_until(raw.as_bytes(), |byte| (byte < b' ') | (byte == b'&')) == raw.len() {

@@ -34,7 +34,8 @@ pub struct Framer {
     state: State,
     /// The first-level element that is being read.
     assembly: Assembly,
-    /// Searches for the end of the stream header or of `</stream:stream>`.
+    /// State of the search for a tag's closing `>`. Used for the stream header and for the end tag
+    /// `</stream:stream>`.
     tag: EndOfTag,
     root: header::Root,
 }
@@ -94,8 +95,9 @@ impl Framer {
         self.limits = limits;
     }
 
-    /// Expects a new header (RFC 6120 §4.3.3). The caller decides whether to keep or to discard
-    /// bytes that were received before.
+    /// Resets the framer for a stream restart, so that it reads a new header next
+    /// (RFC 6120 §4.3.3). The caller decides whether to keep or to discard the bytes that are still
+    /// in its buffer.
     pub fn restart(&mut self) {
         *self = Self { state: State::Again, ..Self::new(self.limits) };
     }
@@ -209,8 +211,9 @@ impl Framer {
         buffer.advance(spaces);
     }
 
-    /// To be called if the next part of the stream is incomplete. Returns `None`, which requests
-    /// more bytes, or [`XmlError::TooLarge`] if the buffer already exceeds the size limit.
+    /// Checks the size of the incomplete part of the stream in `buffer`. Returns
+    /// [`XmlError::TooLarge`] if the buffer already exceeds the size limit. Otherwise returns
+    /// `None`, which tells the framer's caller to read more bytes.
     fn wait(&self, buffer: &BytesMut) -> Result<Option<Frame>, XmlError> {
         self.within(buffer.len()).map(|()| None)
     }

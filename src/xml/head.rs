@@ -46,13 +46,14 @@ impl Span {
 pub enum Ns {
     /// The stream's default namespace, because the element declares none.
     Inherited,
-    /// The namespace is declared within the first-level element. The span locates the value of the
-    /// declaration, in which references are not resolved yet.
+    /// The namespace is declared within the first-level element. The span locates the declaration's
+    /// value, which is still XML-escaped.
     Declared(Span),
     /// The stream namespace, `http://etherx.jabber.org/streams`. The element has a prefix, usually
     /// `stream`, that the stream header declares for this namespace.
     Stream,
-    /// `jabber:server:dialback`, to which the stream header binds the element's prefix.
+    /// The dialback namespace, `jabber:server:dialback`. The element has a prefix, usually `db`,
+    /// that the stream header declares for this namespace.
     Dialback,
     /// The namespace of the prefix `xml`, which needs no declaration.
     Xml,
@@ -142,7 +143,8 @@ impl Raw {
         self.name() == name && self.ns(default) == ns
     }
 
-    /// Value of the attribute with this full name, with resolved references.
+    /// Returns the unescaped value of the attribute `name`. If the attribute has a prefix, `name`
+    /// must include it, as in `xml:lang`.
     pub fn attribute(&self, name: &str) -> Option<Cow<'_, str>> {
         let mut attributes = self.head.attributes.iter();
         let found =

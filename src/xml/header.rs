@@ -2,7 +2,8 @@
 //! header).
 //!
 //! A stanza may use a namespace prefix that only the header declares. The stanza then inherits the
-//! declaration: it is copied into the stanza, so that the stanza can be forwarded to other streams.
+//! declaration: the parser copies the declaration into the stanza, so that the stanza can be
+//! forwarded to other streams.
 
 use bytes::Bytes;
 
@@ -68,8 +69,9 @@ impl Root {
         }
     }
 
-    /// Returns a copy of `prefix` if elements can inherit its declaration from the header, and
-    /// otherwise `None`.
+    /// Looks up `prefix` among the header's declarations, and returns it as an owned string.
+    /// Returns `None` if the header does not declare the prefix. Declarations beyond
+    /// `INHERITED_BYTES_MAX` count as missing, because elements cannot inherit them.
     pub(super) fn declared(&self, prefix: &str) -> Option<Box<str>> {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }

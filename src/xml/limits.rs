@@ -38,14 +38,15 @@ impl Limits {
     /// Limits for the first parsing of input from WebSocket and BOSH clients. That input is parsed
     /// again later, with the configured limits.
     ///
-    /// Only the attributes and the namespace declarations of a tag are limited, to 256 each,
-    /// because the time to parse a tag grows with the cube of their number. WebSocket and BOSH
+    /// The only limits are 256 attributes and 256 namespace declarations per tag. They are needed
+    /// because the time to parse a tag grows with the cube of these numbers. WebSocket and BOSH
     /// clients therefore cannot exceed 256, even if the configured limits are higher.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }
 
-    /// No limits, for XML that a framer on this or another node has accepted before.
+    /// Returns limits that allow everything. Use them for XML that a framer on this or another node
+    /// has already accepted.
     pub const fn passed() -> Self {
         Self {
             stanza_bytes_max: usize::MAX,

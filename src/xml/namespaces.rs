@@ -37,8 +37,9 @@ impl Scope {
         self.declarations.truncate(mark);
     }
 
-    /// Adds the declaration if the attribute is `xmlns='…'` or `xmlns:prefix='…'`. Returns `false`
-    /// for any other attribute.
+    /// Adds a namespace declaration to this scope if the attribute `name` is `xmlns` or
+    /// `xmlns:prefix`. `uri` locates the attribute's value in `bytes`. Returns `false` for any
+    /// other attribute.
     ///
     /// # Errors
     /// [`XmlError::NotWellFormed`] for what "Namespaces in XML" forbids: rebinding `xml` or
@@ -81,8 +82,8 @@ impl Scope {
         }
     }
 
-    /// Namespace of an attribute's name, as written in its declaration; empty for a name without a
-    /// prefix.
+    /// Returns the namespace that an attribute's prefix is bound to, still XML-escaped. Returns an
+    /// empty string if the attribute has no prefix.
     ///
     /// # Errors
     /// [`XmlError::NotWellFormed`] for an undeclared prefix.

@@ -144,7 +144,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Position in the bytes after the part of the tag that was read last.
+    /// Offset of the first byte that has not been read yet.
     pub fn at(&self) -> usize {
         self.at
     }

@@ -45,11 +45,11 @@ pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
     stanza
 }
 
-/// Replaces declarations of the namespace `from` with declarations of `to`. `depth` selects which
-/// ones are replaced.
+/// Replaces declarations of the namespace `from` with declarations of `to`. `depth` says whether
+/// this also applies within elements of other namespaces.
 ///
-/// A declaration of the default namespace is removed instead if its element can inherit the new
-/// namespace from the stream. Incomplete XML is returned unchanged (the stream parser never lets it
+/// If an element can inherit the new namespace from the stream, its `xmlns` attribute is removed
+/// rather than replaced. Incomplete XML is returned unchanged (the stream parser never lets it
 /// through).
 pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
     if memchr::memmem::find(bytes, from.as_bytes()).is_none() {

@@ -313,12 +313,13 @@ impl StreamError {
         Self { condition: StreamCondition::SeeOtherHost, text: None, content, uri: None }
     }
 
-    /// Adds the URI to which WebSocket clients are redirected.
+    /// Sets the target URI of a redirect error. WebSocket clients are redirected to `uri` rather
+    /// than to the error's host.
     pub fn or_uri(self, uri: &str) -> Self {
         Self { uri: Some(uri.into()), ..self }
     }
 
-    /// The error and the closing tag of the stream.
+    /// Returns the XML that ends a stream: this error, followed by the stream's closing tag.
     pub fn last_words(&self) -> Bytes {
         let mut out = self.element();
         out.extend_from_slice(b"</stream:stream>");

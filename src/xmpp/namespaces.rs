@@ -104,11 +104,12 @@ pub const MUC_OWNER: &str = "http://jabber.org/protocol/muc#owner";
 pub const OCCUPANT_ID: &str = "urn:xmpp:occupant-id:0";
 /// Retraction of messages (XEP-0424).
 pub const RETRACTION: &str = "urn:xmpp:message-retract:1";
-/// Retraction of messages as some clients know it, from an earlier version of XEP-0424.
+/// Retraction of messages in an earlier version of XEP-0424. Some clients still use it.
 pub const OLD_RETRACTION: &str = "urn:xmpp:message-retract:0";
 /// Retraction of messages by moderators of chat rooms (XEP-0425).
 pub const MODERATION: &str = "urn:xmpp:message-moderate:1";
-/// Moderation as some clients know it, from versions of XEP-0425 before 0.3.
+/// Retraction of messages by moderators, in versions of XEP-0425 before 0.3. Some clients still use
+/// it.
 pub const OLD_MODERATION: &str = "urn:xmpp:message-moderate:0";
 /// Elements that refer to an earlier message (XEP-0422); [`OLD_MODERATION`] needs them.
 pub const FASTENING: &str = "urn:xmpp:fasten:0";

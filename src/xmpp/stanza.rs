@@ -81,7 +81,7 @@ pub struct Fault {
     is_answer: bool,
 }
 
-/// Attributes of a stanza's own tag, with unresolved references.
+/// Attributes of a stanza's start tag. Their values are still XML-escaped.
 #[derive(Default)]
 struct Tag<'a> {
     to: Option<&'a str>,
@@ -252,7 +252,8 @@ impl Stanza {
         Some(self.answer(self.kind.to_error(), payload.into()))
     }
 
-    /// The result of a request; `None` if this is not a request.
+    /// Builds the IQ result that answers this request, with `payload` as its content. Returns
+    /// `None` if this stanza is not a request.
     pub fn result(&self, payload: Bytes) -> Option<Self> {
         self.kind.is_request().then(|| self.answer(Kind::Iq(IqType::Result), payload))
     }
@@ -335,10 +336,11 @@ impl<'a> Tag<'a> {
     }
 }
 
-/// Returns the XML between the start and end tags of a stanza. If the start tag declares prefixes,
-/// the declarations are copied into the child elements that use them, so that each child keeps its
-/// meaning outside the stanza. If `children` cannot do that, for example because there are too many
-/// child elements, the XML is returned unchanged.
+/// Returns the XML between the start and end tags of a stanza.
+///
+/// If the start tag declares prefixes, the declarations are copied into the child elements that use
+/// them. Each child then keeps its meaning outside the stanza. If the declarations cannot be
+/// copied, for example because there are too many children, the XML is returned unchanged.
 fn payload(raw: &Raw, declares_prefix: bool) -> Bytes {
     match declares_prefix.then(|| children(raw)) {
         Some(Ok(parts)) => parts.iter().flat_map(|part| part.bytes.iter().copied()).collect(),
@@ -355,9 +357,10 @@ pub(super) fn attribute(opening: &str, value: Option<&str>, out: &mut Vec<u8>) {
     out.push(b'\'');
 }
 
-/// Whether the XML in `piece` is a stanza. Only the beginning of the element's name is checked. So
-/// the caller must pass a direct child of a stream's root, and a stanza whose name has a prefix is
-/// not recognised.
+/// Whether `piece`, a direct child of a stream's root, is a stanza.
+///
+/// The function only checks whether the XML begins with `<message`, `<presence` or `<iq`. So it
+/// does not recognise a stanza with a namespace prefix.
 pub fn is_stanza(piece: &[u8]) -> bool {
     [&b"<message"[..], b"<presence", b"<iq"].iter().any(|name| piece.starts_with(name))
 }
