@@ -3,8 +3,8 @@
 //!
 //! While all nodes are connected to each other, the connections show that they are alive, and a
 //! counter that does not grow means nothing. As soon as a connection falls silent, the nodes ask
-//! each other for their counters in every gossip interval. Only the time during which this node is
-//! asking counts as another node's silence.
+//! each other for their counters in every gossip interval. Another node counts as silent only for
+//! the time that this node has spent asking.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ struct HeartbeatRecord {
     /// Whether the counter has grown since this process first heard of the node. If not, the node
     /// may have stopped long ago, and other nodes may just be repeating its last counter.
     has_grown: bool,
-    /// How long the node has been silent. This is the time spent asking for its counter since the
+    /// How long the other node has been silent: the time that this node has spent asking since the
     /// counter last grew.
     silence: Duration,
 }
@@ -63,13 +63,14 @@ impl GossipLiveness {
         self.nodes = heartbeats.into_iter().map(record).collect();
     }
 
-    /// Whether the node is known to be alive. Also `false` while that is still unknown.
+    /// Whether the node `id` is known to be alive. Returns `false` if it is dead, or if there is no
+    /// evidence yet.
     pub fn is_alive(&self, id: NodeId) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.has_grown && node.silence < self.silence_max)
     }
 
-    /// Returns the nodes that are not yet known to be alive or dead, because their counters have
-    /// not grown so far. This node must contact them to find out.
+    /// Returns the nodes that are not yet known to be alive or dead. This node has never seen their
+    /// counters grow, and must contact them to find out.
     pub fn undecided(&self) -> impl Iterator<Item = NodeId> {
         let silence_max = self.silence_max;
         let undecided = move |(_, node): &(&NodeId, &HeartbeatRecord)| {

@@ -47,8 +47,8 @@ const CODEC_TIME_MAX: Duration = Duration::from_millis(50);
 /// Pause between two attempts to read a message from the codec.
 const CODEC_PAUSE: Duration = Duration::from_millis(1);
 
-/// Encrypted transport for gossip. It has a single socket, so chitchat can open the transport only
-/// once.
+/// Encrypted transport for gossip. chitchat can open it only once, because opening takes over the
+/// only network socket.
 pub struct SealedTransport {
     /// The network socket and its encryption; `None` after chitchat has opened the transport.
     parts: Mutex<Option<(std::net::UdpSocket, DatagramSealer, DatagramOpener)>>,
@@ -72,8 +72,9 @@ pub struct GossipAddresses {
 }
 
 impl GossipAddresses {
-    /// Replaces the list of live nodes. `nodes` yields a pair for each node: the address that it
-    /// had when it started, and its current address. `ids` yields the `NodeId` of each node.
+    /// Replaces the list of live nodes. `nodes` yields two addresses for each node: the node's
+    /// address at its start, and its current address. `ids` yields the ids of the same nodes, in
+    /// any order.
     pub(super) fn set(
         &self,
         nodes: impl Iterator<Item = (SocketAddr, SocketAddr)> + Clone,
@@ -107,8 +108,9 @@ impl GossipAddresses {
         moved.get(&address).copied().unwrap_or(address)
     }
 
-    /// Message format of chitchat: compressed only if at least [`PLAIN_NODES_MAX`] other nodes are
-    /// alive. Every node reads both formats.
+    /// Returns the format in which this node sends gossip messages: compressed if at least
+    /// [`PLAIN_NODES_MAX`] other nodes are alive, and otherwise plain. Every node reads both
+    /// formats.
     fn format(&self) -> ProtocolVersion {
         match self.count.load(Ordering::Relaxed) < PLAIN_NODES_MAX {
             true => ProtocolVersion::V0,
@@ -254,9 +256,11 @@ impl Socket for SealedSocket {
 }
 
 impl SealedSocket {
-    /// Replaces the loopback socket after the codec has failed to return a message in time. The
-    /// message may still turn up later. It then has the old socket's address, so it cannot be
-    /// mistaken for the next message.
+    /// Replaces the second loopback socket, which exchanges messages with the codec. Called after
+    /// the codec has failed to return a message in time.
+    ///
+    /// That message may still turn up. Its source or destination is then the old socket, so it
+    /// cannot be mistaken for the next message.
     ///
     /// If no new socket can be opened, the old one stays in use. No error is returned, because an
     /// error would end gossip and thereby this process.

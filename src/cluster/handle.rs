@@ -54,8 +54,9 @@ use crate::util::supervision::lock;
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
 /// closed, and envelopes that did not arrive are sent again on the next connection.
 ///
-/// This node's envelopes for one peer fill at most half of the queue, because the core limits how
-/// many it sends before that peer confirms receipt. Relayed envelopes come in addition.
+/// This node's own envelopes for one peer fill at most half of the queue, because the core limits
+/// how many are unconfirmed. Envelopes that this node forwards between two other nodes use the same
+/// queue, and do not count towards that limit.
 pub(super) const FRAMES_MAX: usize = 16_384;
 
 /// The cluster as seen from this node.
@@ -81,23 +82,24 @@ pub struct Cluster {
     /// Wakes the task that watches this node's address. The task checks whether the host still has
     /// the IP address that this node announces to other nodes.
     pub(super) address_check_due: Notify,
-    /// Number of other nodes' deliveries that this node has not acknowledged yet.
+    /// Number of received deliveries that this node has not acknowledged yet.
     pub(super) unacknowledged: AtomicUsize,
     pub(super) dial_requests: mpsc::UnboundedSender<(NodeId, Option<SocketAddr>)>,
     pub(super) requests: NodeRequests,
     /// Log of cluster events for operators.
     pub history: ClusterHistory,
-    /// Whether this node needs an operator's help before it can serve clients, and why.
+    /// Record of the problem, if any, that keeps this node from serving clients until an operator
+    /// acts. For example, a new node may need `jabiru bootstrap`.
     pub readiness: Readiness,
     pub(super) seeds: Seeds,
-    /// Names of the stores of this node that accept no changes.
+    /// Names of this node's stores (durable tables, archives) that currently refuse writes.
     failing_stores: Mutex<BTreeSet<&'static str>>,
     /// Table of all nodes of the cluster, including removed ones. It is set once the tables on disk
     /// have been opened.
     pub(crate) registry: OnceLock<Weak<dyn KnownNodes>>,
 }
 
-/// Deliveries of other nodes that upper modules have processed since the last flush.
+/// Received deliveries that upper modules have processed since the last flush.
 #[derive(Debug, Default)]
 struct ProcessedDeliveries {
     list: Vec<ProcessedDelivery>,
@@ -119,7 +121,8 @@ pub(super) struct ProcessedDelivery {
     pub(super) is_awaited: bool,
 }
 
-/// Writes the queued frames of a connection in the calling thread.
+/// Callback that writes the queued frames of one connection to its socket. It does the writing in
+/// the caller's thread.
 pub(super) type FrameWriter = Arc<dyn Fn(&Arc<Cluster>) + Send + Sync>;
 
 /// Send queue and tasks of a connection to another node.
@@ -286,7 +289,7 @@ impl Cluster {
         self.request_flush();
     }
 
-    /// Removes the ephemeral row of this node that has this number.
+    /// Removes one of this node's ephemeral rows. `number` identifies the row, as in `put_row`.
     pub fn remove_row(self: &Arc<Self>, number: u64) {
         self.handle_events([CoreEvent::RemoveRow { number }]);
         self.request_flush();
@@ -299,8 +302,8 @@ impl Cluster {
         self.deliver_with_token(to, body, EnvelopeToken::default());
     }
 
-    /// Sends a delivery to another node reliably, like [`Self::deliver`], and notifies `token` of
-    /// what happens to the delivery.
+    /// Sends a delivery to another node reliably, like [`Self::deliver`]. `token` may hold an
+    /// observer, which is told when the delivery is received, processed or returned.
     pub fn deliver_with_token(self: &Arc<Self>, to: NodeId, body: Bytes, token: EnvelopeToken) {
         // the flush writes the frames, and checks when the cluster thread must wake
         drop(self.process_events([CoreEvent::Deliver { to, body, token }]));
@@ -366,8 +369,8 @@ impl Cluster {
     /// Tells the other nodes that this node is leaving. Each connection is closed once its send
     /// queue has been written.
     ///
-    /// Each other node then stops treating this node as a member. If it has sent envelopes that
-    /// this node has not acknowledged, it returns them to its own upper modules as undeliverable.
+    /// The other nodes then stop treating this node as a member. They return their unacknowledged
+    /// envelopes for this node to their own upper modules as undeliverable.
     pub(super) fn say_goodbye(self: &Arc<Self>) {
         // first acknowledge what upper modules have just processed
         self.flush_now();
@@ -485,8 +488,8 @@ impl Cluster {
         self.started + Duration::from_micros(next_flush.micros())
     }
 
-    /// Tells the core which deliveries were processed since the last flush, and then passes `event`
-    /// to it.
+    /// Tells the core which received deliveries the upper modules have processed since the last
+    /// flush. Then passes `event` to the core.
     fn flush_core(self: &Arc<Self>, state: &mut State, now: Moment, event: CoreEvent) {
         let processed = {
             let mut processed = lock(&self.processed);
@@ -536,14 +539,15 @@ impl Cluster {
         lock(&self.state).core.is_name_in_use(self.now(), name, except)
     }
 
-    /// Whether the node `id` has just joined: another node reports a link with it, but this node
-    /// has not accepted it as a member yet. Callers must not treat such a node as lost.
+    /// Whether the node `id` is about to become a member. A third node reports a connection with
+    /// `id`, but this node has not yet accepted `id`. Callers must not treat a pending member as
+    /// lost.
     pub fn is_pending_member(&self, id: NodeId) -> bool {
         lock(&self.state).core.is_pending_member(id)
     }
 
-    /// Whether there is a node that has just joined, and that this node has not yet accepted as a
-    /// member.
+    /// Whether any node is about to become a member. Such a node has connected to a third node, but
+    /// is not yet in this node's list of members.
     pub fn has_pending_members(&self) -> bool {
         lock(&self.state).core.has_pending_members()
     }
@@ -554,8 +558,8 @@ impl Cluster {
         registry.is_some_and(|registry| registry.is_removed(name))
     }
 
-    /// Names and last addresses of the other nodes in the durable table of nodes, except removed
-    /// ones.
+    /// Returns the name and last known address of each other node in the durable table of nodes.
+    /// Nodes that were removed from the cluster are left out.
     pub(super) fn registered_addresses(&self) -> Vec<(NodeName, SocketAddr)> {
         let registry = self.registry.get().and_then(Weak::upgrade);
         registry.map(|registry| registry.addresses()).unwrap_or_default()
@@ -639,9 +643,12 @@ impl Cluster {
         node_request::send_request(self, to, (topic, body), time_max, kind).await
     }
 
-    /// Sends a request whose answer may be large, and waits for the answer. The request must be
-    /// safe to handle twice. A large answer can take long on a slow link, so this function keeps
-    /// waiting after `time_max` while a frame is still arriving from the other node.
+    /// Sends a request whose answer may be large, and waits for the answer. The request is resent
+    /// if the route to `to` changes, so it must be safe to handle twice.
+    ///
+    /// A large answer can take long on a slow link. This function therefore keeps waiting after
+    /// `time_max` while any frame is arriving from the other node, since that frame may be the
+    /// answer.
     ///
     /// # Errors
     /// [`node_request::NodeRequestError`].

@@ -44,7 +44,8 @@ pub(super) struct AuthenticatedPeer {
 }
 
 impl Handshaker {
-    /// Creates a handshaker for the node `me` that offers no protocol newer than `newest`.
+    /// Creates a handshaker for the node `me`, and generates a TLS certificate for its connections.
+    /// `newest` is the newest protocol version that the handshaker offers.
     ///
     /// # Errors
     /// If the certificate cannot be generated.

@@ -66,7 +66,7 @@ pub enum ClusterHistoryEvent {
         node: String,
         /// How long the node was away, in milliseconds.
         away: u64,
-        /// Number of members after the return, including this node.
+        /// Number of members once the lost node is back, including the local node.
         nodes: usize,
     },
     /// This process was stalled.

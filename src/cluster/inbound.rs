@@ -15,35 +15,35 @@ use bytes::Bytes;
 use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
-/// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, the
-/// acknowledgement reports no envelope after the last listed one as processed. The peer keeps those
-/// later envelopes in its queue until another acknowledgement covers them.
+/// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, all
+/// envelopes after the last listed one count as unprocessed. The peer keeps them in its queue until
+/// another acknowledgement covers them.
 ///
 /// This is an unmeasured default. Unprocessed envelopes can pile up: an envelope with a stanza for
 /// a client stays unprocessed until the client acknowledges the stanza (XEP-0198), and some clients
 /// never do.
 const UNPROCESSED_MAX: usize = 1_024;
 
-/// Minimum time between two acknowledgements to one peer, unless the peer is waiting for one. Each
-/// acknowledgement wakes both nodes, so it saves work to cover several envelopes at once.
+/// Normal minimum time between two acknowledgements to one peer. Each acknowledgement wakes both
+/// nodes, so covering several envelopes at once saves work. An urgent acknowledgement
+/// (`hasten_ack`) is sent sooner.
 ///
 /// The value was not measured, but it must be short. If this node dies, the peer routes the
 /// unacknowledged envelopes again, and clients may get their stanzas twice.
 pub(super) const ACK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum time between two acknowledgements if the second one can be sent together with other
-/// frames, which is cheaper than sending it alone. This is an unmeasured default.
+/// Shorter replacement for `ACK_INTERVAL` when other frames are going to the peer anyway. Adding an
+/// acknowledgement to those frames is cheaper than sending it alone. This is an unmeasured default.
 const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Maximum time between receiving an envelope and confirming its receipt to the peer.
+/// Maximum time between receiving an envelope and reporting it to the peer as received.
 ///
-/// Receipt is confirmed even if the envelope is still unprocessed, because a client may be waiting.
-/// If a client of the peer has sent the stanza in the envelope, the peer acknowledges that stanza
-/// (XEP-0198) only after this confirmation.
+/// The report does not wait for processing, because the envelope's stanza may come from a client of
+/// the peer. That client gets its XEP-0198 acknowledgement only after the report.
 ///
-/// The value was not measured. Most envelopes are processed within this time, and clients wait
-/// seconds for their acknowledgements. The value is longer than [`ACK_INTERVAL`], so that one
-/// acknowledgement can report both received and processed envelopes.
+/// The value was not measured. Most envelopes are processed within this time, and clients tolerate
+/// delays of seconds. The value is longer than [`ACK_INTERVAL`], so that one acknowledgement can
+/// report both received and processed envelopes.
 const ACK_DELAY: Duration = Duration::from_millis(25);
 
 /// Records which envelopes have arrived from a peer, and which must be acknowledged. The state
@@ -69,9 +69,10 @@ pub(super) struct InboundEnvelopes {
 }
 
 impl InboundEnvelopes {
-    /// Creates the state for a peer that returns after this node has discarded the peer's state.
-    /// `received` is the number of the last envelope that had arrived, so that duplicates are still
-    /// refused.
+    /// Creates the receive state for a peer, starting after the envelope number `received`.
+    ///
+    /// `received` is 0 for a new peer. For a peer that is back after a long absence, the caller
+    /// passes the last number that had arrived. Duplicates are then still refused.
     pub(super) fn after(received: u64) -> InboundEnvelopes {
         InboundEnvelopes { received, ..InboundEnvelopes::default() }
     }
@@ -143,7 +144,8 @@ impl InboundEnvelopes {
         now.since(self.acked_at) < ACK_INTERVAL
     }
 
-    /// When the next acknowledgement will be due, or `None` if none is expected.
+    /// Returns the time at which this node plans to send its next acknowledgement, or `None` if it
+    /// plans none.
     pub(super) fn next_ack(&self, now: Moment) -> Option<Moment> {
         let expected = self.acked_at.after(ACK_INTERVAL);
         self.ack_due.or((self.is_busy && expected > now).then_some(expected))
@@ -151,8 +153,8 @@ impl InboundEnvelopes {
 
     /// Returns the acknowledgement to send now, or `None` if none is due.
     ///
-    /// Pass `true` for `is_shared` if other frames are being sent to the peer anyway. The
-    /// acknowledgement may then be returned early, so that it can travel with those frames.
+    /// Pass `true` for `is_shared` if other frames are being sent to the peer anyway. An
+    /// acknowledgement is then due sooner, so that it can travel with those frames.
     pub(super) fn take_ack(&mut self, now: Moment, is_shared: bool) -> Option<EnvelopeAck> {
         let since_last = now.since(self.acked_at);
         let is_early = is_shared && since_last >= SHARED_ACK_INTERVAL;

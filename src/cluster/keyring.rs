@@ -23,7 +23,8 @@ pub const COOKIES_MAX: usize = 2;
 /// reveal one.
 const FINGERPRINT_DIGITS: usize = 8;
 
-/// Length of the random nonce before a sealed secret.
+/// Length in bytes of the random nonce that `Keyring::seal` prepends to each value that it
+/// encrypts.
 const NONCE_BYTES: usize = 24;
 
 /// Keys derived from the valid cookies.
@@ -123,8 +124,9 @@ impl Keyring {
         self.keys().decoy_accounts.clone()
     }
 
-    /// Keys for server dialback (XEP-0220), one for each valid cookie. This node uses the first.
-    /// All nodes of the cluster have the same keys.
+    /// Returns the keys for server dialback (XEP-0220), one for each valid cookie. This node signs
+    /// with the first key, and accepts signatures made with any of them. All nodes of the cluster
+    /// have the same keys.
     pub fn dialback_keys(&self) -> Vec<Zeroizing<[u8; 32]>> {
         self.keys().dialback.clone()
     }

@@ -15,9 +15,10 @@ pub trait KnownNodes: fmt::Debug + Send + Sync {
     /// Whether the node of this name was removed.
     fn is_removed(&self, name: &NodeName) -> bool;
 
-    /// Last addresses of all other nodes that were not removed.
+    /// Returns the name and last known address of each other node. Nodes that were removed from the
+    /// cluster are left out.
     fn addresses(&self) -> Vec<(NodeName, SocketAddr)>;
 
-    /// Stores that a removed node belongs to the cluster again.
+    /// Records on disk that a removed node belongs to the cluster again.
     fn readmit<'a>(&'a self, name: &'a NodeName) -> NodeChange<'a>;
 }

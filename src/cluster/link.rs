@@ -21,8 +21,9 @@ pub(super) struct NodeLink {
     pub(super) last_received: Moment,
     /// Whether the beginning of a frame has arrived, but not its end.
     pub(super) is_mid_frame: bool,
-    /// Timestamp of the peer's latest heartbeat or hello. This node echoes it in its own frames, so
-    /// that the peer can compute the round-trip time and the age of envelopes.
+    /// Timestamp of the peer's latest heartbeat, or at first of its `Hello` (the frame that sets up
+    /// the link). This node echoes the timestamp in its own frames. From the echo, the peer
+    /// computes the round-trip time and the age of this node's envelopes.
     pub(super) peer_stamp: u64,
     /// Measured round-trip time.
     pub(super) round_trip: RoundTrip,
@@ -50,12 +51,12 @@ pub(super) enum NodeLinkStage {
     },
 }
 
-/// Decides which link survives if two nodes have two links with each other: both nodes keep the
-/// link with the greater rank.
+/// Rank of a link. If two nodes have two links with each other, both keep the link with the greater
+/// rank.
 ///
-/// The first field is the link's order, a number that increases with each new link between the two
-/// nodes. The second field is the id of the node that opened the link. It breaks a tie in favour of
-/// the lower id.
+/// The first field is the link's sequence number, which increases with each new link between the
+/// two nodes. The second field is the id of the node that opened the link. It breaks a tie in
+/// favour of the lower id.
 pub(super) type LinkRank = (u64, Reverse<NodeId>);
 
 /// All connections of this node to other nodes, by id.

@@ -12,9 +12,11 @@ pub struct ClusterMember {
     pub node: ClusterNode,
     /// The state that the node announces.
     pub state: NodeState,
-    /// Detects that updates from this member may have been missed, even if the caller never saw the
-    /// member disappear. The number increases whenever the member joins or becomes reachable again.
-    /// It is 0 for this node.
+    /// A number that increases whenever the member joins or becomes reachable again. It is 0 for
+    /// the local node.
+    ///
+    /// If the number differs between two lists of members, messages from the member may have been
+    /// missed in between. That holds although both lists contain the member.
     pub arrival: u64,
 }
 
@@ -39,8 +41,8 @@ pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> Node
     }
 }
 
-/// Whether a node that announces this state is preferred as a home node. Nodes in other states are
-/// chosen only if no member is in a preferred state.
+/// Whether a node in the state `announced` is preferred as a home node: true for `Serving` and
+/// `Draining`. Nodes in other states are chosen only if no member is in a preferred state.
 fn is_settled(announced: NodeState) -> bool {
     matches!(announced, NodeState::Serving | NodeState::Draining)
 }
@@ -64,8 +66,8 @@ impl ClusterMembers {
         ClusterMembers { is_store_writable, ..self }
     }
 
-    /// Returns a copy of this set that contains the local node and the other members for which
-    /// `is_kept` returns `true`.
+    /// Returns a copy of this set without the members for which `is_kept` returns `false`. The
+    /// local node always stays.
     #[must_use]
     pub fn with_others(&self, is_kept: impl Fn(&ClusterMember) -> bool) -> ClusterMembers {
         let kept = self.list.iter().filter(|member| member.node.id == self.me || is_kept(member));

@@ -31,10 +31,10 @@ use super::peer::{
 /// and the queues of envelopes accordingly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MembershipChange {
-    /// The node has become a member, so its ephemeral rows must be made visible.
+    /// The node in the first field has become a member, so its ephemeral rows must be made visible.
     ///
-    /// The second field says how long the rows of a returning member were hidden. It is `None` if
-    /// the node is new, or if its rows were not kept.
+    /// If the node was a member before, the second field says how long it was away. The field is
+    /// `None` if the node is new, or was away so long that its rows were deleted.
     Show(NodeId, Option<Duration>),
     /// The node is no longer a member: hide its ephemeral rows, and return the envelopes that it
     /// has not acknowledged to the modules that sent them.
@@ -51,7 +51,8 @@ pub(super) enum MembershipChange {
 pub(super) struct Membership {
     pub(super) me: ClusterNode,
     pub(super) state: NodeState,
-    /// When this node began to announce its present state, in milliseconds on its clock.
+    /// Time at which this node began to announce its present `NodeState` (such as serving) to the
+    /// other nodes. In milliseconds on this node's clock.
     pub(super) state_since: u64,
     /// False while this node cannot write to its disk.
     pub(super) is_store_writable: bool,
@@ -69,7 +70,8 @@ pub(super) struct Membership {
     /// When the state machine in `core` last processed an input. A long time without any input
     /// shows that this process was stalled.
     last_event: Option<Moment>,
-    /// After a stall of this process, this node declares no other node dead until this time.
+    /// Time until which no other node is declared dead. It is set after a stall (a time in which
+    /// this process did not run), because heartbeats may still be unread.
     stall_guard_until: Moment,
     random_state: u64,
 }
@@ -93,10 +95,10 @@ impl Membership {
         }
     }
 
-    /// Computes and records the age limit that the next heartbeat announces. This node refuses
-    /// envelopes that are older than this limit.
+    /// Computes and records the age limit for received envelopes, and returns it in milliseconds.
+    /// This node refuses older envelopes.
     ///
-    /// `stamp` is the timestamp of that heartbeat. Returns the limit in milliseconds.
+    /// The next heartbeat announces the limit, and `stamp` is that heartbeat's timestamp.
     pub(super) fn announce_age_limit(&mut self, stamp: u64) -> u64 {
         let trips = self.links.iter_open().map(|(_, link)| &link.round_trip);
         self.age_limit.announce(stamp, trips, &self.settings)
@@ -128,7 +130,8 @@ impl Membership {
         }
     }
 
-    /// Records which nodes gossip reports alive (`reports`), and their states.
+    /// Records the nodes that are alive according to gossip, and their states. `reports` lists
+    /// these nodes.
     pub(super) fn apply_gossip(
         &mut self,
         now: Moment,
@@ -369,9 +372,9 @@ impl Membership {
         self.peers.iter().filter(move |(_, peer)| is_doubtful(peer)).map(|(id, _)| *id)
     }
 
-    /// Returns when gossip must next check whether a neighbour is alive, if no more data arrives.
-    /// That is the earliest time at which a link will have been silent for
-    /// `CoreSettings::doubt_after`. Returns `None` if there are no links.
+    /// Returns the earliest time at which a link will have been silent for
+    /// `CoreSettings::doubt_after`, unless more data arrives. Gossip must then check whether that
+    /// neighbour is alive. Returns `None` if there are no links.
     pub(super) fn next_doubt(&self) -> Option<Moment> {
         let peers = self.peers.values().filter(|peer| peer.departure.is_none());
         let links = peers.filter_map(|peer| self.links.get(peer.link?));

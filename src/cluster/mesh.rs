@@ -25,7 +25,7 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::supervision::{lock, spawn_critical};
 
-/// Size of the field before each frame that contains the frame's length.
+/// Size of a frame's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
 
 /// Buffer size threshold in bytes, with two uses. Outgoing frames are written once their buffer has

@@ -158,9 +158,9 @@ pub struct GossipPeer {
     pub address: SocketAddr,
     /// State that the node announces.
     pub state: NodeState,
-    /// When the peer began to announce its present state, or `None` if it runs an older version
-    /// that does not report this. The time is in milliseconds on the peer's own clock, as in
-    /// [`Heartbeat::stamp`](super::frame::Heartbeat::stamp).
+    /// Time at which the peer began to announce the value in the field `state`. `None` if the peer
+    /// runs an older version of the server, which does not report the time. In milliseconds on the
+    /// peer's own clock, as in [`Heartbeat::stamp`](super::frame::Heartbeat::stamp).
     pub state_since: Option<u64>,
     /// Heartbeat counter of gossip. It grows while the node is alive; its value has no other
     /// meaning.

@@ -18,14 +18,13 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 
-/// Channel number that marks a message as a request. Every message sent with
-/// [`CoreEvent::SendUnacked`] carries a channel number, so that the receiver can tell requests from
-/// answers.
+/// Value of a message's `channel` field that marks the message as a request. The field is a type
+/// tag, which every message sent with [`CoreEvent::SendUnacked`] carries.
 const REQUEST_CHANNEL: u8 = 0;
-/// Channel number that marks a message as an answer.
+/// Value of a message's `channel` field (its type tag) that marks the message as an answer.
 const ANSWER_CHANNEL: u8 = 1;
-/// Channel number of the message that tells the asking node that the answer is too long. An asking
-/// node of an older version ignores this message, and its request times out.
+/// Value of a message's `channel` field (its type tag) that tells the asking node that the answer
+/// is too long. Older versions of the server ignore such a message, and their request times out.
 const TOO_LONG_CHANNEL: u8 = 2;
 
 /// Request number reserved for notices, which are requests that expect no answer
@@ -54,15 +53,15 @@ const LONG_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 /// the first check that finds no data arriving.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of answers that are kept because there is no path to their asking nodes. At this
-/// limit, a new answer is dropped, and its request times out at the asking node.
+/// Maximum number of answers that wait for a path to the node that asked. At this limit, a new
+/// answer is dropped, and its request times out.
 const ANSWERS_MAX: usize = 4_096;
 
 /// Why a request has no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NodeRequestError {
-    /// There is no path to the other node, that node is no longer a member, or too many requests of
-    /// this node wait for answers.
+    /// There is no path to the other node, or that node is no longer a member. Also returned if the
+    /// local node is already waiting for too many answers.
     #[error("the node cannot be reached")]
     Unreachable,
     /// The node did not answer in time. It may have carried out the request.
@@ -100,7 +99,7 @@ struct NodeRequestMessage {
 #[derive(Debug, Default)]
 pub(super) struct NodeRequests {
     waiting: Mutex<PendingRequests>,
-    /// Answers to nodes to which there is no path yet.
+    /// This node's answers that wait until there is a path to the asking node.
     unsent_answers: Mutex<Vec<UnsentAnswer>>,
 }
 
@@ -189,8 +188,10 @@ impl NodeRequests {
         }
     }
 
-    /// Returns the requests to send again now. A request is included if it may have been lost in a
-    /// change of path, and `has_path` says that its receiver is reachable again.
+    /// Returns the requests to send again now. A request is included if both conditions hold:
+    ///
+    /// - The request is repeatable, and may have been lost in a change of path.
+    /// - Its receiver is reachable again, according to `has_path`.
     pub(super) fn take_repeated(&self, has_path: impl Fn(NodeId) -> bool) -> Vec<CoreEvent> {
         let mut waiting = self.lock_waiting();
         if !std::mem::take(&mut waiting.has_doubtful) {
@@ -212,10 +213,12 @@ impl NodeRequests {
         repeated
     }
 
-    /// Handles a message that could not be sent because there is no path to the node `to`.
+    /// Handles a request or answer that could not be sent because there is no path to the node
+    /// `to`.
     ///
     /// - An answer is kept for [`ANSWER_TIME_MAX`], in case a path appears.
-    /// - A request keeps waiting if `path_changed` has marked it to be sent again.
+    /// - A request stays pending if `path_changed` has marked it for resending. It is sent again
+    ///   once there is a path.
     /// - Any other request fails.
     pub(super) fn handle_unsent(&self, to: NodeId, channel: u8, body: Bytes) {
         if channel != REQUEST_CHANNEL {

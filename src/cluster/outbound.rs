@@ -34,9 +34,8 @@ pub(super) struct OutboundEnvelopes {
     bytes: usize,
     /// The peer is known to have received all envelopes up to this number.
     received: u64,
-    /// Position up to which the queue has been sent: writing continues with the next number. All
-    /// envelopes up to this number were sent on the current path, or confirmed as received. Never
-    /// less than `received`.
+    /// Envelope number after which sending continues. All envelopes up to this number were sent on
+    /// the current path, or confirmed as received. Never less than `received`.
     written: u64,
     /// The highest envelope number that was ever written, on any path. Later envelopes cannot have
     /// reached the peer.
@@ -45,8 +44,8 @@ pub(super) struct OutboundEnvelopes {
     /// a probe is unanswered, this node does not know what the peer has received, and writes no
     /// other envelopes.
     probed_at: Option<Moment>,
-    /// Start of the wait for the next probe. It is reset when this node writes an envelope, and
-    /// when the peer confirms receipt of further envelopes.
+    /// Time of the last progress: this node sent an envelope, or the peer confirmed receipt of
+    /// further envelopes. The delay before this node sends a probe counts from this time.
     progress_at: Moment,
     /// How long the queue has made no progress: envelopes are waiting, and the peer has confirmed
     /// receipt of none of them.
@@ -143,8 +142,9 @@ impl OutboundEnvelopes {
         (!self.is_all_received()).then_some(self.head_age)
     }
 
-    /// Whether this queue needs no further periodic checks: the peer has received all envelopes,
-    /// and the queue is not marked as blocked.
+    /// Whether this queue needs no further periodic checks. That requires that the peer has
+    /// received all envelopes. A periodic check must also have cleared any record that the queue
+    /// was making no progress (`head_age`, `is_blocked`).
     pub(super) fn is_settled(&self) -> bool {
         self.is_all_received() && self.head_age.is_zero() && !self.is_blocked
     }
@@ -205,11 +205,11 @@ impl OutboundEnvelopes {
 
     /// Returns an envelope to send as a probe, if one is needed. Call this method regularly.
     ///
-    /// A probe is needed if no envelope was written or confirmed as received for `probe_after`, and
-    /// one of these holds:
+    /// A probe is needed once `probe_after` has passed since an envelope was last sent or
+    /// confirmed. One of these conditions must also hold:
     ///
     /// - An earlier probe is still unanswered.
-    /// - The path can lose envelopes (`lossy`), and some written envelopes are unconfirmed.
+    /// - The path can lose envelopes (`lossy`), and some sent envelopes are unconfirmed.
     pub(super) fn tick(
         &mut self,
         now: Moment,
@@ -288,7 +288,8 @@ impl OutboundEnvelopes {
         }
     }
 
-    /// Number of the first envelope in the queue, or of the next one if the queue is empty.
+    /// Returns the sequence number of the oldest envelope in the queue. If the queue is empty,
+    /// returns the number that the next queued envelope will get.
     fn base(&self) -> u64 {
         self.envelopes.first_key_value().map_or(self.next, |(number, _)| *number)
     }

@@ -37,8 +37,10 @@ pub(super) struct OwnRows {
 }
 
 impl OwnRows {
-    /// Registers this node in `tables` as an owner that has no rows yet. The caller must pass newly
-    /// created tables, because tables in use may have no free slot for another owner.
+    /// Creates an empty set of rows, and registers this node in `tables` as their owner.
+    ///
+    /// The caller must pass newly created tables. The number of owners is limited, and tables in
+    /// use may have reached that limit.
     pub(super) fn new(
         me: NodeId,
         tables: Arc<EphemeralTables>,

@@ -31,8 +31,8 @@ pub(super) struct PeerNode {
     /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
     /// heartbeat has arrived.
     pub(super) announced_version: Option<u64>,
-    /// Maximum age at which the peer may still accept an envelope, according to the limits that it
-    /// has announced.
+    /// Age of the oldest envelope that the peer would still accept. The value comes from the limits
+    /// that the peer has announced.
     pub(super) age_limit: PeerAgeLimit,
     pub(super) visibility: PeerVisibility,
     /// A number that changes whenever the peer joins or becomes reachable again
@@ -42,8 +42,9 @@ pub(super) struct PeerNode {
     pub(super) gossip_heartbeat: Option<GossipHeartbeat>,
     /// The link in use between this node and the peer; `None`: they have no link.
     pub(super) link: Option<LinkId>,
-    /// The highest `Hello::order` of any link with the peer so far. When this node opens a link, it
-    /// proposes the next number. Of two simultaneous links, the one with the higher number is kept.
+    /// The highest sequence number (`Hello::order`) that any link with the peer has had. When this
+    /// node opens a link, it proposes the next number. Of two simultaneous links, the one with the
+    /// higher number is kept.
     pub(super) order_max: u64,
     /// When and how the last link with the peer ended. `None` if no link has ended yet, or if a new
     /// link has been established since.
@@ -87,7 +88,8 @@ pub(super) struct GossipHeartbeat {
     pub(super) grew_at: Moment,
 }
 
-/// When the last link with a peer ended, and whether reconnecting was refused.
+/// Record of how the most recent link with a peer ended. It holds the time of the end, and whether
+/// the peer's host has refused this node's attempt to reconnect.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkReset {
     pub(super) at: Moment,
@@ -208,13 +210,15 @@ impl PeerNode {
     /// Decides from all evidence whether this peer is a member of the cluster.
     ///
     /// `direct` says whether this node has a fresh link with the peer. `may_declare_dead` is false
-    /// shortly after a stall of this process, because the stall makes live peers look silent.
-    /// `envelope_age_max` is the greatest envelope age that any node accepts. The peer is judged as
-    /// follows:
+    /// shortly after a stall of this process, because the stall makes live peers look silent. Each
+    /// node refuses envelopes that were in transit for too long, and `envelope_age_max` is the
+    /// highest of these time limits.
+    ///
+    /// The peer is judged as follows:
     ///
     /// - Alive: this node or a neighbour has a fresh link with the peer. If only a neighbour has
     ///   one, gossip must also report the peer alive before the peer becomes a member.
-    /// - Killed: the link with the peer was reset, the peer's host refuses a new one, and no
+    /// - Killed: the link with the peer was reset, the peer's host refuses a new connection, and no
     ///   neighbour has a link with the peer. If this node has no other neighbour, gossip must also
     ///   have heard nothing from the peer for `death_confirmation`.
     /// - Silent: gossip reports the peer dead, and neither this node nor a neighbour has had a

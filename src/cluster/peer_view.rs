@@ -33,8 +33,9 @@ pub struct PeerView {
     pub is_visible: bool,
     /// Whether gossip reports the node alive.
     pub in_gossip: bool,
-    /// Whether the node runs the first release of this program. Some accounts cannot log in at such
-    /// a node, because that release does not support all requests between nodes.
+    /// Whether the node runs the first version of the server. That version does not support all
+    /// requests between nodes. Also, an account with only SCRAM-SHA-1 keys may fail to log in
+    /// there.
     pub is_of_first_release: bool,
     /// How long ago the node ceased to be a member, at which point its ephemeral rows were hidden.
     /// `None` if the node is a member, was never a member, or has been gone so long that its rows

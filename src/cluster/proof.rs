@@ -63,8 +63,8 @@ pub(super) enum HandshakeRequest {
     Link,
     /// Only ask whether the dialing node would be admitted.
     Inquire,
-    /// Ask to rejoin the cluster after a removal. The listening node revokes the removal of the
-    /// dialing node, if there is one. In all other respects this is like [`Self::Inquire`].
+    /// Ask to rejoin the cluster after a removal. If the dialing node was removed, the listening
+    /// node revokes the removal. In all other respects this is like [`Self::Inquire`].
     Return,
 }
 

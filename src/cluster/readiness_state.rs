@@ -6,9 +6,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::warn;
 
-/// State of this node's wait to serve clients. It holds the problem, if any, that keeps the node
-/// from serving. It also records whether an operator has declared this node the first node of a new
-/// cluster.
+/// Record of the problem, if any, that keeps this node from serving clients. It also says whether
+/// an operator has declared this node the first node of a new cluster.
 #[derive(Debug)]
 pub struct Readiness {
     obstacle: watch::Sender<Option<Arc<str>>>,

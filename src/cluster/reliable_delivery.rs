@@ -26,8 +26,8 @@
 //!    about the same speed.)
 //!
 //! An envelope that is too large for a frame is refused before it is queued. If a queued envelope
-//! still proves too large to write, it is returned to its sender. An empty envelope takes its
-//! number, because rule 2 allows no gap. The receiver only acknowledges an empty envelope.
+//! still proves too large to write, it is returned to its sender. Rule 2 allows no gap, so an
+//! empty envelope is sent in its place. The receiver acknowledges that one and does nothing else.
 //!
 //! Exactly-once delivery cannot be guaranteed: if the receiver has processed an envelope, but is
 //! declared dead before its acknowledgement arrives, the envelope is returned as well, with the
@@ -58,12 +58,14 @@ pub(super) struct ReliableDelivery {
     outbound: BTreeMap<NodeId, OutboundEnvelopes>,
     inbound: BTreeMap<NodeId, InboundEnvelopes>,
     forgotten_peers: VecDeque<(NodeId, u64)>,
-    /// When the next acknowledgement will be due, or `None` if none is expected.
+    /// Time at which this node plans to send its next acknowledgement to any peer, or `None` if it
+    /// plans none.
     next_ack: Option<Moment>,
 }
 
 impl ReliableDelivery {
-    /// Queues an envelope to `to`; returns it as an error if the queue is full.
+    /// Queues an envelope for the peer `to`. Fails if the queue is full; the error then holds the
+    /// envelope.
     pub(super) fn push(
         &mut self,
         now: Moment,
@@ -103,8 +105,8 @@ impl ReliableDelivery {
         self.outbound.get_mut(&to)?.tick(now, settings.probe_after, lossy)
     }
 
-    /// Removes the envelope with this number from the queue to `to`, because it is too large for a
-    /// frame. Returns `None` if the envelope is no longer in the queue.
+    /// Takes the envelope `number` out of the queue for the peer `to`, because the envelope is too
+    /// large for a frame. Returns `None` if the envelope is no longer in the queue.
     ///
     /// The removed envelope was never written, so the peer has seen a gap in the numbers and has
     /// refused all later envelopes. Sending must therefore restart with a probe. The result
@@ -122,8 +124,9 @@ impl ReliableDelivery {
         Some((returned, outbound.path_changed(now)))
     }
 
-    /// Adds `step` to the time for which each queue has made no progress. A queue is blocked while
-    /// this time is at least `blocked_after`.
+    /// Updates how long each outgoing queue has been waiting for its peer to confirm receipt.
+    /// `step` is the time since the previous call. A queue is blocked once it has waited for
+    /// `blocked_after` without progress.
     ///
     /// Returns an entry for each queue that has become blocked or unblocked. The entry contains the
     /// peer, whether the queue is now blocked, and the number of envelopes that the peer has not
@@ -167,7 +170,8 @@ impl ReliableDelivery {
         self.outbound.get_mut(&peer)?.path_changed(now)
     }
 
-    /// Processes an acknowledgement by `from`; returns the envelope to send again, if any.
+    /// Processes an acknowledgement that the peer `from` has sent. If the peer reports a missed
+    /// envelope, the result may be an envelope that the caller must send as a probe.
     pub(super) fn handle_ack(
         &mut self,
         now: Moment,
@@ -235,7 +239,8 @@ impl ReliableDelivery {
         self.next_ack = self.inbound.values().filter_map(|inbound| inbound.next_ack(now)).min();
     }
 
-    /// When the next acknowledgement will be due, or `None` if none is expected.
+    /// Returns the time at which this node plans to send its next acknowledgement to any peer, or
+    /// `None` if it plans none.
     pub(super) fn next_ack(&self) -> Option<Moment> {
         self.next_ack
     }

@@ -90,8 +90,9 @@ impl Replica {
         if self.is_diverged { PullRange::From(0) } else { PullRange::Since(self.version) }
     }
 
-    /// Returns the time of the latest activity on the pending request: when it was sent, or when a
-    /// part of its answer last arrived. Returns `None` if no request is pending.
+    /// Returns the time of the latest activity on this node's pending request to the owner for
+    /// missing rows. Activity means that the request was sent, or that a part of the answer
+    /// arrived. Returns `None` if no request is pending.
     pub(super) fn pull_requested_at(&self) -> Option<Moment> {
         self.pull.as_ref().map(|pull| pull.requested_at)
     }
@@ -134,8 +135,8 @@ impl Replica {
     }
 
     /// Applies one part of a snapshot, and returns what to request from the owner next. After the
-    /// last part, the replica has the version of the snapshot. If its checksum then differs from
-    /// the owner's, `is_diverged` is set.
+    /// last part, the replica has the version of the snapshot. If the replica's checksum then
+    /// differs from the owner's, `is_diverged` is set.
     ///
     /// If the owner's rows are visible, the resulting changes are appended to `rows`, so that the
     /// caller can report them to other modules.

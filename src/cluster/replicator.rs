@@ -25,12 +25,14 @@ use super::own_rows::OwnRows;
 use super::replica::{PullAction, Replica};
 use super::row_owners::OwnerSlot;
 
-/// A request for missing rows is repeated if no part of the answer arrives for this long. The value
-/// was not measured; a part usually arrives much sooner.
+/// How long this node waits for data from the owner before it repeats a request for missing rows. A
+/// long answer comes in several frames, and each frame restarts the wait. The value was not
+/// measured; a frame usually arrives much sooner.
 const PULL_REPEAT: Duration = Duration::from_secs(1);
 
-/// Number of table shards that one tick scans to remove the rows of a forgotten owner. With a
-/// million rows in a table, a tick checks about 60,000 rows, which takes about a millisecond.
+/// Number of table shards that each periodic call of `Replicator::tick` scans to remove the rows of
+/// a forgotten owner. With a million rows in a table, one call checks about 60,000 rows, which
+/// takes about a millisecond.
 const PURGE_SHARDS: usize = SHARDS / 16;
 
 /// The ephemeral rows of this node, and replicas of those of all other nodes.
@@ -195,8 +197,8 @@ impl Replicator {
         self.own_rows.put(number, row)
     }
 
-    /// Whether no request is open and no rows are being removed, so that [`Self::tick`] has nothing
-    /// to do.
+    /// Whether [`Self::tick`] has nothing to do. That is the case if this node is neither waiting
+    /// for missing rows that it has requested, nor removing rows of a forgotten owner.
     pub(super) fn is_settled(&self) -> bool {
         let is_waiting = |replica: &Replica| replica.pull_requested_at().is_some();
         self.purges.is_empty() && !self.replicas.values().any(is_waiting)

@@ -24,14 +24,14 @@ pub struct OwnerSlot(pub(super) u16);
 
 /// The nodes that own ephemeral rows, indexed by slot.
 ///
-/// A reader can look up the owner of a row without locking this registry. The reader holds the lock
-/// of the row's shard, so the row cannot be removed. And as long as a row refers to a slot, that
-/// slot is not given to another node.
+/// A reader can look up the owner of a row without locking this registry. That is safe because the
+/// reader holds the lock of the row's shard, so the row cannot be removed. As long as a row refers
+/// to a slot, that slot is not given to another node.
 #[derive(Debug)]
 pub struct RowOwners {
     slots: Box<[Owner]>,
     free: Mutex<Vec<u16>>,
-    /// How often the rows of any owner were shown or hidden since this process started.
+    /// Total number of times that owners were shown or hidden since this process started.
     visibility_changes: AtomicU64,
 }
 
@@ -77,8 +77,9 @@ impl RowOwners {
         self.visibility_changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Counts how often the rows of any owner were shown or hidden since this process started. If
-    /// two calls return the same number, the set of visible owners has not changed in between.
+    /// Returns the total number of times that owners were shown or hidden since this process
+    /// started. If two calls return the same number, the set of visible owners has not changed in
+    /// between.
     pub(super) fn visibility_changes(&self) -> u64 {
         self.visibility_changes.load(Ordering::Acquire)
     }
@@ -89,7 +90,7 @@ impl RowOwners {
         owner.visible.load(Ordering::Acquire).then(|| owner.id())
     }
 
-    /// The owner's id, whether its rows are visible or not.
+    /// The owner's id, even if its rows are hidden.
     pub(super) fn id(&self, slot: OwnerSlot) -> NodeId {
         self.owner(slot).id()
     }

@@ -24,8 +24,8 @@ const HEADER_BYTES: usize = 3 + 24;
 /// Bytes that encryption adds to a datagram.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
 
-/// Size of the anti-replay window: a datagram is dropped if its counter is at least this much below
-/// the highest one of its sender. RFC 4303 §3.4.3 recommends 64.
+/// Size of the anti-replay window. A datagram is dropped if its counter is `WINDOW` or more behind
+/// the highest counter received from the same sender. RFC 4303 §3.4.3 recommends 64.
 const WINDOW: u64 = 1024;
 const WINDOW_WORDS: usize = (WINDOW / 64) as usize;
 

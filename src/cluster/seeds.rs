@@ -27,16 +27,17 @@ use crate::util::supervision::lock;
 /// Pause between attempts to contact the seeds and known nodes while this node is the only member
 /// of the cluster. This is an unmeasured default.
 const ALONE_PAUSE: Duration = Duration::from_millis(300);
-/// Pause between rounds of contact attempts while the cluster has other members. A round contacts
-/// the seeds, and those known nodes that are not members. This is an unmeasured default.
+/// Pause between rounds of contact attempts while this node is not alone in the cluster. A round
+/// contacts the seeds, and those known nodes that are not members. This is an unmeasured default.
 const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Number of rounds of contact attempts after which a node that is still the only member looks for
 /// the cause and logs it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// Pause before a configured seed is checked again, if the last check could connect to it but its
-/// address is not that of a known node. This is an unmeasured default.
+/// Pause before this node probes a configured seed again after finding an unknown process there.
+/// Such a seed accepts connections, but its address belongs to no known node. This is an unmeasured
+/// default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
@@ -46,8 +47,8 @@ const TRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// on disk. At the limit, further nodes are not remembered. No cluster has this many nodes.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// Maximum number of absent nodes that are contacted in one round. An absent node is a known node
-/// that is not a member at the moment. The next round continues with the remaining ones.
+/// Maximum number of absent nodes that this node contacts at a time. The rest follow after the next
+/// pause. An absent node is a known node that is not a member at the moment.
 ///
 /// This is an unmeasured default. Each node gets one datagram of about a hundred bytes.
 const CONTACTED_MAX: usize = 64;
@@ -183,10 +184,11 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
     }
 }
 
-/// Checks the configured seeds, and records those at which no node answers.
+/// Checks the configured seeds, and records the silent ones in `cluster.seeds` as a warning for
+/// operators. A seed is silent if no process answers there.
 ///
 /// `absent` contains the addresses of known nodes that are not members. A seed with such an address
-/// is not recorded, because these nodes are reported elsewhere.
+/// does not count as silent, because operators are already told that its node is missing.
 ///
 /// A seed is called open if it accepts a connection, but its address is not that of a known node.
 /// An open seed is not checked again for [`OPEN_SEED_PAUSE`]. `open` remembers these seeds between

@@ -191,9 +191,11 @@ impl Shard {
         Some(removed)
     }
 
-    /// Removes the obsolete rows of the owner `slot`, and passes each to `out`. A row is obsolete
-    /// if `is_obsolete` returns `true` for its `snapshot_mark`. Also frees unused memory, if there
-    /// is much of it afterwards.
+    /// Removes one owner's obsolete rows, and passes each to `out`. `slot` identifies the owner.
+    /// Also frees memory if the removal leaves much of it unused.
+    ///
+    /// A row is obsolete if `is_obsolete` returns `true` for the row's `snapshot_mark`. That mark
+    /// tells the owner's latest full copy of its rows (snapshot) from older rows.
     pub(super) fn sweep(
         &mut self,
         slot: OwnerSlot,

@@ -23,7 +23,8 @@ use crate::cluster::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
 use crate::cluster::protocol::Protocol;
 use crate::cluster::seeds::resolve_seed;
 
-/// Time limit for the answer at one address. A running node answers in milliseconds.
+/// How long this node waits for an answer from one address of a seed. A running node answers in
+/// milliseconds.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Error messages with which the C library reports that a host name does not exist. Two come from

@@ -50,7 +50,7 @@ pub struct BalancePolicy {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BalanceKey {
-    /// No part of the stanza: the instance is chosen at random.
+    /// The choice does not depend on the stanza: the instance is chosen at random.
     #[default]
     Random,
     /// The sender's full address.
@@ -63,7 +63,8 @@ pub enum BalanceKey {
     BareDestination,
 }
 
-/// A component instance as its node announces it to all nodes.
+/// What all nodes know about one component instance. The node to which the instance is connected
+/// publishes this data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceCandidate {
     /// The node of the instance, and the number of the instance on that node.
@@ -78,7 +79,7 @@ pub struct InstanceCandidate {
 }
 
 impl InstanceCandidate {
-    /// The instance that a row of the component table announces.
+    /// Creates a candidate from the instance's row in the cluster's table of components.
     pub(super) fn new(instance_ref: SessionRef, row: &ComponentRow) -> Self {
         let ComponentRow { instance, weight, is_draining, .. } = row;
         Self { instance_ref, name: instance.clone(), weight: *weight, is_draining: *is_draining }
@@ -97,14 +98,15 @@ pub struct Balance {
     /// The list is empty in two cases, and the instance is then computed for each stanza:
     ///
     /// - The policy has no buckets ([`BalancePolicy::component_number`] is `None`).
-    /// - Each node prefers its own instances.
+    /// - The policy makes each node prefer the instances that are connected to it (`prefer_local`).
     buckets: Vec<u16>,
 }
 
 /// Precomputed hashes of one instance, used whenever an instance is chosen for a stanza.
 #[derive(Debug)]
 struct InstanceHashes {
-    /// A hash of the instance's name for each unit of its weight.
+    /// Different hashes of the instance's name, as many as its weight. More hashes give the
+    /// instance a larger share of the stanzas.
     name_hashes: Vec<u64>,
     /// The rank that this instance gives to each bucket, computed from `name_hashes`. A bucket goes
     /// to the instance that gives it the highest rank.
@@ -153,8 +155,9 @@ impl Balance {
     /// Creates the `Balance` for the instances of one domain. It computes their hashes in advance,
     /// and assigns each bucket to an instance.
     ///
-    /// Buckets are not assigned in advance if each node prefers its own instances, because the
-    /// assignment then differs from node to node.
+    /// With the setting `prefer_local` in `policy`, each node prefers the instances that are
+    /// connected to it. The assignment then differs from node to node, so buckets are not assigned
+    /// in advance.
     pub fn new(policy: BalancePolicy, mut candidates: Vec<InstanceCandidate>) -> Self {
         candidates.sort_by(|candidate, other| sort_key(candidate).cmp(&sort_key(other)));
         let count = policy.component_number.unwrap_or(0);
@@ -235,9 +238,11 @@ impl Balance {
         &self.policy
     }
 
-    /// Returns the number of buckets that an instance owns. An instance with 0 buckets is a
-    /// standby. Returns `None` if the instance is not connected, if the policy has no buckets, or
-    /// if each node prefers its own instances.
+    /// Returns the number of buckets that an instance owns. An instance with 0 buckets gets stanzas
+    /// only if other instances fail.
+    ///
+    /// Returns `None` if the instance is not connected, or if the policy has no buckets. Also
+    /// returns `None` with the setting `prefer_local`, under which buckets have no fixed owner.
     pub fn buckets_of(&self, instance_ref: SessionRef) -> Option<usize> {
         self.policy.component_number.filter(|_| !self.policy.prefers_local())?;
         let index =
@@ -245,9 +250,11 @@ impl Balance {
         Some(self.buckets.iter().filter(|owner| usize::from(**owner) == index).count())
     }
 
-    /// Returns the index in `candidates` of the eligible instance with the highest rank for a key
-    /// or a bucket. A draining instance is chosen only if no other instance is eligible. Returns
-    /// `None` if no instance is eligible.
+    /// Returns the index in `candidates` of the eligible instance that gives a key or a bucket the
+    /// highest rank. Returns `None` if no instance is eligible.
+    ///
+    /// An instance that an operator is draining (taking out of service) is chosen only if no other
+    /// instance is eligible.
     fn owner(
         &self,
         key_or_bucket: KeyOrBucket,

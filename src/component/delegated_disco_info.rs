@@ -10,22 +10,21 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DISCO_INFO};
 use crate::xmpp::stanza::Stanza;
 
-/// Name prefixes of the service discovery nodes at which a component lists its features. A prefix
-/// followed by a delegated namespace is the name of a discovery node.
+/// Prefixes for the names of the service discovery nodes at which a component lists its features.
+/// The full name is a prefix followed by a delegated namespace.
 ///
-/// The first entry is for features of the server's domain (`h`), and the second for features of
-/// accounts (`a`). Each feature is stored with the letter of its entry in the cluster's table of
-/// components, so that the two kinds can be told apart.
+/// Each prefix is paired with a letter: `h` for features of the server's domain, `a` for features
+/// of accounts. In the cluster's table of components, each feature is tagged with its letter.
 const NODES: [(&str, char); 2] =
     [("urn:xmpp:delegation:2::", 'h'), ("urn:xmpp:delegation:2:bare:", 'a')];
 
-/// Prefix of the id of each discovery request to a component. The rest of the id is the name of the
-/// requested discovery node.
+/// Prefix for the ids of disco#info requests to components. The rest of an id is the request's
+/// `node` attribute.
 const REQUEST_ID_PREFIX: &str = "jabiru-nested ";
 
-/// Maximum number of features and identities that are stored from one answer. Each is stored as one
-/// line of text. Further ones are ignored. This is an unmeasured default, chosen to be higher than
-/// services normally need.
+/// Maximum number of features and identities that are stored from one answer; the rest are ignored.
+/// Each feature or identity is stored as one line of text. This is an unmeasured default, chosen to
+/// be higher than services normally need.
 const LINES_MAX: usize = 50;
 
 /// Maximum length of a stored feature or identity in bytes. Longer ones are ignored. This is an
