@@ -54,32 +54,34 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of stanzas in each `LateStanzas` queue of a former session. A stanza that finds
-/// its queue full is not forwarded to the successor, but routed like any other stanza. This is an
-/// unmeasured default.
+/// Maximum number of stanzas in each of a former session's two `LateStanzas` queues. These queues
+/// hold stanzas that arrive after the session has ended. If a queue is full, a new stanza is routed
+/// like any other, and is not forwarded to the successor. This is an unmeasured default.
 const LATE_STANZAS_MAX: usize = 1_000;
 
-/// A session of this node that a successor has replaced, here or on another node.
+/// A session of this node that has been replaced. Its successor may be on any node.
 ///
-/// A client may resume twice in quick succession, so the session may itself still be waiting for
-/// stanzas from a predecessor. To keep the order, the successor is sent `from_predecessor` first,
-/// then `waiting`, then `late`.
+/// A client may resume twice in quick succession. Then this session has itself replaced an earlier
+/// session, and may still be waiting for that session's stanzas. To keep the order, the successor
+/// is sent `from_predecessor` first, then `waiting`, then `late`.
 #[derive(Debug)]
 pub(super) struct FormerSession {
     session: Arc<BoundSession>,
     successor: SessionRef,
-    /// Messages that this session held back so that they would not overtake the stanzas of its own
-    /// predecessor.
+    /// Messages that this session held back, so that they would not overtake the stanzas handed
+    /// over by an earlier session.
     waiting: Vec<OutboxItem<DeliveryToken>>,
-    /// Stanzas from this session's own predecessor that have arrived since this session ended.
+    /// Stanzas that an earlier session has handed over since this session ended. Used only if this
+    /// session had itself replaced an earlier one.
     from_predecessor: LateStanzas,
-    /// Stanzas that have arrived for this session since it ended, except those from its
-    /// predecessor.
+    /// Stanzas that have arrived for this session since it ended, except those that belong in
+    /// `from_predecessor`.
     late: LateStanzas,
 }
 
-/// A queue of stanzas that must wait until earlier stanzas have been forwarded to the successor.
-/// Once that is done, the queue is set to `None`, and new stanzas are forwarded immediately.
+/// A queue of stanzas that reach a former session during the handover. They wait until earlier
+/// stanzas have been forwarded to the successor. Then the queue is set to `None`, and new stanzas
+/// are forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
 /// Timeout for each of these waits during a resumption:
@@ -330,8 +332,9 @@ impl Router {
         }
     }
 
-    /// Makes `session`, a successor on this node, hold back new messages until the stanzas of its
-    /// predecessor have arrived. After that, the session fetches its offline messages.
+    /// Holds back new messages to the client of `session` until the stanzas of the session's
+    /// predecessor have arrived. After that, the session fetches its offline messages. `session` is
+    /// a successor on this node.
     pub fn wait_for_predecessor(&self, session: &BoundSession) {
         let Some(router) = self.this.upgrade() else { return };
         let last = session.sent_presence().last.clone();
@@ -362,8 +365,8 @@ impl Router {
     /// Completes the handover that `begin_session_handover` has started. Ends `session`, and
     /// forwards the stanzas that still arrive for it to the successor, `to`.
     ///
-    /// If no session has the client's full JID any more, the stanzas are routed again instead, and
-    /// unavailable presence is sent for `session`.
+    /// If the successor has ended too, and no newer session has the same full JID, the stanzas are
+    /// routed again instead. Unavailable presence is then sent for `session`.
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
         self.report_connected_client(session);
         let _ = timeout(HANDOVER_TIME_MAX, session.ended()).await;

@@ -79,8 +79,8 @@ pub(super) enum S2sConnectionEnd {
     /// queued for writing, and no further elements from the peer are processed.
     Refused,
     /// This server ends the stream through no fault of the peer, for example because this node is
-    /// stopping. Stanzas that still arrive are routed, unless stream management is enabled: the
-    /// peer then sends them again.
+    /// stopping. Without stream management, stanzas that still arrive are routed. With stream
+    /// management, they are dropped, because the peer sends them again.
     Stopped,
     /// The connection failed.
     Lost(io::Error),
@@ -395,8 +395,10 @@ impl<'a> S2sConnection<'a> {
     /// Performs the TLS handshake, which must finish by `deadline`. Any data received before the
     /// handshake is discarded (RFC 6120 §5.4.3.1).
     ///
-    /// This server presents its certificate for the name in the peer's SNI. If it has none, it
-    /// falls back to the certificate for the local `domain`, and then to the default certificate.
+    /// This server presents the first certificate that it finds among these:
+    /// - the certificate for the name in the peer's SNI, if the peer has sent a name,
+    /// - the certificate for the local `domain`,
+    /// - the default certificate.
     async fn start_tls(
         &mut self,
         connection: &mut Option<StreamConnection<TransitToken<DeliveryToken>>>,

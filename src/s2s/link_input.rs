@@ -1,6 +1,6 @@
-//! Routes the stanzas that other servers send back on links (XEP-0288). A link here is a connection
-//! that this server has opened to another server. The stanzas are routed in the same way as those
-//! on incoming streams.
+//! Routes the stanzas that other servers send to this server on bidirectional links (XEP-0288). A
+//! link here is a connection that this server has opened to another server. The stanzas are routed
+//! in the same way as those on incoming streams.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,11 +18,11 @@ use crate::util::metrics;
 use crate::util::supervision::{catch_panic, spawn};
 
 /// How long routing may pause after each stanza from a link, to let other nodes catch up with the
-/// link's earlier stanzas.
+/// link's earlier stanzas. This is an unmeasured default, far longer than a healthy node needs to
+/// catch up.
 ///
 /// During a longer pause, the link's channel to the router could fill up. That would block the
-/// link's task, which also sends the outgoing stanzas. This is an unmeasured default, far longer
-/// than a healthy node needs to catch up.
+/// link's task, which also sends the outgoing stanzas.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Routes the stanzas from all links, until the process ends.
@@ -33,7 +33,7 @@ pub async fn route_links(router: Arc<Router>, mut channels: mpsc::Receiver<Recei
     }
 }
 
-/// Routes the stanzas from one link until it ends.
+/// Routes the stanzas that arrive on one link, until the link ends.
 async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
     let stanzas = ::metrics::counter!(metrics::S2S_STANZAS_IN);
     let (mut recent_subscriptions, mut backpressure) =

@@ -128,8 +128,8 @@ impl S2sListener {
     /// the certificate by the peer's SNI first, and then by `domain`.
     ///
     /// `domain` is `None` for direct TLS, where the handshake comes before the stream header. If
-    /// `domain` is `None` or unknown, the configuration for direct TLS is returned, which has no
-    /// domain to fall back on.
+    /// `domain` is `None` or unknown, the configuration for direct TLS is returned. That
+    /// configuration chooses the certificate by SNI, or else uses the default certificate.
     pub(super) fn tls_config(&self, domain: Option<&str>) -> Arc<ServerConfig> {
         let starttls = domain.and_then(|domain| self.starttls.get(domain));
         Arc::clone(starttls.unwrap_or(&self.direct_tls))

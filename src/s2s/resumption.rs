@@ -16,9 +16,9 @@ impl S2sConnection<'_> {
     /// stream management. Does nothing if `id` is `None`, or if the peer has not authenticated by
     /// certificate.
     ///
-    /// This stream replaces earlier streams between the same domains that are waiting to be
-    /// resumed, so they are discarded. The link of such a stream may have kept this stream from
-    /// getting a link, so a failed `send_on_this_stream` is retried.
+    /// Also discards earlier streams between the same domains that wait to be resumed, because this
+    /// stream replaces them. One of them may have been the link for these domains. So if this
+    /// stream has failed to become the link, it tries again.
     pub(super) fn enable_stream_management(&mut self, id: Option<String>) {
         let (Some(id), Some(pair)) = (id, self.machine.certified_pair()) else {
             return;
@@ -107,7 +107,8 @@ impl S2sConnection<'_> {
         }
     }
 
-    /// Records whether the stream is bidirectional, for the list of streams that operators see.
+    /// Records whether this stream is in use as a link, and so carries this server's stanzas to the
+    /// peer. Operators see the value in the list of streams.
     pub(super) fn note_bidirectional(&self, is_used: bool) {
         if let Some(guard) = &self.registry_entry {
             guard.entry.note_bidirectional(is_used);

@@ -31,13 +31,14 @@ use crate::xmpp::domain_pair::DomainPair;
 /// default.
 const PROTOCOL_BYTES_MAX: usize = 64 << 10;
 
-/// The direction from this server to the peer, on a stream that the peer has opened.
+/// The sending side of a stream that the peer has opened. Holds the output for the peer, and the
+/// stream's link if there is one.
 pub(super) struct ReverseDirection {
     links: Arc<S2sLinks<DeliveryToken>>,
     sender: S2sStreamSender<TransitToken<DeliveryToken>>,
     link: Option<Arc<S2sLink<TransitToken<DeliveryToken>>>>,
-    /// What is needed to retry a failed [`Self::attach_link`]: the pair of domains, and the size of
-    /// the largest stanza that the peer accepts.
+    /// The pair of domains for which [`Self::attach_link`] has failed, kept for a retry. The number
+    /// is the peer's size limit for stanzas. `None` if there is nothing to retry.
     refused_pair: Option<(DomainPair, usize)>,
     /// Whether the link has stopped accepting new stanzas. Such a link ends once the peer has
     /// received all stanzas that were already sent.
@@ -56,8 +57,10 @@ pub(super) struct SuspendedS2sStream {
 
 /// An event that the task of the stream must handle.
 pub(super) enum ReverseEvent {
-    /// Stanzas from the link's queue, to be written now. The list is empty if the event only
-    /// signals that the rate limiter's pause is over.
+    /// Stanzas from the link's queue, to be written now.
+    ///
+    /// The outgoing rate limit can pause sending. An event with an empty list wakes the task when
+    /// that pause is over.
     Stanzas(VecDeque<OutboxItem<TransitToken<DeliveryToken>>>),
     /// The link has to end, for example because another node has a link for the same domains. The
     /// stream stays open.
@@ -109,8 +112,8 @@ impl ReverseDirection {
         self.link.is_some()
     }
 
-    /// Takes what is needed to retry a failed [`Self::attach_link`]: the pair of domains, and the
-    /// largest stanza that the peer accepts. Returns `None` if there is nothing to retry.
+    /// Removes and returns the pair of domains for which [`Self::attach_link`] has failed, with the
+    /// peer's size limit for stanzas. Returns `None` if there is nothing to retry.
     pub(super) fn take_refused_pair(&mut self) -> Option<(DomainPair, usize)> {
         self.refused_pair.take()
     }
@@ -148,17 +151,16 @@ impl ReverseDirection {
         }
     }
 
-    /// Records whether the rate limit has paused reading (`is_unread`), so that operators see it in
-    /// the link's status. Unlike `note_reading_paused`, this does not affect the time limit for
-    /// acknowledgements.
+    /// Records for operators whether the incoming rate limit keeps this server from reading the
+    /// stream. The value appears in the link's status, and affects no timeout.
     pub(super) fn note_unread(&self, is_unread: bool) {
         if let Some(link) = &self.link {
             link.note_read_paused(is_unread);
         }
     }
 
-    /// Records whether this server has paused reading from the stream. During a pause, the time
-    /// limit for acknowledgements does not apply.
+    /// Records whether this server has paused reading from the stream, for any reason. During a
+    /// pause, the wait for the peer's acknowledgements does not time out.
     pub(super) fn note_reading_paused(&mut self, is_paused: bool) {
         self.sender.note_reading_paused(is_paused);
     }

@@ -46,7 +46,7 @@ pub struct Config {
     /// Whether a stream may carry stanzas in both directions (XEP-0288), if the other server
     /// supports it.
     pub bidirectional: bool,
-    /// How long another server has to resume an incoming stream after losing its connection
+    /// Time within which another server may resume an incoming stream after losing its connection
     /// (XEP-0198). The stream can only be resumed on the same node. Zero disables resumption.
     pub resume_time_max: Span,
     /// The only domains to exchange stanzas with. An empty list allows all domains. An entry such
@@ -61,15 +61,15 @@ pub struct Config {
     pub idle_timeout: Span,
     /// How long a connection attempt to one address of a server may take.
     pub connect_timeout: Span,
-    /// How long the other server may accept no data, or leave stanzas unacknowledged. After this
-    /// time, the connection counts as lost.
+    /// How long writing to the other server may stall, or stanzas may stay unacknowledged. After
+    /// this time, the connection counts as lost.
     pub write_timeout: Span,
     /// Maximum total size of the stanzas queued for one link. Above it, new stanzas are returned
     /// with `resource-constraint`.
     ///
     /// The same limit applies to the queue of each flow (the stanzas from one sender to one
-    /// recipient). New stanzas wait there while their link is ending, so that they cannot overtake
-    /// earlier ones.
+    /// recipient). While a link is being closed, new stanzas wait in their flow's queue, so that
+    /// they cannot overtake earlier ones.
     pub queue_bytes_max: Size,
     /// Timeout for opening a link. When it expires, another node tries to open the link. If that
     /// node fails too, the waiting stanzas are returned with `remote-server-timeout`.
@@ -77,22 +77,23 @@ pub struct Config {
     /// Pause after the first failure of a link, before it is opened again. The pause doubles with
     /// every further failure in a row, and is shortened at random by up to half.
     pub retry_after_min: Span,
-    /// The longest pause between two attempts to open a link that fails.
+    /// Maximum pause before the next attempt to open a link, after repeated failures.
     pub retry_after_max: Span,
     /// Maximum number of links in the whole cluster between one local and one remote domain. Each
     /// node has at most one of them.
     pub links_per_pair_max: usize,
-    /// Maximum number of links that this node has opened. Stanzas that would need an additional
-    /// link are returned with `resource-constraint`. Streams that other servers have opened do not
-    /// count.
+    /// Maximum number of links that this node may have open at a time. Links on streams that other
+    /// servers have opened do not count. Stanzas that would need an additional link are returned
+    /// with `resource-constraint`.
     pub links_per_node_max: usize,
-    /// Maximum rate at which this node reads from each server, on all its streams together. Above
-    /// this rate, the streams are read more slowly.
+    /// Maximum rate at which this node reads from one server, summed over all streams from that
+    /// server. Above this rate, the streams are read more slowly.
     pub incoming_rate: TrafficRateLimit,
     /// Maximum rate at which this node sends to each server. Stanzas above it wait in the queue of
     /// their link.
     pub outgoing_rate: TrafficRateLimit,
-    /// The hosts of servers, by domain. These domains are not looked up in DNS.
+    /// Fixed addresses (host and port) of other servers, by domain. These domains are not looked up
+    /// in DNS.
     pub hosts: BTreeMap<String, Vec<S2sEndpoint>>,
     /// Settings for individual servers, by domain. They override the settings of `[s2s_manager]`.
     pub domains: BTreeMap<String, DomainOverrides>,

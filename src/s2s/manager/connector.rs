@@ -43,17 +43,19 @@ use crate::xmpp::error::StreamCondition;
 /// of a negotiation together.
 const NEGOTIATION_BYTES_MAX: usize = 64 << 10;
 
-/// How long a host may take to complete the TCP and TLS handshakes and send its stream features.
-/// After this time, the domain's next host is tried in parallel. If `connect_timeout` is shorter,
-/// it applies instead.
+/// Delay after which the domain's next host is tried in parallel, if the current host is not ready
+/// yet. A host is ready when it has completed the TCP and TLS handshakes and sent its stream
+/// features.
 ///
-/// This is an unmeasured default, longer than a TLS handshake over a slow network.
+/// This is an unmeasured default, longer than a TLS handshake over a slow network. A shorter
+/// `connect_timeout` replaces this delay.
 const HOST_DELAY: Duration = Duration::from_secs(5);
 
-/// How long to wait for a host to answer this server's authentication request. After this time, the
-/// domain's next host is tried in parallel. If `connect_timeout` is shorter, it applies instead.
+/// Delay after which the domain's next host is tried in parallel, if the current host has not
+/// answered this server's authentication request.
+///
 /// This is an unmeasured default. It allows for dialback, in which the host has to look up this
-/// server and connect to it.
+/// server and connect to it. A shorter `connect_timeout` replaces this delay.
 const AUTHENTICATION_DELAY: Duration = Duration::from_secs(10);
 
 /// Opens a stream to another server. The fields say which server to connect to, and how.
@@ -91,7 +93,7 @@ pub enum S2sConnectStep {
     DaneChecked(DaneResult),
     /// No stream could be opened at this host.
     Failed(S2sEndpoint, S2sLinkError),
-    /// The host is taking long to answer, so the next host is tried in parallel.
+    /// This host is slow to answer. The domain's next host is tried in parallel.
     Slow(S2sEndpoint),
 }
 
@@ -135,7 +137,7 @@ struct OutgoingNegotiation<T> {
     address: SocketAddr,
 }
 
-/// A host with an open stream, on which this server can authenticate next.
+/// An open stream to a host, ready for this server to authenticate.
 struct ReadyHost<T> {
     negotiation: OutgoingNegotiation<T>,
     /// The actions that start the authentication. They have not been carried out yet.
@@ -236,7 +238,8 @@ impl S2sConnector {
         }
     }
 
-    /// Reports a step on the channel `steps`. Does nothing if there is no channel or it is full.
+    /// Reports the progress of the connection attempt to an operator, through the channel `steps`.
+    /// Does nothing if there is no channel, or if the channel is full.
     fn report_step(&self, step: impl FnOnce() -> S2sConnectStep) {
         if let Some(steps) = &self.steps {
             let _ = steps.try_send(step());
@@ -436,8 +439,8 @@ impl<T: OutboxToken + Unpin> OutgoingNegotiation<T> {
     }
 }
 
-/// Whether an error from one host counts as a refusal by the whole domain, so that no further hosts
-/// are tried. They would probably fail in the same way.
+/// Whether an error from one host means that the remote domain as a whole is unusable. If so, the
+/// domain's other hosts are not tried, because they would probably fail in the same way.
 ///
 /// A host that merely closes the stream does not count: it may be shutting down.
 fn refuses_domain(error: &S2sLinkError) -> bool {

@@ -55,7 +55,9 @@ pub enum DaneResult {
     /// A record names the server's own certificate or its key (DANE-EE). Then the names and the
     /// expiry in the certificate do not matter (RFC 7671 §5.1).
     EndEntityMatch,
-    /// The chain satisfies a record, and the certificate is valid for the domain or the host.
+    /// A record matches the server's certificate or one of its issuers, and the certificate chain
+    /// is valid. The certificate is also valid for the server's domain, or for the host named in
+    /// the SRV record.
     ChainMatch,
     /// There are usable records, and the certificate satisfies none of them.
     NoMatch,
@@ -155,8 +157,8 @@ pub fn verify_certificate(
     }
 }
 
-/// Whether the chain leads to the authority that a record names. The authority's certificate must
-/// be in the presented chain or in the record.
+/// Whether the presented certificate chain leads to the certificate authority named by `record`.
+/// The authority's certificate must be in the chain or in `record`.
 fn matches_trust_anchor(record: &Tlsa, presented: PresentedCertificate<'_>, now: UnixTime) -> bool {
     let full_certificate = CertificateDer::from(record.association.as_slice());
     let has_full_certificate = record.selector == 0 && record.matching == 0;

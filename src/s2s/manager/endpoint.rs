@@ -1,4 +1,4 @@
-//! The host of a server: name or address, port, and whether TLS begins with the first byte.
+//! Where and how to connect to another server: host, port, and when TLS begins.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,8 +15,8 @@ pub enum S2sTlsMode {
     DirectTls,
 }
 
-/// The host of a server. As text, it is written `host:port` for STARTTLS, or `tls://host:port` if
-/// TLS begins with the first byte.
+/// Where and how to connect to another server: host, port and TLS mode. As text, an endpoint is
+/// written `host:port` for STARTTLS, or `tls://host:port` if TLS begins with the first byte.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S2sEndpoint {
     /// A host name, or an IP address without brackets.
@@ -25,7 +25,7 @@ pub struct S2sEndpoint {
     pub port: u16,
     /// How TLS begins.
     pub tls_mode: S2sTlsMode,
-    /// Whether DNSSEC has proved the SRV record that names this host.
+    /// Whether this host comes from an SRV record that was validated with DNSSEC.
     pub is_dnssec_proved: bool,
 }
 

@@ -25,8 +25,8 @@ use crate::s2s::manager::link_error::S2sLinkErrorKind;
 use crate::s2s::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
 use crate::xmpp::domain_pair::DomainPair;
 
-/// A cleanup runs each time this many flows have been added. It removes the flows that have no
-/// stanzas waiting or in transit. This many flows take about 5 MB (not measured).
+/// Number of new flows after which a cleanup runs. That many flows take about 5 MB (not measured).
+/// The cleanup removes the flows that have no stanzas waiting or in transit.
 ///
 /// If a removed flow gets another stanza, its route is chosen again. It gets the same route as
 /// before, unless a link was added or removed in the meantime.
@@ -35,7 +35,7 @@ const NEW_FLOWS_MAX: usize = 32_768;
 /// The route by which a stanza leaves this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S2sRoute {
-    /// The link of this node that has this number.
+    /// A link of this node, identified by the link's number.
     Link(u64),
     /// Another node, to which the stanza is forwarded.
     Node(NodeId),
@@ -85,9 +85,9 @@ pub trait S2sRouteProvider<T> {
     /// Sends a stanza on `route`.
     ///
     /// A route that is closing refuses the stanza, but may still be sending earlier ones. In that
-    /// case, the implementation must keep a clone of the `FlowTransit` in `item.token` until the
-    /// route has sent everything. The clone keeps the flow in transit, so the refused stanza cannot
-    /// take another route and overtake the earlier ones.
+    /// case, the implementation must clone `item.token.transit`, and hold the clone until the route
+    /// has sent everything. The clone keeps the flow in transit, so the refused stanza cannot take
+    /// another route and overtake the earlier ones.
     ///
     /// # Errors
     /// Returns the stanza if the route accepts no more stanzas or is full.
@@ -131,8 +131,8 @@ struct FlowQueue<T> {
 
 /// Why a stanza was not sent.
 enum SendObstacle<T> {
-    /// The stanza must wait: earlier stanzas of its flow are in transit on another route, or this
-    /// node has stopped sending.
+    /// The stanza must wait. Either earlier stanzas of its flow are in transit on another route, or
+    /// this node is shutting down and sends no more stanzas.
     MustWait(OutboundS2sStanza<T>),
     /// The stanza has no route, its route is full, or the other server does not accept its size.
     Unsent(UnsentS2sStanza<T>),

@@ -47,8 +47,9 @@ pub struct IncomingStreamGuard {
 }
 
 impl IncomingStreamTable {
-    /// Adds a stream on which the peer has authenticated its first domain. The stream stays in the
-    /// table until the returned guard is dropped. `tls` holds the TLS version and the cipher suite.
+    /// Adds a stream to the table. Called as soon as the peer has authenticated a domain on the
+    /// stream. The stream stays in the table until the returned guard is dropped. `tls` holds the
+    /// TLS version and the cipher suite.
     pub fn register(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -74,7 +75,8 @@ impl IncomingStreamTable {
         self.lock().values().cloned().collect()
     }
 
-    /// Ends the streams on which the peer has authenticated as this domain. Returns their number.
+    /// Ends the streams on which the peer has authenticated as the remote domain `theirs`. Returns
+    /// how many there were.
     pub fn close_streams_from(&self, theirs: &str) -> usize {
         let streams = self.all();
         let matching = streams.iter().filter(|stream| {

@@ -1,5 +1,6 @@
 //! A link: the connection over which this node sends stanzas from one of its domains to one domain
-//! of another server. It has a queue, and properties that operators see.
+//! of another server. A bidirectional link (XEP-0288) also carries that server's stanzas to this
+//! node. A link has a queue, and properties that operators see.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,10 +36,10 @@ pub struct S2sLink<T> {
     /// Notified when the link must end.
     pub close_signal: Notify,
     created_at: Instant,
-    /// Number of stanzas in both directions since the link was created: those queued for sending,
-    /// and those received.
+    /// Total number of stanzas since the link was created. Counts each stanza that was added to the
+    /// link's queue, and each stanza from the other server on a bidirectional link.
     stanzas: AtomicU64,
-    /// When the last stanza was queued or received, in milliseconds since `created_at`.
+    /// When the counter `stanzas` last increased, in milliseconds since `created_at`.
     last_stanza_millis: AtomicU64,
     properties: Mutex<Option<S2sLinkProperties>>,
     is_write_paused: AtomicBool,
@@ -203,13 +204,14 @@ impl<T> S2sLink<T> {
         self.stanzas.load(Ordering::Relaxed)
     }
 
-    /// How long ago the last stanza was queued for sending, or received.
+    /// Time since a stanza was last added to the link's queue, or last arrived from the other
+    /// server on a bidirectional link.
     pub fn idle_time(&self) -> Duration {
         let last = Duration::from_millis(self.last_stanza_millis.load(Ordering::Relaxed));
         self.created_at.elapsed().saturating_sub(last)
     }
 
-    /// How long ago the link was created, whether it is open or not.
+    /// Time since the link was created, including the time before it was open.
     pub fn age(&self) -> Duration {
         self.created_at.elapsed()
     }

@@ -24,7 +24,8 @@ pub enum S2sLinkError {
     /// The certificate does not match the domain's TLSA records.
     #[error("its certificate is none of those that its domain names in DNS (DANE)")]
     DaneMismatch,
-    /// The server violates the protocol, or refuses the connection.
+    /// The XMPP stream has failed. For example, the other server violates the protocol, or rejects
+    /// this server's authentication.
     #[error(transparent)]
     Stream(#[from] S2sStreamError),
     /// The link was not open within `queue_time_max`.
@@ -45,18 +46,19 @@ pub enum S2sLinkErrorKind {
     NotFound,
     /// The server cannot be reached, at least from this node.
     Unreachable,
-    /// The server can be reached, but no link can be opened.
+    /// The other server answers, but TLS, the certificate check or the XMPP stream fails.
     Refused,
     /// The configuration or an operator's block forbids links to the server.
     Forbidden,
-    /// This node has too many links, too many stanzas wait for them, or the node is stopping.
+    /// This node cannot take the stanza: it has too many links, its queues are full, or it is
+    /// stopping.
     Full,
     /// The stanza is larger than the server accepts.
     TooLarge,
 }
 
 impl S2sLinkError {
-    /// The kind of this error, which can be sent to other nodes.
+    /// The kind of this error. Unlike the error itself, the kind can be sent to other nodes.
     pub fn kind(&self) -> S2sLinkErrorKind {
         match self {
             Self::Resolve(ResolveError::QueryFailed { .. }) => S2sLinkErrorKind::Unreachable,
@@ -119,9 +121,9 @@ impl S2sLinkErrorKind {
     }
 }
 
-/// The maximum pause before the next attempt to connect to a server (RFC 6120 §3.3). After one
-/// failure, the result is `first`. It doubles with each further consecutive failure, up to
-/// `longest`.
+/// Upper bound of the random pause before the next attempt to connect to a server (RFC 6120 §3.3).
+/// After one failure, the bound is `first`. It doubles with each further consecutive failure, but
+/// never exceeds `longest`.
 pub(super) fn retry_pause_max(failure_count: u32, first: Duration, longest: Duration) -> Duration {
     let factor = 1u32.checked_shl(failure_count.saturating_sub(1)).unwrap_or(u32::MAX);
     first.saturating_mul(factor.max(1)).min(longest)

@@ -16,7 +16,8 @@ use crate::xmpp::domain_pair::DomainPair;
 pub(super) struct S2sLinkIndex<T> {
     /// For each remote domain, its links: one for each local domain. No list is empty.
     lists: HashMap<Box<str>, Vec<Arc<S2sLink<T>>>>,
-    /// The number of links whose stream this node has opened.
+    /// Number of links in the index, except those on a stream that the other server has opened
+    /// (XEP-0288).
     opened_count: usize,
 }
 
@@ -68,8 +69,9 @@ impl<T> S2sLinkIndex<T> {
         self.lists.values().flatten()
     }
 
-    /// The number of links whose stream this node opened. `links_per_node_max` limits this number.
-    /// Streams that other servers open are limited by the listener instead.
+    /// Number of links in the index, except those on a stream that the other server has opened
+    /// (XEP-0288). `links_per_node_max` limits this number. Streams that other servers open are
+    /// limited by the listener instead.
     pub(super) fn opened_count(&self) -> usize {
         self.opened_count
     }

@@ -59,12 +59,14 @@ impl FlowId {
 /// Chooses the node whose link carries a flow. `rows` lists the links of all nodes for the flow's
 /// pair of domains.
 ///
-/// The flow goes to the candidate with the highest `FlowId::weight`. The candidates are:
-/// - The nodes whose links stay open (`kept_link_owners`), unless they are about to leave.
-/// - This node, if the first rule yields fewer than `links_max` nodes. It is excluded if it is
-///   about to leave, or if `known_failure` returns a failure. If chosen, it opens a link.
+/// The flow goes to the candidate with the highest hash of flow and node (`FlowId::weight`). The
+/// candidates are:
+/// - The nodes whose links stay open (`kept_link_owners`).
+/// - This node, if there are fewer than `links_max` other candidates and `known_failure` returns no
+///   failure. If chosen, this node opens a link.
 ///
-/// If there is no candidate, the links of leaving nodes are used.
+/// A node that is about to leave the cluster is never a candidate. Its link is used only if there
+/// is no candidate.
 ///
 /// # Errors
 /// No node has a link, and this node does not open one, because earlier attempts have failed.

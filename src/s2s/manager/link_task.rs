@@ -37,7 +37,7 @@ const LINK_LIFETIME_MIN: Duration = Duration::from_secs(10);
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long the authoritative server of a domain may take to verify a dialback key. This is an
-/// unmeasured default, shorter than the sender of the key usually waits for the result.
+/// unmeasured default. The server that has sent the key usually waits longer for the result.
 const DIALBACK_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {

@@ -1,7 +1,7 @@
-//! Serves a link that this node has opened. A link is a connection that carries stanzas from one
+//! Runs a link that this node has opened. A link is a connection that carries stanzas from one
 //! local domain to one remote domain. The writer sends the stanzas in the link's queue and handles
-//! what the peer sends. When the link ends, the writer returns the stanzas that the peer may not
-//! have received.
+//! what the peer sends. When the link ends, the writer's caller gets back the stanzas that the peer
+//! may not have received.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -260,8 +260,9 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         self.read_limiter.paused_until().max(slowed)
     }
 
-    /// Handles the complete elements in the read buffer, and returns `None` when none are left. If
-    /// a rate limit or flow control pauses reading first, returns the time at which the pause ends.
+    /// Handles the complete elements in the read buffer, and returns `None` when none are left.
+    /// Stops early if a rate limit or flow control requires a pause. The result is then the time at
+    /// which the pause ends.
     async fn handle_received(&mut self) -> Result<Option<Instant>, S2sLinkEnd> {
         loop {
             if let Some(paused_until) = self.read_paused_until() {

@@ -38,8 +38,8 @@ use crate::s2s::negotiation::S2sPolicy;
 use crate::util::supervision::spawn;
 use crate::xmpp::domain_pair::DomainPair;
 
-/// This bit is set in the number of every link, and in no session number. Links and sessions have
-/// rows in the same replicated table, so their numbers must differ.
+/// The bit that distinguishes link numbers from session numbers: it is set only in link numbers.
+/// The cluster replicates the rows of links and of sessions together, so their numbers must differ.
 pub(super) const LINK_NUMBER_BIT: u64 = 1 << 63;
 
 /// Maximum number of links that are being opened at the same time. Further links wait, at most for
@@ -56,12 +56,12 @@ const DIALBACKS_MAX: usize = 64;
 /// without a pause.
 const FAILED_MAX: usize = 10_000;
 
-/// Limit for the stanzas that wait on this node, as a multiple of the limit for one queue
+/// Limit for the total size of this node's queued stanzas, as a multiple of the limit for one queue
 /// (`queue_bytes_max`). This is an unmeasured default.
 ///
-/// The limit applies separately to:
-/// - The queues of all links together. While they are at the limit, this node opens no new links.
-/// - All stanzas in `flow_queues` together.
+/// Two totals each have this limit:
+/// - The bytes in the queues of all links. At the limit, this node opens no new links.
+/// - The bytes in `flow_queues`.
 const FULL_QUEUES_MAX: usize = 256;
 
 /// The links of this node to other servers.
@@ -76,13 +76,14 @@ pub struct S2sLinks<T> {
     pub(super) open_permits: Semaphore,
     pub(super) dialback_permits: Semaphore,
     table: Mutex<S2sLinkTable<T>>,
-    /// The traffic that each server has sent to this node, counted to apply the rate limit of that
-    /// server.
+    /// The traffic that each server has sent to this node, counted to enforce the setting
+    /// `incoming_rate`.
     pub incoming_rates: TrafficMeters,
-    /// The traffic that this node has sent to each server, counted to apply the rate limit of that
-    /// server.
+    /// The traffic that this node has sent to each server, counted to enforce the setting
+    /// `outgoing_rate`.
     pub outgoing_rates: TrafficMeters,
-    /// Keeps stanzas in order until another server or node has received them.
+    /// Queues that keep outgoing stanzas in order. A stanza waits here if it could overtake an
+    /// earlier stanza with the same sender and recipient.
     pub flow_queues: FlowQueues<T>,
     /// Passes to the router the stanzas that other servers send on links opened by this node.
     pub(super) received_sink: received_stanza::S2sStanzaSink,
@@ -95,9 +96,11 @@ pub struct S2sLinks<T> {
 pub(super) struct S2sLinkTable<T> {
     pub(super) links: S2sLinkIndex<TransitToken<T>>,
     pub(super) failed: HashMap<DomainPair, FailedS2sLink>,
-    /// The links that are draining, by number: they accept no new stanzas, but still send earlier
-    /// ones. When such a link refuses a stanza, the stanza's flow (all stanzas between the same two
-    /// addresses) is added to the link's list. The flow then waits until the link has ended.
+    /// For each draining link, by link number: the flows that wait for the link to end. A flow is
+    /// all stanzas from one address to another.
+    ///
+    /// A draining link accepts no new stanzas, but still sends earlier ones. A flow is added when
+    /// the link refuses one of the flow's stanzas.
     pub(super) draining: HashMap<u64, Vec<Arc<FlowTransit>>>,
     pub(super) is_stopping: bool,
 }
@@ -111,14 +114,14 @@ pub struct FailedS2sLink {
     pub retry_at: Instant,
     /// The cause of the last failure.
     pub error: S2sLinkError,
-    /// Identifies the link's row in the cluster's table of links, which tells other nodes of the
-    /// failure.
+    /// Number of this failure's row in the cluster's table of links. Other nodes learn of the
+    /// failure from that row.
     number: u64,
 }
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// Creates an empty table. Stanzas that other servers send back on the links go to
-    /// `received_sink`.
+    /// Creates an empty table. `received_sink` gets the stanzas that other servers send to this
+    /// server on bidirectional links (XEP-0288).
     pub fn new(
         trust: Arc<Trust>,
         resolver: Arc<S2sResolver>,
@@ -162,8 +165,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     /// Queues a stanza on the link with this number, and returns the link.
     ///
     /// A link that is closing refuses the stanza, but may still be sending earlier ones. The
-    /// refused stanza must not overtake them, so it waits until the link has ended. So do later
-    /// stanzas with the same sender and recipient.
+    /// refused stanza must not overtake them, so the caller keeps it in `flow_queues` until the
+    /// link has ended. Later stanzas with the same sender and recipient wait there too.
     ///
     /// # Errors
     /// [`OutboxError`], with the stanza, if the link accepts no more stanzas or its queue is full.
@@ -199,8 +202,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         }
     }
 
-    /// Whether a stanza of this size may take a route. Always returns `true` for a route to another
-    /// node, which checks the size itself.
+    /// Whether a stanza of size `bytes` is within the other server's size limit on `route`. Always
+    /// `true` if `route` leads to another node, because that node checks the size.
     pub fn accepts_size(&self, pair: &DomainPair, route: S2sRoute, bytes: usize) -> bool {
         let S2sRoute::Link(number) = route else { return true };
         // most stanzas are small
@@ -474,9 +477,12 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         }
     }
 
-    /// Whether further stanzas of a flow may take this route. A route over another node is usable
-    /// while that node is in the cluster and has a working link to the other server. A link of this
-    /// node always counts as usable, because [`S2sLinks::enqueue`] checks it.
+    /// Whether `route` can still be used for stanzas between the domains in `pair`. A route over
+    /// another node is usable while that node is in the cluster and has a working link to the other
+    /// server.
+    ///
+    /// A link of this node always counts as usable. If the link has closed, [`S2sLinks::enqueue`]
+    /// refuses the stanza later.
     pub fn is_route_usable(&self, pair: &DomainPair, route: S2sRoute) -> bool {
         let S2sRoute::Node(node) = route else { return true };
         let mut rows = self.rows(pair).into_iter().filter(|row| row.owner == node);
@@ -581,8 +587,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.return_stanzas_of(self.lock(), link, unwritten);
     }
 
-    /// Removes a link that has ended, as [`Self::return_stanzas`] does, but for a caller that has
-    /// already locked the table of this node's links.
+    /// Removes an ended link, and returns its stanzas to `flow_queues` to be routed again. These
+    /// are the stanzas in `unwritten` and in the link's queue. Like [`Self::return_stanzas`], but
+    /// the caller has already locked `table`.
     fn return_stanzas_of(
         &self,
         mut table: MutexGuard<'_, S2sLinkTable<T>>,

@@ -51,7 +51,8 @@ impl OutboxToken for FlowSimToken {}
 struct FlowSimLink {
     items: VecDeque<OutboxItem<TransitToken<FlowSimToken>>>,
     state: State,
-    /// Flows whose stanzas the link has refused. They count as in transit until the link ends.
+    /// Flows that wait for this link to end, because it has refused one of their stanzas. These
+    /// flows count as in transit until then, so that they do not take another route too early.
     waiting: Vec<Arc<FlowTransit>>,
 }
 
@@ -93,7 +94,7 @@ struct FlowSimulation {
     has_all_nodes: bool,
 }
 
-/// Chooses routes at random for the node with this index.
+/// Chooses routes at random for one node. The second field is the node's index.
 struct FlowSimRoutes<'a>(&'a FlowSimulation, usize);
 
 fn pair() -> DomainPair {
@@ -225,8 +226,9 @@ impl FlowSimulation {
     /// Advances the exchange of envelopes by one step for the node `index`.
     ///
     /// The node first handles one acknowledgement. Then one of two things happens:
-    /// - If the node has stanzas in `returned`, it puts the first back into `flow_queues`.
-    /// - If not, a random other node reads its next envelope from this node.
+    /// - If stanzas have come back to the node from a lost node, the first of them is put back into
+    ///   `flow_queues`.
+    /// - If not, a random other node reads its next envelope from the node `index`.
     fn step_envelopes(&self, index: usize) {
         let mut node = self.nodes[index].borrow_mut();
         let acknowledged = node.acknowledged.lock().expect("no panic").pop();

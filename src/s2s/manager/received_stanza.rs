@@ -1,6 +1,6 @@
-//! Stanzas that other servers send back on links opened by this node (XEP-0288). A link is a
-//! connection to another server. Each link has its own channel, from which `s2s/link_input` passes
-//! the stanzas to the router.
+//! Stanzas that other servers send to this server on links opened by this node (XEP-0288). A link
+//! is a connection to another server. Each link has its own channel, from which `s2s/link_input`
+//! passes the stanzas to the router.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ pub enum ReceivedS2sStanza {
 /// What a link needs to receive stanzas and to pass them to the router.
 #[derive(Debug)]
 pub struct S2sStanzaSink {
-    /// Hands new channels to the router. Each link creates its own channel and sends the receiving
-    /// end here.
+    /// Sender that hands new channels to the router. Each link creates a channel for its stanzas,
+    /// and passes that channel's receiver through this sender.
     pub channels: mpsc::Sender<ReceivedS2sStanzas>,
     /// The size limits for stanzas.
     pub limits: Limits,

@@ -23,9 +23,10 @@ use crate::xmpp::jid::Domain;
 /// The port of servers that have no SRV record (RFC 6120 §14.7).
 const DEFAULT_PORT: u16 = 5269;
 
-/// The timeout of one DNS query. A query that fails is repeated at most twice. This is an
-/// unmeasured default. The SRV and address lookups together must finish within the timeout for
-/// opening a connection (`queue_time_max`).
+/// Timeout of one DNS query. This is an unmeasured default.
+///
+/// A query that fails is repeated at most twice. The value must be small enough for the SRV and
+/// address lookups to finish within the timeout for opening a connection (`queue_time_max`).
 const DNS_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum number of hosts of one domain that are tried; further ones are ignored. This is an
@@ -36,12 +37,12 @@ const ENDPOINTS_MAX: usize = 16;
 /// unmeasured default, chosen to be more than any host needs.
 const ADDRESSES_MAX: usize = 8;
 
-/// The lowest port that this server accepts from DNS, apart from `HTTPS_PORT`. Lower ports belong
-/// to other services (RFC 6335 §6).
+/// The lowest port from an SRV record to which this server connects. `HTTPS_PORT` is the only
+/// exception. Lower ports belong to other services (RFC 6335 §6).
 const SYSTEM_PORTS: u16 = 1024;
 
-/// The only port below `SYSTEM_PORTS` that DNS may name: some XMPP servers use it to get through
-/// firewalls.
+/// The only port below 1024 that this server accepts in an SRV record. Some XMPP servers use this
+/// port to get through firewalls.
 const HTTPS_PORT: u16 = 443;
 
 /// Why no server of a domain was found.
@@ -56,8 +57,8 @@ pub enum ResolveError {
     /// The domain declares in DNS that it has no server (RFC 2782, a target of ".").
     #[error("{0} says in DNS that it has no XMPP server")]
     NoService(Domain),
-    /// All addresses of the domain's server are private, or its port is reserved for another
-    /// service.
+    /// All addresses of the domain's server are private, or DNS names a port below 1024 other than
+    /// 443. These low ports belong to other protocols.
     #[error("{0} has only private addresses (s2s_manager.private_addresses) or a reserved port")]
     Private(Domain),
     /// The DNS query failed.

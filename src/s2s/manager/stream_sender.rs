@@ -24,15 +24,15 @@ const OUTBOX_BYTES_MAX: usize = 64 << 10;
 pub struct S2sStreamSender<T> {
     /// Stanzas and other elements that the connection still has to write.
     outbox: Outbox<T>,
-    /// The unacknowledged stanzas; `None` if the peer does not acknowledge stanzas.
+    /// The unacknowledged stanzas; `None` if the stream has no stream management.
     window: Option<AckWindow<OutboxItem<T>>>,
     /// When the pending acknowledgement request was sent, or `None` if no request is pending.
     ack_requested_at: Option<Instant>,
     /// Whether reading from the stream is paused. During a pause, the peer's acknowledgements are
     /// not seen.
     is_reading_paused: bool,
-    /// Detects a peer that does not read: [`Self::send_element`] fails while `outbox` holds more
-    /// than this many bytes, stanzas included.
+    /// Limit for the bytes in `outbox`, counting stanzas and all other elements. Above the limit,
+    /// the peer counts as not reading, and [`Self::send_element`] fails.
     elements_bytes_max: usize,
 }
 
@@ -60,9 +60,9 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Raises the outbox size at which `send_element` fails, to leave room for stanzas. Call this
-    /// before the stream carries a link's stanzas. `queue_bytes_max` is the size limit of the
-    /// link's queue.
+    /// Raises the outbox's size limit, so that the outbox has room for stanzas. Above that limit,
+    /// `send_element` fails. Must be called before the stream carries a link's stanzas.
+    /// `queue_bytes_max` is the size limit of the link's queue.
     ///
     /// Stanzas share the outbox with other elements. Without this call, a backlog of stanzas would
     /// be mistaken for a peer that does not read.
@@ -100,7 +100,7 @@ impl<T: OutboxToken> S2sStreamSender<T> {
     }
 
     /// Removes and returns the unacknowledged stanzas, for a stream that is resumed over another
-    /// connection. `None` if the peer does not acknowledge stanzas.
+    /// connection. Returns `None` if the stream has no stream management.
     pub fn take_window(&mut self) -> Option<AckWindow<OutboxItem<T>>> {
         self.ack_requested_at = None;
         self.window.take()
@@ -118,8 +118,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         self.window.as_ref().map_or(0, AckWindow::sent_count)
     }
 
-    /// Stops counting stanzas, because the peer refuses to acknowledge them. The stanzas that were
-    /// sent count as delivered.
+    /// Turns acknowledgements off, because the peer has refused stream management. Stanzas that
+    /// were already sent are treated as delivered.
     pub fn disable_acks(&mut self) {
         self.ack_requested_at = None;
         let unacknowledged =
@@ -170,9 +170,10 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         Ok(())
     }
 
-    /// Adds data to the outbox, or drops it if the stream has ended. Dropping loses no stanza,
-    /// because callers take none from the link's queue after the end, and `window` keeps the
-    /// unacknowledged ones.
+    /// Adds data to the outbox, or drops the data if the stream has ended.
+    ///
+    /// No stanza is lost. Once the stream has ended, new stanzas stay in the link's queue. This
+    /// sender also keeps sent stanzas until the peer acknowledges them.
     fn write(&self, bytes: Bytes, token: T) {
         let _ = self.outbox.push(bytes, token);
     }
@@ -199,8 +200,9 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         self.is_reading_paused = is_paused;
     }
 
-    /// Returns the time at which this server started waiting for an acknowledgement. Returns `None`
-    /// if no acknowledgement is pending, or while reading is paused.
+    /// Returns the time at which this server started waiting for an acknowledgement, or `None` if
+    /// no acknowledgement is pending. Also returns `None` while this server has paused reading from
+    /// the peer, because an acknowledgement would not be seen.
     pub fn waiting_for_ack_since(&self) -> Option<Instant> {
         self.ack_requested_at.filter(|_| !self.is_reading_paused)
     }

@@ -46,20 +46,21 @@ pub struct TransitToken<T> {
 #[derive(Debug)]
 pub(super) struct FlowTransit {
     pub(super) flow: SourceFlow,
-    /// Whether later stanzas of the flow wait for those in transit. If so, the flow is added to
-    /// `ready` when this `FlowTransit` is dropped.
+    /// Whether later stanzas of the flow wait for those in transit. If so, dropping this
+    /// `FlowTransit` adds the flow to `ready`, the list of flows that may send again.
     is_awaited: AtomicBool,
-    /// Whether forwarding a stanza of the flow to another node has failed, for example because that
-    /// node was lost.
+    /// Whether stanzas of the flow are coming back to this node, because forwarding them to another
+    /// node has failed. For example, that node was lost.
     is_returning: AtomicBool,
     ready: Arc<ReadyFlows>,
 }
 
-/// Flows that may continue: they have waiting stanzas, and none in transit. Each flow is in the
-/// list once.
+/// List of the flows that may send again: they have waiting stanzas, and none in transit any more.
+/// Each flow is in the list once.
 #[derive(Debug, Default)]
 pub(super) struct ReadyFlows {
-    /// The flows that may continue. No other lock is taken while this one is held.
+    /// Flows whose waiting stanzas may be sent, because no earlier stanza is in transit any more.
+    /// No other lock is taken while this one is held.
     flows: Mutex<Vec<SourceFlow>>,
     more: Notify,
 }
@@ -83,9 +84,8 @@ impl FlowTransit {
         self.is_awaited.store(true, Ordering::Release);
     }
 
-    /// Whether forwarding a stanza of the flow to another node has failed, for example because that
-    /// node was lost. If so, further stanzas of the flow wait until none of its stanzas is in
-    /// transit.
+    /// Whether stanzas of the flow are coming back to this node, because forwarding them to another
+    /// node has failed. If so, new stanzas wait until no earlier stanza of the flow is in transit.
     pub(super) fn is_returning(&self) -> bool {
         self.is_returning.load(Ordering::Acquire)
     }

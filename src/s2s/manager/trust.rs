@@ -22,7 +22,7 @@ use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy};
 use crate::xmpp::jid::Domain;
 
-/// Upper limit for the remaining validity of a peer's certificate. A stream ends when the
+/// Longest time for which a stream relies on the peer's certificate. A stream ends when the
 /// certificate expires, or after this time if that is sooner. This is an unmeasured default, longer
 /// than any stream lives.
 const VALIDITY_MAX: Duration = Duration::from_secs(366 * 86_400);
@@ -30,7 +30,8 @@ const VALIDITY_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// Returns whether this server serves a domain at the moment.
 pub type ServesDomain = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
-/// What this server needs to authenticate other servers, and itself to them.
+/// The settings, certificates and keys for mutual authentication between this server and other
+/// servers.
 pub struct Trust {
     /// The configuration as it was when this server started, with normalised domains. The lists of
     /// allowed and blocked domains can change later: see [`Trust::policy`].

@@ -18,7 +18,8 @@ pub struct S2sFeatures {
     pub is_tls_required: bool,
     /// SASL EXTERNAL: authentication by certificate.
     pub external: bool,
-    /// Dialback that reports errors without ending the stream (XEP-0220 §2.4).
+    /// Whether dialback is offered. This server's offer also announces that dialback errors are
+    /// reported without ending the stream (XEP-0220 §2.4).
     pub dialback: bool,
     /// Bidirectional streams.
     pub bidi: bool,

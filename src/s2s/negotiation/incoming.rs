@@ -66,7 +66,7 @@ pub enum IncomingS2sAction {
     Resume(DomainPair, String, u32),
     /// The peer has received this many of our stanzas since stream management was enabled.
     Acknowledged(u32),
-    /// Log and count this failed attempt of the peer to authenticate.
+    /// The peer has failed to authenticate. The caller must log and count the failure.
     AuthFailed,
     /// Write these bytes, then close the stream.
     Close(Bytes, StreamError),
@@ -75,7 +75,7 @@ pub enum IncomingS2sAction {
 /// A dialback key that a peer has sent to us, to be verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DialbackRequest {
-    /// Our domain, and the peer's domain that the key is to authenticate.
+    /// Our domain, and the domain that the peer claims with this dialback key.
     pub pair: DomainPair,
     /// The id of the stream on which the key was sent.
     pub id: String,

@@ -18,7 +18,8 @@ use crate::xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM, TLS};
 pub enum HeaderVersion {
     /// `version='1.0'`.
     One,
-    /// No `version` attribute. Used if the peer's header has no version, or a version below 1.0.
+    /// Our header has no `version` attribute. Used in reply to a peer whose header has no version,
+    /// or a version below 1.0.
     None,
 }
 
@@ -56,7 +57,8 @@ pub fn external_auth(ours: &str) -> Bytes {
     format!("<auth xmlns='{SASL}' mechanism='EXTERNAL'>{name}</auth>").into()
 }
 
-/// `<challenge/>`: asks for the peer's authorization identity, because its `<auth/>` has none.
+/// Builds the `<challenge/>` that asks for the peer's authorization identity. Sent if the peer's
+/// `<auth/>` was empty.
 pub fn challenge() -> Bytes {
     format!("<challenge xmlns='{SASL}'/>").into()
 }
@@ -72,7 +74,8 @@ pub fn bidi(stanza_bytes_max: usize) -> Bytes {
     format!("<bidi xmlns='{BIDI}'>{}</bidi>", stanza_limit::write(stanza_bytes_max)).into()
 }
 
-/// `<db:result/>` with our dialback key for the server of `pair.theirs` (XEP-0220 §2.1.1).
+/// Builds the `<db:result/>` that sends our dialback key to the remote domain `pair.theirs`
+/// (XEP-0220 §2.1.1).
 pub fn result(pair: &DomainPair, key: &str) -> Bytes {
     dialback("result", pair, None, None, |out| escape_text(key, out))
 }
@@ -89,8 +92,8 @@ pub fn result_answer(pair: &DomainPair, verdict: Result<DialbackResult, StanzaCo
     answer("result", pair, None, verdict)
 }
 
-/// Our answer to a server that asks whether we made a dialback key for the stream `id`. If
-/// `verdict` is `Err`, it gives the reason why we cannot tell.
+/// Builds our answer to a server that asks whether we generated a given dialback key for the stream
+/// `id`. An `Err` in `verdict` is the reason why we cannot check the key.
 pub fn verify_answer(
     pair: &DomainPair,
     id: &str,

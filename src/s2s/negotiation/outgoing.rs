@@ -48,8 +48,8 @@ pub enum OutgoingS2sEvent<'a> {
 pub enum OutgoingS2sAction {
     /// Write these bytes.
     Send(Bytes),
-    /// Discard all bytes received before TLS, start TLS, then pass in
-    /// [`OutgoingS2sEvent::Secured`].
+    /// Discard all bytes received so far, and start TLS. After the handshake, pass
+    /// [`OutgoingS2sEvent::Secured`] to the state machine.
     StartTls,
     /// Expect a new stream header from the peer, because SASL has succeeded.
     Restart,

@@ -20,9 +20,11 @@ pub(super) enum CheckedS2sStanza {
 
 /// Parses a stanza and checks its addresses (RFC 6120 §8.1.1.2, §8.1.2.2).
 ///
-/// `ours` is our domain in the stream header. It stands in for the recipient's domain if the stanza
-/// is invalid. `may_send(sender, domain)` tells whether the peer has authenticated for stanzas from
-/// the address `sender` to our `domain`.
+/// `may_send(sender, domain)` tells whether the peer has authenticated for stanzas from the address
+/// `sender` to our `domain`.
+///
+/// A malformed stanza is not an error, provided that its sender is authenticated. For that check,
+/// `may_send` is called with `ours`, our domain in the stream header.
 ///
 /// # Errors
 /// The error with which the stream has to be closed.

@@ -20,16 +20,17 @@ pub(super) struct AcceptedS2sStream {
     pub(super) channel: S2sChannel,
     pub(super) id: String,
     pub(super) ours: Domain,
-    /// The domain that the peer has named as its own, in this header or earlier on the connection.
+    /// The domain that the peer has named as its own, in this stream's header or earlier on the
+    /// connection.
     pub(super) theirs: Option<Domain>,
     /// The peer's domain, if the peer has authenticated with SASL EXTERNAL.
     pub(super) certified: Option<Domain>,
     pub(super) pairs: Vec<(DomainPair, DialbackState)>,
     pub(super) failures: u32,
     pub(super) is_challenged: bool,
-    /// The peer's pending request for a bidirectional stream (XEP-0288). The value is the largest
-    /// stanza that the peer accepts from us, in bytes. `None` if the peer has made no request, or
-    /// once [`Self::enable_bidi`] has acted on it.
+    /// Size in bytes of the largest stanza that the peer accepts from us. `Some` only from the
+    /// peer's request for a bidirectional stream (XEP-0288) until [`Self::enable_bidi`] acts on
+    /// that request.
     pub(super) accepted_bytes_max: Option<usize>,
     /// Number of stanzas received since the peer enabled stream management (XEP-0198), or `None` if
     /// it is not enabled.

@@ -103,8 +103,8 @@ fn bidi_is_requested_with_tls_before_authentication() {
     assert_eq!(asking.receive(&features(&[OFFER])), "verify a.example b.example k");
 }
 
-/// Opens a bidirectional stream to the peer. `last` lists the features that the peer offers after
-/// authentication.
+/// Opens a bidirectional stream to the peer. `last` is the peer's final set of stream features,
+/// offered after authentication.
 fn open(last: &[&str]) -> OutgoingStreamTest {
     let mut stream = OutgoingStreamTest::secured(STRICT_BIDI, &["b.example"]);
     assert_eq!(stream.receive(&features(&[OFFER, EXTERNAL])), "bidi, auth EXTERNAL");
