@@ -24,8 +24,8 @@ use crate::xmpp::jid::Domain;
 /// Remaining validity below which a certificate is reported as a fault. For a certificate from
 /// ACME, the threshold is at most a quarter of the certificate's lifetime.
 ///
-/// Automatic renewal normally happens a month before expiry. With so little time left, the renewal
-/// must have failed.
+/// Automatic renewal normally happens a month before expiry. So if a certificate falls below the
+/// threshold, its renewal must have failed.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// Interval at which a node checks its certificates.
@@ -58,9 +58,9 @@ pub struct CertificateWatch {
     domains: Vec<Domain>,
     /// Trusted certificate authorities of this system; read at the first use.
     roots: OnceLock<Roots>,
-    /// The certificate files whose expiry time `update_metrics` last exported as a metric. When a
-    /// file is no longer in use, its metric is set to NaN, so that a stale value does not trigger
-    /// an alert.
+    /// The certificate files that currently have a metric for their expiry time. When a file is no
+    /// longer in use, `update_metrics` sets the file's metric to NaN. A stale value could otherwise
+    /// trigger an alert.
     files_in_metric: Mutex<BTreeSet<String>>,
 }
 
@@ -148,8 +148,8 @@ impl CertificateWatch {
         faults
     }
 
-    /// Whether verification of `chain` fails to reach a root certificate that this system trusts.
-    /// The usual cause is a missing intermediate certificate.
+    /// Whether `chain` leads to none of this system's trusted root certificates. The usual cause is
+    /// a missing intermediate certificate.
     ///
     /// A chain is checked only if its last certificate has a URL for downloading its issuer's
     /// certificate, as those from public authorities usually do. For other chains the result is

@@ -111,8 +111,8 @@ pub async fn drain(
 }
 
 impl Admin {
-    /// Handles the request of another node to list the component instances that are connected to
-    /// this node, or to drain one of them.
+    /// Handles another node's request about the component instances on this node. The request
+    /// either asks for a list of the instances, or starts or ends the drain of one instance.
     pub(super) fn answer_component_request(&self, request: NodeRequest) {
         let answer = match serde_json::from_slice(&request.body) {
             Ok(ComponentNodeRequest::List) => serde_json::to_vec(&self.local_instance_details()),

@@ -368,7 +368,8 @@ pub enum ControlResponse {
     Components {
         /// Sorted by domain and name.
         components: Vec<ComponentInstanceInfo>,
-        /// Names of the nodes that did not answer. Their instances are listed without details.
+        /// Names of the nodes that did not answer. The components connected to those nodes are
+        /// listed without details.
         silent: Vec<String>,
     },
     /// A page of accounts, or of chat rooms if the command was `RoomList`.
@@ -1010,8 +1011,8 @@ pub enum ExportCursor {
     /// means the first PEP node.
     Published(String),
     /// Continue with the archived messages, starting at this key. An empty key means the first
-    /// archived message. Any other value is the key of the last exported message, followed by a
-    /// zero byte.
+    /// archived message. Any other key points just past the last exported message: it is that
+    /// message's key plus a zero byte.
     Archive(Vec<u8>),
 }
 

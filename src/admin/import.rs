@@ -72,9 +72,9 @@ struct ImportSettings {
 /// is hashed, which would cost every node a separate commit per account.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Receiver of the channel `accounts`, held until this account is ready to be written or is
-    /// refused. Each account of the import holds one receiver. No account is written until all
-    /// receivers have been dropped.
+    /// Guard that keeps all accounts of the import request from being written. It is dropped when
+    /// this account is ready to be written, or is refused. The channel `accounts` closes once every
+    /// account has dropped its guard.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -137,11 +137,11 @@ pub struct ImportResult {
 pub enum ImportOutcome {
     /// The account or chat room was created.
     Made,
-    /// The account or chat room already existed, and any missing data was added. The outcome is
-    /// `Refused` instead, unless these conditions hold:
-    /// - An existing account already has the same password as the imported one, or an external
-    ///   service checks its passwords.
-    /// - An existing room shares an owner with the imported one.
+    /// The account or chat room already existed, and any missing data was added.
+    ///
+    /// An existing account must have the same password as the imported one, unless an external
+    /// service checks the password. An existing room must share an owner with the imported one. An
+    /// account or room that does not match gets the outcome `Refused`.
     ///
     /// A room that was destroyed on this server also gets the outcome `Known`, but is not restored.
     Known,
@@ -156,9 +156,9 @@ pub enum ImportOutcome {
 }
 
 impl WriteBarrier {
-    /// Creates the barrier handle for one account. The handle delays the writing of all other
-    /// accounts until this account is ready too. The handles signal their readiness through the
-    /// shared channel `accounts`.
+    /// Adds one account to the barrier. The other accounts are then not written until this account
+    /// has been checked and converted to rows, or has been refused. All accounts of an import
+    /// request must use the same channel `accounts`.
     fn new(accounts: &Arc<watch::Sender<()>>) -> Self {
         Self { accounts: Arc::clone(accounts), unready: Some(accounts.subscribe()) }
     }
@@ -334,9 +334,10 @@ async fn try_import_part(
     Ok(outcome)
 }
 
-/// Decides the outcome of importing a chat room. Returns `Made` if the room is new. Returns `Known`
-/// if the room already exists, or if it was destroyed on this server; a destroyed room is not
-/// restored. If the room is refused, the error says why.
+/// Checks whether a chat room may be imported, and returns the outcome to report. Writes nothing.
+///
+/// The outcome is `Made` for a new room, and `Known` for an existing one. A room that was destroyed
+/// on this server is also `Known`, and is not restored. If the room is refused, the error says why.
 fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<ImportOutcome, String> {
     let text = |error: StoreError| error.to_string();
     match stored_room(admin, jid).map_err(text)? {

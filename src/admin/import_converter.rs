@@ -41,8 +41,8 @@ use crate::xmpp::stanza::Stanza;
 /// archive keeps the order of the file. Beyond it, the message is placed by its own timestamp.
 const SAME_TIME_MICROS: u64 = 1_000_000;
 
-/// Timestamps of the archived message and the offline message that were imported last for an
-/// account, in microseconds since 1970. A field is 0 until the first such message is imported.
+/// Timestamps of an account's last imported archived message and last imported offline message, in
+/// microseconds since 1970. A field is 0 until a message of its kind has been imported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastTimes {

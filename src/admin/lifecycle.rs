@@ -32,9 +32,9 @@ const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long another node may take to answer a request to start or end its drain.
 const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long `answer_drain_request` delays its answer if the drain has a deadline. The delay lets it
-/// report an immediate failure. After the delay, the answer says that the drain has begun, and the
-/// drain continues in the background.
+/// How long `answer_drain_request` waits for the result of a drain that has a deadline. If the
+/// drain finishes or fails within this time, the answer reports the result. Otherwise the answer
+/// says that the drain has begun, and the drain continues in the background.
 const DRAIN_BEGUN_AFTER: Duration = Duration::from_millis(100);
 
 /// Longest allowed deadline of a drain, in seconds: one week.
@@ -64,12 +64,12 @@ pub(super) enum DrainError {
     Unable(String),
 }
 
-/// Lets commands request the stop of this process, and wait for the result.
+/// Handle with which a command can ask this process to stop, and can wait for the result.
 #[derive(Debug)]
 pub struct ProcessStop {
     requested: Notify,
-    /// Tells the commands that requested the stop how it went, in a text for operators. The value
-    /// is `None` until the process is about to end.
+    /// The result of the stop, as a text for operators; `None` until the process is about to end. A
+    /// command waits for this text after it has requested the stop.
     result: watch::Sender<Option<String>>,
     /// Limits the commands that run concurrently on the control socket to [`COMMANDS_MAX`]. Each
     /// command holds one permit until it is answered.

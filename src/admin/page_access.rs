@@ -42,9 +42,9 @@ pub enum PageAccess {
 
 /// Checks that `request` needs no token. All of these must hold:
 ///
-/// - `access` allows users on this machine to go without a token.
+/// - `access` lets users on this machine go without a token.
 /// - The request comes from this machine, and not through a proxy.
-/// - The request is addressed to a host that `is_local_host` accepts.
+/// - The request is addressed to `localhost`, a subdomain of `localhost`, or an IP address.
 ///
 /// # Errors
 ///
@@ -70,9 +70,11 @@ pub(super) fn check_local(access: PageAccess, request: &Request) -> Result<(), &
 /// Checks that a request for the page's data may be answered without a token. All of these must
 /// hold:
 ///
-/// - The request passes `check_local`.
-/// - It has the header `PAGE_HEADER`.
-/// - It was not triggered by another web site in the user's browser.
+/// - `access` lets users on this machine go without a token.
+/// - The request comes from this machine, and not through a proxy.
+/// - The request is addressed to `localhost`, a subdomain of `localhost`, or an IP address.
+/// - The request has the header `X-Jabiru-Page`, which the status page adds.
+/// - The request was not triggered by another web site in the user's browser.
 ///
 /// # Errors
 ///

@@ -33,8 +33,8 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of nodes for which the interval between clock checks grows by one
-/// [`CLOCK_CHECK_INTERVAL`]. For example, a cluster of 9 to 16 nodes checks at twice that interval.
+/// Size of the largest cluster that checks its clocks every [`CLOCK_CHECK_INTERVAL`]. A cluster of
+/// up to twice this size checks half as often, and so on.
 ///
 /// Large clusters check less often because each node has to ask all others. This is an unmeasured
 /// default.

@@ -57,7 +57,7 @@ pub enum ServersError {
     /// it nevertheless.
     #[error("{0} was not blocked by a command; the configuration may block it")]
     NotBlocked(Domain),
-    /// The cluster could not store that the server is unblocked.
+    /// The cluster could not store the removal of the block.
     #[error(transparent)]
     Change(#[from] ChangeError),
     /// The block could not be set.

@@ -62,9 +62,10 @@ impl ClientAuthorities {
     /// Returns the accounts that a client may log in to with its certificate. `chain` holds the
     /// certificates that the client presented, beginning with its own.
     ///
-    /// The result has the accounts that the certificate names, but only those whose domain the
-    /// signing authorities may certify (X.509 name constraints). It is empty if the certificate has
-    /// expired or is not signed by one of the authorities.
+    /// The client's certificate names the accounts. An account is left out if X.509 name
+    /// constraints in the certificate's chain of trust do not permit the account's domain. The
+    /// result is empty if the certificate has expired, or if `chain` leads to none of the
+    /// configured authorities.
     pub fn accounts(&self, chain: &[CertificateDer<'_>]) -> Vec<BareJid> {
         let Some((own, others)) = chain.split_first() else { return Vec::new() };
         let addresses = xmpp_addresses(own);

@@ -220,8 +220,8 @@ impl C2sListener {
         Arc::clone(&settings)
     }
 
-    /// Answers `request` if another node asks in it for the failed logins of an account. Returns
-    /// `None` in that case. Any other request is given back to the caller as `Some`.
+    /// Answers another node's request for the failed logins of an account, and returns `None`. If
+    /// `request` is of any other kind, returns it unanswered.
     pub fn answer_failed_logins(&self, request: NodeRequest) -> Option<NodeRequest> {
         self.logins.answer_request(request)
     }

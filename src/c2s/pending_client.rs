@@ -517,10 +517,9 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Finishes a connection that did not lead to a session: closes it, or serves it to its end if
-    /// it is used for HTTP.
+    /// Finishes a connection that did not lead to a session. If the connection carries a file
+    /// transfer or BOSH requests, serves it to its end. Closes any other connection.
     ///
-    /// Only HTTP connections for a file transfer or for BOSH are served (see the field `transfer`).
     /// `connection` is `None` if there is no stream left to close.
     pub(super) async fn close(
         &mut self,

@@ -77,7 +77,7 @@ pub fn block(args: &BlockArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
     request_and_show(&args.socket, &load, request, args.json)
 }
 
-/// Removes the block of a server, an account or an address.
+/// Removes the block of a server, an account, an IP address or a network.
 pub fn unblock(args: &UnblockArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let request = AbuseRequest::Unblock { target: args.target.clone() };
     request_and_show(&args.socket, &load, request, false)

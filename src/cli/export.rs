@@ -25,7 +25,8 @@ pub struct ExportArgs {
     /// Export only this domain.
     #[arg(long, value_name = "DOMAIN", conflicts_with = "accounts")]
     domain: Option<String>,
-    /// The file to write, which only its owner can read. Default: standard output.
+    /// The file to write. The command makes it readable only by its owner. Default: standard
+    /// output.
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }

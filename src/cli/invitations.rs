@@ -33,7 +33,7 @@ struct NewInvitationArgs {
     /// The username of the new account. Default: the invited person chooses one.
     #[arg(long, value_name = "NAME")]
     account: Option<String>,
-    /// An account that becomes a contact of the new one: user@domain
+    /// An existing account that becomes a contact of the invited person: user@domain
     #[arg(long, value_name = "ACCOUNT")]
     contact: Option<String>,
     /// Let several people use the invitation, each to create one account.

@@ -128,8 +128,9 @@ fn has_ended(stat: Option<&str>, threads: usize) -> bool {
     state.is_none_or(|state| state.starts_with(['Z', 'X']) && threads <= 1)
 }
 
-/// Waits until the node's process has ended, and then prints the response to `stop` or `leave`. The
-/// wait is needed because the node cannot be started again while its old process exists.
+/// Waits until the node's process has ended, and then prints `response`, the node's answer to the
+/// command `stop` or `leave`. The wait is needed because the node cannot be started again while its
+/// old process exists.
 ///
 /// Does not wait if `process` is `None`, or if the response is not `Done`. Prints an error instead
 /// of the response if the process still runs after `END_TIME_MAX`.

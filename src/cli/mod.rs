@@ -71,7 +71,7 @@ struct Cli {
     #[command(subcommand)]
     command: CliCommand,
     /// A configuration file. If several are given, later files override earlier ones. Default:
-    /// jabiru.toml in this folder, or /etc/jabiru/jabiru.toml.
+    /// jabiru.toml in the current directory, or /etc/jabiru/jabiru.toml.
     #[arg(short, long = "config", global = true, value_name = "FILE")]
     config: Vec<PathBuf>,
     /// Set a configuration key, for example cluster.name=a. This overrides all files and

@@ -171,7 +171,7 @@ enum UserCommand {
         /// The account, as user@domain.
         account: String,
     },
-    /// Check whether an account can log in with a password.
+    /// Check whether a given password is accepted for an account.
     Check(PasswordArgs),
 }
 

@@ -63,12 +63,12 @@ impl AckDuty {
 
     /// Acknowledges the delivery after it was processed, so that the sending node may forget it.
     ///
-    /// If upper modules call this before they ask for the next `ClusterEvent`, the acknowledgement
-    /// is sent at once. A sending node that waits for such quick processing is then not delayed.
-    /// For example, a chat room waits until its backup node has a copy of each change.
+    /// The acknowledgement is sent at once if upper modules have not yet asked for the next
+    /// `ClusterEvent`. The reason is that the sending node may be waiting. For example, a chat room
+    /// waits until its backup node has a copy of each change.
     ///
-    /// A later call counts as not urgent: the acknowledgement may wait a few milliseconds to be
-    /// sent with others.
+    /// If upper modules have already asked for the next event, the acknowledgement is not urgent.
+    /// It may then wait a few milliseconds to be sent with others.
     pub fn acknowledge(mut self) {
         self.is_done = true;
         self.queue_ack(self.event == self.cluster.events.current());

@@ -32,7 +32,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Dummy destination, used to ask the kernel for the local address of the default route. This node
-/// announces that local address if no route except loopback leads to a seed or another node.
+/// normally announces the local address from which it reaches a seed or another node. If that
+/// search finds nothing or only a loopback address, this node announces the address of the default
+/// route.
 ///
 /// The destination is reserved for documentation (RFC 5737), so only the default route matches it.
 /// No packet is sent there.

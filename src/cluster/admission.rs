@@ -107,8 +107,8 @@ async fn ask_seeds(
     admission
 }
 
-/// Returns the answer with the higher precedence: `current` (the result so far) or `verdict` (the
-/// answer of one more seed). `by` is the address of that seed.
+/// Combines the answers of the seeds by precedence. `current` is the result so far, and `verdict`
+/// is a new answer from the seed at the address `by`. Returns whichever has the higher precedence.
 ///
 /// `NameTaken` (another node has this node's name) has the highest precedence, because perhaps only
 /// one seed knows the other node. `Admitted` takes precedence over `Removed`, because a seed may

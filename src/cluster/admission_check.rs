@@ -12,11 +12,13 @@ use crate::cluster::proof::{AdmissionVerdict, HandshakeRequest};
 
 /// Decides whether to admit `node`, which has already proved that it knows the cookie.
 ///
-/// If another running node has the same name, the result depends on `request`:
+/// A starting node first asks whether it may join, and only later requests a lasting connection
+/// ([`HandshakeRequest::Link`]). `request` says which step this is. If another running node has the
+/// same name as `node`, the two steps have different results:
 ///
-/// - If `node` only asks for admission, it is refused.
-/// - If `node` asks for a lasting connection ([`HandshakeRequest::Link`]), the conflict is ignored
-///   here. The cluster's state machine then keeps whichever of the two nodes started later.
+/// - In the first step, `node` is refused.
+/// - In the second step, this function ignores the conflict. The cluster's state machine then keeps
+///   whichever of the two nodes started later.
 pub(super) async fn decide_admission(
     cluster: &Arc<Cluster>,
     node: &ClusterNode,

@@ -118,7 +118,8 @@ pub enum CoreEvent {
         to: NodeId,
         /// The payload; not empty.
         body: Bytes,
-        /// Holds the observer, if any, that is told what happens to `body`.
+        /// The sending module's callbacks for this delivery, if any. They are called when the
+        /// receiving node has received or processed `body`, or when the delivery fails.
         token: EnvelopeToken,
     },
     /// Asks the core to send `body` without acknowledgement, so `body` may get lost.
@@ -142,7 +143,7 @@ pub enum CoreEvent {
     /// [`CoreEvent::Flush`], because that node may be waiting. Without this event, the core may
     /// wait some milliseconds, so that one acknowledgement covers several deliveries.
     AckAwaited {
-        /// The node by which the acknowledgement is awaited: the sender of the delivery.
+        /// The node that sent the delivery and may be waiting for the acknowledgement.
         by: NodeId,
     },
     /// This node has a new state: announce it to the other nodes.

@@ -15,10 +15,10 @@ use std::time::Duration;
 /// round trips well under 50 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreSettings {
-    /// Interval at which the core checks its timeouts while any other node may have failed or may
-    /// be new. This is an unmeasured default.
+    /// Shortest interval at which the core checks its timeouts. This is an unmeasured default.
     ///
-    /// While all nodes are responding, the core checks less often:
+    /// The core uses this interval while another node is silent or has just appeared, or while two
+    /// members have no link. At other times the core checks less often:
     ///
     /// - at each heartbeat, if it is waiting for a reply from another node;
     /// - otherwise once per `digest_interval`.
@@ -45,19 +45,21 @@ pub struct CoreSettings {
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// Wait before this node declares a peer dead after the peer's host has refused a connection.
-    /// Gossip must hear nothing from the peer for this long. The default is one and a half gossip
-    /// intervals (not measured).
+    /// Length of the silence in gossip that confirms a peer's death. It applies when the peer's
+    /// host has refused a connection. This node then declares the peer dead once gossip has heard
+    /// nothing from the peer for this long. The default is one and a half gossip intervals (not
+    /// measured).
     ///
-    /// This wait applies only if this node has no neighbour besides the peer. Otherwise the
+    /// The silence is required only if this node has no neighbour besides the peer. Otherwise the
     /// neighbours serve as confirmation: if the peer were alive, they would report a link with it.
     pub death_confirmation: Duration,
     /// Shortest gap between two events, including timer events, that counts as a stall: a time in
     /// which this process did not run.
     ///
     /// The value plus 1.25 heartbeat intervals must be less than `fresh_max`, the silence after
-    /// which a link no longer counts as working. Heartbeats arrive up to 1.25 intervals apart, and
-    /// an unnoticed stall adds up to `stall_min` to that gap.
+    /// which a link no longer counts as working. The reason is that heartbeats normally arrive up
+    /// to 1.25 intervals apart. A stall too short to be detected can delay a heartbeat by almost
+    /// `stall_min` more.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
     /// node dead. The default is three heartbeat intervals.
@@ -70,8 +72,8 @@ pub struct CoreSettings {
     /// unmeasured default.
     pub purge_after: Duration,
     /// Interval at which this node sends one digest (versions and a checksum of ephemeral rows).
-    /// Each digest goes to a single node, and the other nodes take turns. The receiver requests the
-    /// changes that it has missed.
+    /// Each digest goes to one node only; this node picks the receivers in rotation. The receiver
+    /// requests the changes that it has missed.
     pub digest_interval: Duration,
     /// Pause after the first failed attempt to connect to another node. Each further failure
     /// doubles the pause until it reaches `redial_max`. This is an unmeasured default.
@@ -155,8 +157,9 @@ pub struct CoreCounts {
     pub hidden: u64,
     /// Number of times that a former member became a member again without a restart.
     pub shown_again: u64,
-    /// Detected stalls of this process. One stall may count twice, because the driver and the core
-    /// each detect it.
+    /// Number of detected stalls. A stall is a time in which this process did not run, for example
+    /// because its host was suspended. One stall may count twice, because both the core and a timer
+    /// task detect stalls.
     pub stalls: u64,
     /// Received envelopes that were accepted and passed on for processing.
     pub delivered: u64,

@@ -45,7 +45,7 @@ use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::metrics;
 use crate::xmpp::jid::Domain;
 
-/// Name of the folder with the ordered certificates, in the data directory.
+/// Name of the folder in the data directory that holds the certificates obtained by ACME.
 const FOLDER: &str = "acme";
 
 /// Topic (type number) of the node-to-node request that shares ACME challenges. The node that
@@ -102,8 +102,8 @@ pub fn check(config: &Config) -> Result<(), String> {
 /// Reads the state of all certificates from the files in the data directory. Use this function when
 /// the node is not running.
 ///
-/// The certificates are those for the names in `config.domains`. If that list is empty, they are
-/// those for `domains`, the names at which clients and other servers reach this server.
+/// The result covers the names in `config.domains`. If none are configured, it covers the argument
+/// `domains`: the names at which clients and other servers reach this server.
 pub fn installed_certificates(
     config: &Config,
     domains: &[Domain],
@@ -124,7 +124,7 @@ pub fn installed_certificates(
     certificates_for(domains).into_iter().map(state).collect()
 }
 
-/// The state of an ordered certificate.
+/// The state of a certificate that the cluster obtains by ACME.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateStatus {
     /// The domain of the certificate. All other names in the certificate are subdomains of it.

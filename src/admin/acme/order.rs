@@ -43,7 +43,8 @@ const POLLS: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(120));
 /// validation. The authority may still be checking them. This is an unmeasured default.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Pause between two polls for the validation results of a failed order (`refused_names`).
+/// Pause between two polls of the authority after one name of an order has failed validation. This
+/// node keeps polling to learn whether the other names fail too.
 const NAMES_PAUSE: Duration = Duration::from_millis(500);
 
 /// Time limit for another node to confirm that it has received the challenges of an order. Every

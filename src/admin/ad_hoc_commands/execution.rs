@@ -1,8 +1,8 @@
 //! Carries out the ad-hoc commands that `administration` lists.
 //!
-//! A purge command deletes old accounts or messages, and may need several calls. Each call stops
-//! after a few seconds and asks the user whether to continue. Between calls, the command's progress
-//! is stored as extra entries among the values of the submitted form.
+//! A purge command deletes old accounts or messages, and may need several calls. A call handles one
+//! form submission by the user. Each call stops after a few seconds and asks the user whether to
+//! continue. Between calls, this node stores the command's progress as extra values of the form.
 //!
 //! The command `purge-messages` divides its work into parts. A part is one kind of stored message
 //! (such as offline messages) in one domain.
@@ -36,17 +36,17 @@ use crate::xmpp::namespaces::COMMANDS;
 /// because the size of a stanza is limited.
 const LISTED_MAX: usize = 1_000;
 
-/// Name of the form value that holds the position at which the next call of a purge command
-/// continues (`PurgeOptions::from`). [`purge_outcome`] sets this value.
+/// Name of a form value. The value tells the next call of a purge command where to continue
+/// (`PurgeOptions::from`). [`purge_outcome`] sets it.
 const NEXT_FROM: &str = "next-from";
-/// Name of the form value that says at which part the next call of `purge-messages` continues. The
-/// value is an index into the list from [`purge_parts`].
+/// Name of a form value. The value tells the next call of `purge-messages` at which part to
+/// continue, as an index into the list from [`purge_parts`].
 const NEXT_PART: &str = "next-part";
-/// Name of the form value that counts the accounts or messages that a command has deleted so far,
-/// in all its calls.
+/// Name of a form value. The value counts the accounts or messages deleted so far, over all calls
+/// of a purge command.
 const PURGED_COUNT: &str = "purged-count";
-/// Name of the form value that lists the accounts and rooms whose data a command has deleted so
-/// far, in all its calls.
+/// Name of a form value. The value lists the accounts and rooms purged so far, over all calls of a
+/// purge command.
 const PURGED_OWNERS: &str = "purged-owners";
 
 impl AdHocCommand {

@@ -67,7 +67,7 @@ pub(super) struct BlockTerms {
     pub(super) duration: Option<Span>,
 }
 
-/// Lists the servers, accounts and addresses that were blocked by a command or through this API.
+/// Lists the servers, accounts and IP addresses that were blocked by a command or through this API.
 #[utoipa::path(
     get, path = "/api/v1/blocks", tag = "abuse",
     operation_id = "list_blocks",

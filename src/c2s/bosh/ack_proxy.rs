@@ -39,9 +39,10 @@ pub(super) enum AckProxy {
 /// What to do with an element that passes between the client and the stream, in either direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AckProxyAction {
-    /// Forward the element to the other side: from the client to the stream, or the reverse.
+    /// Forward the element to its receiver: from the client to the stream, or the reverse.
     Forward,
-    /// Send the given bytes to the other side, then forward the element to that same side.
+    /// Forward the element to its receiver (the stream or the client), but send the given bytes
+    /// ahead of the element.
     ForwardAfter(Bytes),
     /// Drop the element, because it was meant for this module.
     Discard,

@@ -56,8 +56,8 @@ pub(super) struct NewBoshStream {
     pub(super) address_permit: AddressPermit,
 }
 
-/// Guard that removes a session from the session table when it is dropped. The fields are the table
-/// and the session id.
+/// Guard for one entry in this node's map of BOSH sessions. Dropping the guard removes the entry.
+/// The fields are the map and the session id.
 pub(super) struct BoshSessionEntry(
     pub(super) Arc<DashMap<String, mpsc::Sender<BoshRequest>>>,
     pub(super) String,
@@ -70,7 +70,7 @@ impl Drop for BoshSessionEntry {
 }
 
 impl BoshSessions {
-    /// Creates an empty session table that holds at most `sessions_max` sessions.
+    /// Creates an empty map of BOSH sessions, with a limit of `sessions_max` sessions.
     pub(super) fn new(sessions_max: usize) -> Self {
         let (new_streams, new_stream_receiver) = mpsc::channel(NEW_STREAMS_MAX);
         Self {

@@ -28,8 +28,8 @@ pub struct Config {
     /// WebSocket URL that web clients get when they look up the service (XEP-0156). If it is not
     /// set, the URL is built from the host name in the client's lookup request.
     pub service_url: Option<WebSocketUrl>,
-    /// URL at which web clients reach this node directly, not through a load balancer. Other nodes
-    /// redirect web clients to this URL while they drain or are slow to join the cluster
+    /// URL at which web clients reach this node directly, not through a load balancer. If another
+    /// node is draining or is slow to join the cluster, it can redirect web clients to this URL
     /// (RFC 7395 §3.6.1).
     pub public_url: Option<WebSocketUrl>,
     /// How often the server sends a ping on each connection, so that proxies do not close it. A

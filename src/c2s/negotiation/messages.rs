@@ -68,8 +68,9 @@ pub fn features_after_auth(others: &str) -> Bytes {
     ))
 }
 
-/// Builds the stream features that are sent after SASL2 has established a session. `others` holds
-/// all the features to offer, as XML; resource binding is not among them.
+/// Builds the stream features that are sent after SASL2 has established a session. The session
+/// already has a resource, so this function adds no feature for resource binding. It offers only
+/// the features in `others`, which are given as XML.
 ///
 /// `has_acks` says whether stream management (XEP-0198) is already enabled. If so, `<sm/>` is
 /// removed from the features, because clients would otherwise enable it again.

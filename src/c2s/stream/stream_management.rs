@@ -216,8 +216,8 @@ impl C2sListener {
     }
 
     /// Builds the description of a client for [`ClientTokens`], which tracks the client's stanzas.
-    /// The description holds the JID of `session`, `lang`, and a channel that returns undelivered
-    /// messages to the router. `lang` is the `xml:lang` of the client's stream.
+    /// The description holds the session's JID, the stream's `xml:lang` (`lang`), and a channel for
+    /// returning undelivered messages to the router.
     pub(in crate::c2s) fn counted_client(
         &self,
         session: &BoundSession,

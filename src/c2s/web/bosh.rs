@@ -45,11 +45,10 @@ pub(super) const PATH: &str = "/http-bind";
 
 /// Numbers that identify the types of requests between nodes.
 mod topic {
-    /// Request to answer a client's HTTP request. A node sends it to the node that has the client's
-    /// session.
+    /// Forwards a client's HTTP request to the node that has the client's session.
     pub(super) const ANSWER: u8 = 34;
-    /// Request to start a session for a client. A node sends it when that node itself accepts no
-    /// new clients.
+    /// Asks another node to start a session for a client, because the sending node accepts no new
+    /// clients.
     pub(super) const BEGIN: u8 = 35;
     /// Notice that a client has disconnected before its forwarded request was answered.
     pub(super) const LOST: u8 = 36;

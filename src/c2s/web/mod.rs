@@ -97,9 +97,9 @@ impl PendingClient<'_> {
     /// Answers the first HTTP request of a connection. Returns `Ok` only if the request starts a
     /// WebSocket, on which the XMPP negotiation then goes on.
     ///
-    /// No XMPP stream follows any other request, so even a successful one gives `Err`. The caller
-    /// then calls [`PendingClient::close`]. Despite its name, that function keeps serving
-    /// connections for file transfers and BOSH. All other connections are closed.
+    /// Every other request gives `Err`, even if it succeeds, because no XMPP negotiation follows.
+    /// The caller then calls [`PendingClient::close`]. Despite its name, that function keeps
+    /// serving connections for file transfers and BOSH. All other connections are closed.
     pub(super) async fn serve_http(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,

@@ -31,11 +31,11 @@ const ADDRESSES: &str = "http://jabber.org/protocol/address";
 const OMEMO_HINT: &str = "I sent you an OMEMO encrypted message but your client doesn’t seem to \
                           support that. Find more information on https://conversations.im/omemo";
 
-/// How to restore the value of a compressed attribute. The input has the attribute's one-byte code,
-/// and for some attributes also a text.
+/// How to restore the value of a compressed attribute. In a compressed message, an attribute is a
+/// one-byte code. Some codes are followed by a text.
 #[derive(Clone, Copy)]
 enum AttributeValue {
-    /// The value is the text in the input.
+    /// The value is the text after the attribute's code.
     Text,
     /// The value is always this text.
     Fixed(&'static str),
@@ -43,10 +43,11 @@ enum AttributeValue {
     Owner,
     /// The value is the address of the other party of the conversation.
     Peer,
-    /// The value is the bare address of the archive's owner, with the text in the input appended.
+    /// The value is the bare address of the archive's owner, plus the text after the attribute's
+    /// code.
     OwnerAndText,
-    /// The value is the address of the other party of the conversation, with the text in the input
-    /// appended.
+    /// The value is the address of the other party of the conversation, plus the text after the
+    /// attribute's code.
     PeerAndText,
 }
 

@@ -233,10 +233,11 @@ impl EjabberdReader {
         Ok(())
     }
 
-    /// Adds the rows that do not name their account or chat room to the owner's data in `accounts`.
+    /// Assigns the remaining rows to their accounts and chat rooms in `accounts`.
     ///
-    /// Such a row has only an id, for example that of a PEP node, and another table says who owns
-    /// that id. So call this only after all tables have been read.
+    /// These rows have only an id instead of an address, for example the id of a PEP node. Another
+    /// table maps each id to an account or room. So call this function only after all tables have
+    /// been read.
     fn assign_rows(&mut self) {
         let accounts = &mut self.accounts;
         for (id, (origin, jid, options)) in std::mem::take(&mut self.mongooseim_rooms) {

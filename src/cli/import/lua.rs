@@ -75,7 +75,8 @@ impl LuaValue {
 }
 
 impl LuaTable {
-    /// Adds a value under a key. An earlier value under the same key is not replaced.
+    /// Adds a value under a key. If the key already has a value, the table keeps both values, and
+    /// `get` returns the earlier one.
     pub(super) fn insert(&mut self, key: LuaValue, value: LuaValue) {
         self.named.push((key, value));
     }

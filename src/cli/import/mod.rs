@@ -104,8 +104,8 @@ pub struct ImportArgs {
 
 /// The contents of one request: parts of the data of one or more accounts.
 ///
-/// `origins[i]` says where in the input files `parts[i]` was read. Its first entry is for the
-/// account, and the following entries are for the part's elements.
+/// `origins[i]` lists the file positions at which `parts[i]` was read: first the position of the
+/// account, then the position of each element.
 #[derive(Debug, Default)]
 struct ImportBatch {
     parts: Vec<ImportPart>,
@@ -126,9 +126,10 @@ struct ImportRunReport {
     /// Accounts that are skipped because no client could log in to them. The files contain data for
     /// such an account but no password, and the node has no external authentication service for it.
     unclaimed_accounts: HashSet<String>,
-    /// Domains for which the summary does not warn about missing passwords. Either the node does
-    /// not serve the domain, or at least one of the domain's accounts was not skipped for lack of a
-    /// password.
+    /// Domains that are exempt from the summary's warning about missing passwords. The warning is
+    /// for domains whose accounts are all in `unclaimed_accounts`. So a domain is exempt once any
+    /// of its accounts has a different outcome. A domain that the node does not serve is exempt
+    /// too.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -347,9 +348,9 @@ fn send_batches(
 /// - The times of the last imported messages, which keep messages in order across parts.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending. Copies into each part what the node returned for the
-/// account's previous part (`tickets`): the permission to add more data, and the times of the last
-/// messages.
+/// Prepares the parts of a batch for sending. Each part gets two values from `tickets`: the
+/// permission to add more data to the account, and the times of the last imported messages. The
+/// node returned these values for the account's previous part.
 ///
 /// If the node has rejected an account, the account's later parts are dropped. `is_left_out` says
 /// whether an account was rejected.

@@ -30,8 +30,8 @@ const INCLUDES_MAX: usize = 4;
 /// Maximum nesting depth of elements. No server accepts such deep nesting from a client.
 const DEPTH_MAX: usize = 256;
 
-/// Maximum number of bytes of text in one element. No server accepts so large a stanza from a
-/// client.
+/// Maximum number of bytes of character data in one element and all its descendants. Tags and
+/// attributes do not count. No server accepts a stanza with so much text from a client.
 const ELEMENT_BYTES_MAX: usize = 8 << 20;
 
 /// The element of an XEP-0227 document whose children are being read.

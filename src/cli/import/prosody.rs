@@ -36,11 +36,11 @@ const PEP_PREFIX: &str = "pep_";
 /// Character between the namespace and the name of an attribute in Prosody's files.
 const NS_DIVIDER: char = '\u{1}';
 
-/// Names of the Prosody stores to import that have one Lua table per account, such as the roster.
+/// Names of the imported Prosody stores with one Lua table per account, such as the roster.
 pub(super) const ACCOUNT_VALUES: [&str; 8] =
     ["accounts", "roster", "vcard", "private", "blocklist", "privacy", "pep", "archive_prefs"];
 
-/// Names of the Prosody stores to import that have a list of messages per account.
+/// Names of the imported Prosody stores with one list of messages per account.
 const ACCOUNT_LISTS: [&str; 2] = ["offline", "archive"];
 
 /// The store with the archives of chat rooms.

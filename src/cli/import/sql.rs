@@ -50,9 +50,10 @@ impl SqlRow<'_> {
         self.values.iter().flatten().map(String::len).sum()
     }
 
-    /// Reports to `sink` if one of the row's values had invalid UTF-8. The row is still imported,
-    /// with U+FFFD in place of the invalid bytes. The report is a `Skipped` record that refers only
-    /// to those bytes.
+    /// Reports invalid UTF-8 in this row to `sink`. Does nothing if all values were valid.
+    ///
+    /// The row itself is imported, with U+FFFD in place of the invalid bytes. Only those bytes are
+    /// reported as skipped.
     pub(super) fn report_damage(
         &self,
         origin: &ImportOrigin,

@@ -107,13 +107,11 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Log targets that mix the debug messages of a former module with unrelated messages, such as
-/// warnings.
+/// Present log targets that have taken over the debug messages of a former module, but also log
+/// unrelated messages. In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from
+/// submodules, which count as part of the target.
 ///
-/// A directive with the former name applies to these targets only if it enables debug messages.
-/// Otherwise `FORMER=error` would hide the unrelated warnings.
-///
-/// In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from submodules. A
-/// directive for a module also covers its submodules.
+/// A directive with the former module's name applies to these targets only if it enables debug
+/// messages. Otherwise `FORMER=error` would hide unrelated warnings.
 pub(super) const MIXED_TARGETS: [&str; 4] =
     ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];
