@@ -38,8 +38,9 @@ limit!(
     1..=10_000
 );
 
-/// Maximum size in bytes of an element's name with its namespace. Both become part of a database
-/// key. This is an unmeasured default, higher than clients need and far below the maximum key size.
+/// Maximum combined size of an element's name and namespace, in bytes. Both become part of a
+/// database key. This is an unmeasured default, higher than clients need and far below the maximum
+/// key size.
 const NAME_BYTES_MAX: usize = 1_023;
 
 /// Stores and returns private XML.

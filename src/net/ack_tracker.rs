@@ -47,8 +47,8 @@ impl OutboxToken for () {}
 /// Parameters of stream management on one stream.
 #[derive(Debug, Clone)]
 pub struct AckSettings {
-    /// Classifies an item by its bytes, for example as a stanza. The peer counts only stanzas in
-    /// its acknowledgements.
+    /// Function that tells from an item's content whether the item is a stanza, the start of stream
+    /// management, or another element. The peer counts only stanzas in its acknowledgements.
     pub role: fn(&[u8]) -> AckRole,
     /// The request for an acknowledgement (`<r/>`).
     pub request: Bytes,
@@ -78,7 +78,7 @@ const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 /// clients, and could wait for those acknowledgements forever.
 const UNREAD_FACTOR: usize = 16;
 
-/// The time limit that a peer has missed in answering `<r/>`.
+/// Says which of the two time limits for answering `<r/>` the peer has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckTimeout {
     /// The peer has acknowledged nothing new within [`ACK_OVERDUE_AFTER`]. The request stays
@@ -140,9 +140,11 @@ impl PendingAckRequest {
         }
     }
 
-    /// Returns when the tracker must next tell the connection's task that the acknowledgement is
-    /// overdue. Returns `None` if the task was already told, no stanza was written since, and the
-    /// peer has not answered.
+    /// Returns when the tracker must next report to the connection's task that the acknowledgement
+    /// is overdue.
+    ///
+    /// After a report, returns `None` until there is a reason for another report. The reasons are a
+    /// newly written stanza, or an answer from the peer that acknowledges nothing new.
     fn overdue_at(&self) -> Option<Instant> {
         match self.reported_at {
             None => Some(self.waiting_since + ACK_OVERDUE_AFTER),
@@ -239,8 +241,9 @@ impl<T> AckTracker<T> {
     /// Handles an acknowledgement of the first `h` stanzas of the stream, and reports their tokens
     /// as delivered.
     ///
-    /// Returns whether the pending request (`<r/>`) is finished. The result is `false` if stanzas
-    /// are outstanding and the peer acknowledges none of them. The time limit then keeps running.
+    /// Normally clears the pending request (`<r/>`) and returns `true`. Returns `false` if there
+    /// are unacknowledged stanzas and `h` covers none of them. The request then stays pending, and
+    /// the peer gets no additional time.
     pub(super) fn acknowledge(&mut self, h: u32) -> Result<bool, AckTooHigh> {
         let delivered = self.window.acknowledge(h)?;
         if delivered.is_empty() && !self.window.is_empty() {

@@ -99,8 +99,11 @@ pub struct Outbox<T> {
     bytes_max: usize,
     /// Result of [`Outbox::counted_bytes`]. It is updated under the lock, and read without it.
     counted_bytes: AtomicUsize,
-    /// Signal that the connection has to end because the outbox is full. The `OnceLock` is empty
-    /// unless the stream can be resumed.
+    /// Signal that tells the connection to end because the outbox is full.
+    ///
+    /// Only a resumable stream has this signal, because its full outbox still accepts some items
+    /// for the next connection. For any other stream, a full outbox refuses the new item with
+    /// `OutboxError::Full` instead.
     overrun_notify: OnceLock<Arc<Notify>>,
     /// Factor by which the outbox may briefly exceed `bytes_max`. It is 1 if the outbox allows no
     /// bursts.
@@ -342,8 +345,8 @@ impl<T> Outbox<T> {
     /// to another connection.
     ///
     /// The outbox stays open, because more items may arrive during the move. From now on,
-    /// [`Self::push_or_hold`] holds new items back, and they are never released for writing. The
-    /// caller collects them with another call, or with `close_separately`.
+    /// [`Self::push_or_hold`] holds new items back, and they are never released for writing. To
+    /// collect them, call `take_separately` again, or call `close_separately`.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {

@@ -233,7 +233,8 @@ pub(crate) fn verify_chain(
         .map_err(certificate_error)
 }
 
-/// Whether a certificate names the domain or the host of `identity`.
+/// Whether a certificate names the server that `identity` describes. `identity` has the server's
+/// XMPP domain, and optionally its host name. A match with either name is enough.
 pub(crate) fn matches_identity(leaf: &CertificateDer<'_>, identity: ReferenceIdentity<'_>) -> bool {
     let Ok(certificate) = EndEntityCert::try_from(leaf) else {
         return false;

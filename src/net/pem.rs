@@ -24,8 +24,9 @@ const ENCRYPTED_MARKERS: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Ty
 pub struct CertificateConfig {
     /// The domains that the certificate is used for. An empty list makes it a default certificate.
     ///
-    /// A domain that no entry lists gets the first default certificate that is valid for the
-    /// domain's name. If there is none, the domain gets the first default certificate.
+    /// Default certificates serve the domains for which no certificate is configured. Each of these
+    /// domains gets the first default certificate that is valid for its name. If none is valid, the
+    /// domain gets the first default certificate anyway.
     #[serde(default)]
     pub domains: Vec<String>,
     /// The file with the certificate and its chain, in PEM.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::units::{Size, Span};
 
-/// A limit for the bytes and the stanzas that a peer may send per second.
+/// Limit for the bytes and stanzas per second in one direction: either from a peer or to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TrafficRateLimit {
@@ -104,8 +104,7 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
 pub struct UseRateLimit {
     /// Time that an empty quota takes to refill completely.
     pub interval: Duration,
-    /// Refill interval for a single use. Each time this interval passes, the action is allowed once
-    /// more.
+    /// Time that a quota takes to regain one use.
     pub use_interval: Duration,
 }
 

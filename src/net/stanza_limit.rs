@@ -11,8 +11,8 @@ pub const SMALLEST: usize = 10_000;
 /// Used instead of a limit if the peer announces none.
 pub const UNKNOWN: usize = usize::MAX;
 
-/// The element that announces the limit in bytes, as XML. It is part of the stream features, or of
-/// the request for a bidirectional stream.
+/// Returns the XML element that announces `stanza_bytes_max` as the size limit. The element is part
+/// of the stream features, or of the request for a bidirectional stream.
 pub fn write(stanza_bytes_max: usize) -> String {
     format!("<limits xmlns='{STREAM_LIMITS}'><max-bytes>{stanza_bytes_max}</max-bytes></limits>")
 }

@@ -367,9 +367,10 @@ impl Certificates {
 impl LoadedCertificates {
     /// Reads the certificates and keys in `files` and `acme_files`.
     ///
-    /// `files` may include entries that were removed from the configuration but stay in use.
-    /// `removed_keys` has the last loaded certificate and private key of each removed entry. They
-    /// are used if the entry's files can no longer be read.
+    /// When the configuration switches from certificate files to ACME, the node needs its old
+    /// certificates until it restarts. So `files` may include entries that are no longer
+    /// configured. `removed_keys` has the last loaded certificate and private key of each of those
+    /// entries. That pair is the fallback if the entry's files can no longer be read.
     fn read(
         files: &[CertificateConfig],
         acme_files: &[CertificateConfig],

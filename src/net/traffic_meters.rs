@@ -10,10 +10,11 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// Minimum number of meters before the unused ones are removed. This is an unmeasured default.
+/// Minimum number of meters for a sweep, which removes all unused meters. This is an
+/// unmeasured default.
 ///
-/// After a removal, the next one also waits until the number of meters has doubled. That keeps the
-/// average cost of adding a meter constant.
+/// A sweep also waits until the number of meters has doubled since the previous sweep. That keeps
+/// the average cost of adding a meter constant.
 const SWEEP_METERS_MIN: usize = 1_024;
 
 /// The meters for one direction of traffic: one for each remote domain or each account. All streams
@@ -26,8 +27,8 @@ pub struct TrafficMeters {
 #[derive(Debug, Default)]
 struct TrafficMeterTable {
     all: HashMap<Box<str>, Arc<SharedTrafficMeter>>,
-    /// Number of meters that remained after the last removal of unused meters. The next removal
-    /// waits until there are at least twice as many.
+    /// Number of meters that remained after the last sweep, which removed all unused meters. The
+    /// next sweep waits until there are at least twice as many.
     left_after_sweep: usize,
 }
 
@@ -47,7 +48,8 @@ pub struct StreamRateLimiter {
 type DomainTrafficMeter = (Box<str>, Option<Arc<SharedTrafficMeter>>);
 
 impl TrafficMeters {
-    /// Returns the meter of a domain or an account, or `None` if `rate` is unlimited.
+    /// Returns the meter of a domain or an account, or `None` if `rate` is unlimited. For an
+    /// account, pass its bare JID as `domain`.
     pub fn meter(&self, domain: &str, rate: TrafficRateLimit) -> Option<Arc<SharedTrafficMeter>> {
         if rate.is_unlimited() {
             return None;

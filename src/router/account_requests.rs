@@ -90,9 +90,9 @@ impl Router {
     /// Forwards a stanza to the home node of the sender's account, and returns `None`. A stanza
     /// without a sender is dropped instead.
     ///
-    /// Nothing is forwarded if this node is the home node, or if the stanza has reached the hop
-    /// limit. The function then returns the sender's account, the stanza and the context, and the
-    /// caller must handle the stanza itself.
+    /// Nothing is forwarded if this node is the home node, or if nodes have already forwarded the
+    /// stanza `HOPS_MAX` times. The function then returns the sender's account, the stanza and the
+    /// context. The caller must handle the stanza itself.
     fn forward_to_senders_home(
         &self,
         stanza: Stanza,

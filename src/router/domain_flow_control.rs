@@ -12,9 +12,9 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The sending domain whose slowdown applies to this stream. A stream can carry stanzas from
-    /// several slowed domains; the domain of the latest such stanza applies. The field stays set
-    /// after the slowdown has ended.
+    /// The slowed domain that most recently sent a stanza on this stream. Its slowdown applies to
+    /// the whole stream, even if the stream also carries stanzas from other domains. The field
+    /// stays set after the slowdown has ended.
     slowed_domain: Option<Box<str>>,
 }
 
@@ -30,15 +30,14 @@ impl DomainFlowControl {
         }
     }
 
-    /// If reading must pause because the recipients' queues are full, returns the time at which to
-    /// check again. Returns `None` if this limit allows reading now.
+    /// Checks whether reading must pause because the recipients' queues are full. If so, returns
+    /// the time at which to check again. Otherwise returns `None`.
     pub fn slowed_until(&self, congestion: &Congestion) -> Option<Instant> {
         congestion.throttled_domains.next_read_at(self.slowed_domain.as_deref()?)
     }
 
-    /// If reading must pause because other nodes have not yet processed the stream's earlier
-    /// stanzas, returns the time at which the caller must check again. Returns `None` if this limit
-    /// allows reading now.
+    /// Checks whether reading must pause until other nodes have processed the stream's earlier
+    /// stanzas. If so, returns the time at which to check again. Otherwise returns `None`.
     pub fn backpressure_until(&self) -> Option<Instant> {
         self.backpressure.must_pause().then(|| Instant::now() + THROTTLE_CHECK_INTERVAL)
     }

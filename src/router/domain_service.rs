@@ -32,9 +32,11 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// the stanza and its context.
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)>;
 
-    /// Lets the service route directed presence that a session of this node has sent. A service
-    /// that needs to know the session routes the presence and returns `None`. Any other service
-    /// returns the stanza, which is then routed as usual.
+    /// Offers the service a directed presence stanza from `session`, a session of this node. Unlike
+    /// `route`, this hook tells the service which session has sent the stanza.
+    ///
+    /// Returns `None` if the service has routed the stanza. Otherwise returns the stanza, which is
+    /// then routed as usual.
     fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
         let _ = session;
         Some(presence)
@@ -105,7 +107,7 @@ pub trait PrivilegedHooks {
     /// module was waiting for.
     fn handle_delegated_answer(&self, answer: &Stanza);
 
-    /// Called when a session of this node has broadcast presence.
+    /// Called when a session of this node has sent a presence broadcast.
     fn presence_broadcast(&self, presence: &Stanza);
 
     /// Called when presence arrives for an account of this server.

@@ -28,20 +28,21 @@ pub enum EnvelopeCommand {
     /// has all sessions that get the stanza, on any node. If a write fails, the stanza is routed
     /// again only if none of the other listed sessions still exists.
     Sessions(SessionRefs),
-    /// Handle the stanza as the home node of the recipient's account. Answer a request to the
-    /// account. For other stanzas, look for a session once more. If there is none, store the stanza
-    /// offline, drop it, or send its sender an error.
+    /// Handle the stanza as the home node of the recipient's account:
+    /// - If the stanza is a request to the account, answer it.
+    /// - Otherwise, look once more for a session to deliver the stanza to. If there is none, store
+    ///   the stanza offline, drop it, or send its sender an error.
     HomeNode {
         /// When the stanza was first sent to another node, in microseconds since 1970 on the
         /// sending node's clock. The offline store orders messages by this time. 0 for stanzas that
         /// the server itself handles, such as a request to the account.
         time: u64,
-        /// Whether the stanza is sent again after a failure. A former home node may have stored the
-        /// stanza before that node was lost.
+        /// Whether the stanza is sent again after a failure. If so, a former home node may already
+        /// have stored the stanza.
         is_repeated: bool,
     },
-    /// Change the sender's account as the stanza requests. The receiving node is the account's home
-    /// node.
+    /// Change the account that sent the stanza, as the stanza requests. The receiving node is that
+    /// account's home node.
     SenderHomeNode,
     /// The stanza is presence: write it to the receiving node's available sessions of the listed
     /// accounts.
@@ -57,9 +58,9 @@ pub enum EnvelopeCommand {
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Probe the given account on behalf of the stanza's sender, which is another account. The
-    /// receiving node probes once for each available session that the sender has there. The stanza
-    /// is a presence probe.
+    /// Send presence probes to the given account, on behalf of a second account that wants its
+    /// presence. The stanza is a probe, and its `from` names the second account. The receiving node
+    /// probes once for each of its own available sessions of the second account.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -94,8 +95,8 @@ pub enum EnvelopeCommand {
         /// When the message was first sent to a home node, in microseconds since 1970 on the
         /// sending node's clock.
         time: u64,
-        /// Whether the message is sent again after a failure. A former home node may have archived
-        /// the message before that node was lost.
+        /// Whether the message is sent again after a failure. If so, a former home node may already
+        /// have archived the message.
         is_repeated: bool,
     },
     /// Pass the stanza to the chat room that it is addressed to. The receiving node is the room's

@@ -274,8 +274,9 @@ pub enum VisibleAccounts {
 pub enum WaitingPlace<'a> {
     /// The offline store. No client of the account has received the messages.
     OfflineStore,
-    /// The account's archive. Messages wait there for the clients that have no session. A connected
-    /// client of the account already has these messages.
+    /// The account's archive. Messages wait there for the clients that have no session. This place
+    /// is reported only if another client of the account is connected and gets the messages
+    /// directly.
     Archive,
     /// The queue of the session with this resource, whose client has lost its connection.
     Session(&'a str),

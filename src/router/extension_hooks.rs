@@ -239,9 +239,11 @@ impl Router {
         }
     }
 
-    /// Tells the extensions that the client of a session of this node is connected, or was until a
-    /// moment ago. The push extension then resets its state for the client, so that the next
-    /// waiting message causes a notification at once.
+    /// Tells this node's extensions that the client of `session` was recently online. Called when
+    /// the client has just lost its connection, or has just resumed the session.
+    ///
+    /// The push extension then resets its state for the client, so that the next waiting message
+    /// causes a notification at once.
     pub(super) fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
@@ -255,7 +257,8 @@ impl Router {
         self.services().for_each(|service| service.session_resumed(session));
     }
 
-    /// Reports that the client of a session is connected. The session may be on any node.
+    /// Tells this node's extensions that the client of the session `connected` has a connection.
+    /// The session itself may be on any node.
     pub(super) fn report_connected_session(&self, account: &BareJid, connected: SessionRef) {
         for hooks in self.local_router.offline_client_hooks() {
             let entries = self.modules.sessions.of(account.as_str());

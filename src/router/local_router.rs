@@ -235,8 +235,8 @@ impl LocalRouter {
         indexes.filter_map(|index| self.extensions.get(*index)?.presence_hooks())
     }
 
-    /// Lets the extensions add to presence that a client of `account` has sent, for example the
-    /// hash of an avatar. Returns the presence to send.
+    /// Lets the extensions add elements, such as an avatar hash, to a presence stanza. `presence`
+    /// comes from a client of `account`. Returns the presence to send.
     pub fn complete_presence<'a>(
         &self,
         account: &BareJid,

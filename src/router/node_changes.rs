@@ -30,17 +30,17 @@ use crate::xmpp::kind::PresenceType;
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum number of nodes in `nodes_to_announce_to`. These nodes have asked for the presence of
-/// this node's sessions, but do not count as cluster members yet. A full set is cleared before the
-/// next node is added. The limit equals the maximum size of a cluster.
+/// Maximum number of nodes in the set `nodes_to_announce_to`. These nodes have asked for the
+/// presence of this node's sessions, but do not count as cluster members yet. If the set is full,
+/// it is cleared before the next node is added. The limit equals the maximum size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
 /// Time after the loss of a node during which its last changes may still be on their way to this
 /// node's disk. During this time, `wait_for_lost_node_changes` waits until all received changes are
 /// written.
 ///
-/// This is an unmeasured default. It is longer than a node waits for a home node to answer a
-/// forwarded change.
+/// This is an unmeasured default. It exceeds the timeout for forwarding a change to a home node. So
+/// after this time, no change that was forwarded to the lost node is still pending.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {

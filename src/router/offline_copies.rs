@@ -37,10 +37,10 @@ use crate::xmpp::stanza::Stanza;
 /// the client has the message. With a copy, the envelope is acknowledged as soon as the copy is
 /// stored.
 ///
-/// The limit keeps slow clients from blocking other acknowledgements. An acknowledgement between
-/// nodes can skip at most `UNPROCESSED_MAX` unfinished envelopes (see `cluster/inbound`). If more
-/// are unfinished, later envelopes cannot be acknowledged. The limit is a quarter of
-/// `UNPROCESSED_MAX`.
+/// The copies keep slow clients from blocking other acknowledgements. An acknowledgement between
+/// nodes covers all envelopes up to a sequence number, with a list of unprocessed ones as
+/// exceptions. If that list is full, later envelopes cannot be acknowledged. `PENDING_ACKS_MAX` is
+/// a quarter of the list's capacity (`UNPROCESSED_MAX` in `cluster/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.

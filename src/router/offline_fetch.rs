@@ -80,8 +80,9 @@ impl Router {
         home == self.me()
     }
 
-    /// Tells one session of the account to fetch the stored messages, if there are any. The session
-    /// must be connected and available, with a priority of 0 or more.
+    /// Tells one session of the account to fetch the stored messages, if there are any. Chooses a
+    /// session that is connected and available, with a priority of 0 or more. Does nothing if no
+    /// session qualifies.
     pub(super) fn request_offline_fetch(&self, account: &BareJid) {
         let entries = self.modules.sessions.of(account.as_str());
         let available = entries.iter().find(|entry| {

@@ -54,8 +54,8 @@ impl Drop for UnstoredGuard<'_> {
 }
 
 impl Router {
-    /// Handles a stanza that cannot be delivered to a session: the recipient's home node has found
-    /// none, or the stanza has reached the hop limit.
+    /// Handles a stanza that cannot be delivered to a session. Either the recipient's home node has
+    /// found no session, or the stanza has been forwarded between nodes too often.
     ///
     /// A message is queued for storage, returned to its sender or dropped, as the rules for offline
     /// messages decide. Any other stanza is returned to its sender, if the protocol allows that.

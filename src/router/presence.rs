@@ -95,9 +95,8 @@ impl Router {
     /// Sends unavailable presence for one of this node's sessions, after its removal from the
     /// session table. Each address that received presence from the session gets one stanza.
     ///
-    /// If another available session has taken over the same full JID, subscribers are not told. The
-    /// stanza then goes only to recipients of directed presence. Those that also receive the
-    /// account's presence as subscribers are left out.
+    /// There is one exception: another available session may have taken over the same full JID. The
+    /// stanza then goes only to addresses that got directed presence, but no broadcast presence.
     pub fn send_unavailable_presence(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(
@@ -147,8 +146,8 @@ impl Router {
         recipients
     }
 
-    /// The accounts that receive the presence of `account`. Contacts that receive it only through a
-    /// shared group are included only while they are online.
+    /// Returns the accounts that receive the presence of `account`. A contact whose subscription
+    /// comes only from a shared group is left out while that contact is offline.
     pub(super) fn presence_watchers(
         &self,
         account: &BareJid,
@@ -157,9 +156,9 @@ impl Router {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether a presence broadcast to an account also reaches `to`, an address of that account.
-    /// `to` has received directed presence from a session. If the broadcast reaches `to`, no
-    /// separate unavailable stanza is needed when the session's presence ends.
+    /// Whether the address `to` receives presence that is broadcast to the bare JID of `to`. When a
+    /// session ends, the caller checks this for recipients of the session's directed presence. A
+    /// recipient that gets the broadcast needs no separate unavailable presence.
     ///
     /// True for:
     /// - a bare JID,

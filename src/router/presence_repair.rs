@@ -32,8 +32,11 @@ use crate::xmpp::stanza::Stanza;
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
 
 /// How long this node waits for missing presence to arrive before repairing it. This is an
-/// unmeasured default. It is much longer than the usual delay between learning of a new session and
-/// receiving that session's first probe, even on a busy machine.
+/// unmeasured default.
+///
+/// When a contact logs in on another node, this node may learn of the contact's session first.
+/// Presence then seems to be missing until that session's presence and probe arrive. The value is
+/// much longer than that gap usually lasts, even on a busy machine.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The sessions with which a new session has exchanged presence.
@@ -55,7 +58,8 @@ struct MissingPresence {
 }
 
 impl MissingPresence {
-    /// The presence that is missing now, and was already missing in the check `earlier`.
+    /// Returns the presence that was missing both times that a check looked for it. `earlier` is
+    /// the first result, and `self` is the second.
     fn missing_since(self, earlier: &Self) -> Self {
         Self {
             not_received: &self.not_received & &earlier.not_received,
@@ -110,8 +114,8 @@ impl Router {
     /// Records the sessions of `accounts` as recipients of a new session's presence. `number`
     /// identifies the new session. Must be called before the presence is sent.
     ///
-    /// Only sessions on other nodes are recorded, and only if this node already knows these
-    /// sessions.
+    /// Skips recipients on this node. A session on another node is recorded only if this node knows
+    /// of it at the time of the call.
     pub(super) fn note_presence_sent_to_accounts(
         &self,
         number: SessionNumber,

@@ -91,8 +91,9 @@ impl Router {
     /// viewer's behalf.
     ///
     /// If `viewer` is the bare JID of a local account, the presence must not overtake stanzas that
-    /// this node has just sent to the viewer. So this node asks each node with sessions of the
-    /// viewer to send the probes. That request arrives after the earlier stanzas.
+    /// this node has just sent to the viewer. So this node asks the viewer's nodes to probe
+    /// `account` themselves. The request reaches those nodes after the earlier stanzas, so the
+    /// presence arrives after the stanzas too.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -111,7 +112,8 @@ impl Router {
         }
     }
 
-    /// Sends the presence of `account` to the available sessions of `viewer` on this node.
+    /// Sends the presence of `account` to this node's available sessions of `viewer`. The presence
+    /// comes from the sessions of `account` on all nodes.
     pub(super) fn show_presence_here(&self, account: &BareJid, viewer: &BareJid) {
         for session in self.modules.sessions.local_sessions(viewer) {
             if session.is_available() {

@@ -147,11 +147,11 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The version of the room's row that the new content is compared with. Only the fields that
-    /// differ are written.
+    /// The baseline for writing the room to its row in the table of rooms. Only the fields in which
+    /// the room differs from the baseline are written.
     ///
-    /// `Some` only after a merge of two copies of the room. Otherwise the new content is compared
-    /// with the row that this node last read or wrote.
+    /// `Some` only if this step merges two copies of the room. With `None`, the baseline is the row
+    /// as this node last read or wrote it.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// The owner's request to turn the archive on (`true`) or off (`false`), if any. The request

@@ -62,8 +62,8 @@ fn avatar_presence(room: &BareJid, hash: Option<&String>) -> Stanza {
     Stanza::new(kind, Some(room.clone().into()), None, payload)
 }
 
-/// Builds the stanzas that a room sends after its vCard has changed. The owner receives the result
-/// for `request`, and all occupants are notified of the new avatar hash.
+/// Builds the stanzas that a room sends after a room owner has changed the room's vCard with the IQ
+/// `request`. That owner gets an IQ result, and all occupants get the new avatar hash.
 pub fn announce_vcard(state: &mut RoomState, request: &RoomInput, vcard: &Bytes) -> RoomStep {
     let owner = request.stanza.from.iter().cloned().collect();
     let result = request.stanza.result(Bytes::new());

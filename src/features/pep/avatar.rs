@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum size of the cache of avatar hashes: the number of cached accounts plus the number of
-/// their hashes. A full cache takes about 20 MB (not measured).
+/// Maximum size of the cache of avatar hashes. An account with an avatar hash counts as 2, and an
+/// account without one counts as 1. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// The extension that tells clients that the server converts avatars. The conversion itself is done

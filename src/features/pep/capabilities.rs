@@ -93,9 +93,9 @@ impl PepNotifier {
         true
     }
 
-    /// Looks up in the cache from which PEP nodes a client wants events. Returns `None` if the
-    /// client's capabilities are not cached. `name` is the cache key: the hash algorithm and the
-    /// hash from the client's presence.
+    /// Returns the PEP nodes whose events a client wants, or `None` if the client's capabilities
+    /// are not cached. `name` is the cache key: the hash algorithm and the hash from the client's
+    /// presence.
     pub(super) fn known_capabilities(&self, name: &str) -> Option<PepNodeNames> {
         self.capabilities.get(name).map(|nodes| Arc::clone(&nodes))
     }

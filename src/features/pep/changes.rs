@@ -60,12 +60,12 @@ impl Pep {
         }
     }
 
-    /// Handles a request to change the XEP-0048 bookmark node. Only publish requests have an
-    /// effect.
+    /// Handles a request to change the PEP node with bookmarks in the old format (XEP-0048). Only
+    /// publish requests have an effect.
     ///
-    /// That PEP node is only a view of the bookmarks that newer clients use. So a request to make
-    /// it readable for other users is refused. Other requests, such as to delete it, get a result
-    /// but change nothing.
+    /// That PEP node only mirrors the account's XEP-0402 bookmarks, which are private. So a request
+    /// to make the PEP node readable for other users is refused. Other requests, such as a
+    /// deletion, get an IQ result but change nothing.
     async fn change_old_bookmarks(
         &self,
         cx: &IqContext<'_>,

@@ -12,12 +12,12 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 use crate::xmpp::jid::{BareJid, Jid};
 
-/// Key component that identifies the rows with configurations of PEP nodes. It follows the account
-/// in the key, so an account's configurations can be listed without reading the items.
+/// The part of a row's key that marks the row as the configuration of a PEP node. This part comes
+/// right after the account, so an account's configurations can be listed without reading items.
 const NODES: &str = "n";
-/// Key component that identifies the rows with items. It follows the account in the key.
+/// The part of a row's key that marks the row as an item. It comes right after the account.
 const ITEMS: &str = "i";
-/// Key component that identifies the rows with subscribers. It follows the account in the key.
+/// The part of a row's key that marks the row as a subscriber. It comes right after the account.
 const SUBSCRIBERS: &str = "s";
 
 /// Maximum number of rows that are removed in one transaction. A transaction is limited to 512 KiB
@@ -215,11 +215,9 @@ impl<'a> PepStore<'a> {
     }
 }
 
-/// Returns the key prefix of an account's configuration rows, item rows or subscriber rows. `what`
-/// selects the kind of row, for example [`ITEMS`].
-///
-/// In other tables, the prefix is just the account. Here it includes the kind, so that each kind
-/// can be listed separately.
+/// Returns the key prefix for one kind of an account's PEP data. `what` is the kind: `NODES`,
+/// [`ITEMS`] or `SUBSCRIBERS`. Each kind has its own prefix, so that its rows can be listed
+/// separately.
 fn key_prefix(account: &BareJid, what: &str) -> String {
     format!("{account}\0{what}")
 }

@@ -20,9 +20,9 @@ impl PepStore<'_> {
         Ok(stored.or_else(|| bookmarks::default_options(node)))
     }
 
-    /// Returns the PEP nodes that service discovery lists. These are the stored PEP nodes, with one
-    /// exception: the bookmark node of older clients (XEP-0048). That PEP node is generated, and is
-    /// listed whenever the account has bookmarks.
+    /// Returns the PEP nodes that service discovery lists: all stored PEP nodes, plus the bookmark
+    /// node of older clients (XEP-0048). That bookmark node is generated, and is added only if the
+    /// account has bookmarks.
     ///
     /// # Errors
     ///

@@ -22,8 +22,7 @@ const KNOWN_TIME: Duration = Duration::from_secs(86_400);
 const RETRY_TIME: Duration = Duration::from_secs(3_600);
 
 /// Maximum number of servers in each half (`recent` and `older`) of the cache [`KnownConsents`].
-/// This server publishes the names of at most `LISTED_MAX` other servers. The limit is higher, so
-/// that the cache has room for an answer from each of them.
+/// One half has room for all servers whose names this server publishes (at most `LISTED_MAX`).
 const HALF_MAX: usize = 5_000;
 
 /// Maximum number of servers that wait to be queried. If the queue is full, a server is skipped

@@ -19,7 +19,7 @@ use crate::util::unix_time::now_seconds;
 /// The folder of incomplete files.
 const PARTIAL_FOLDER: &str = "half";
 
-/// Maximum number of unfinished uploads of one slot; further ones are refused.
+/// Maximum number of uploads that may run at the same time for one slot. Further ones are refused.
 const UPLOADS_PER_SLOT_MAX: u32 = 2;
 
 /// Divisor for the share of the storage that is reserved for profile files, such as avatars. The

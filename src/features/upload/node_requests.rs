@@ -23,7 +23,7 @@ use crate::util::supervision::spawn;
 
 /// The numbers that identify each kind of request between nodes about files.
 mod topic {
-    /// Request to grant an upload slot for a file that is sent in a message.
+    /// Request to grant an upload slot for a file that a user shares in a chat.
     pub(super) const GRANT: u8 = 60;
     /// Request for the part of a file that begins at an offset.
     pub(super) const PART: u8 = 61;
@@ -46,8 +46,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// speed of links between nodes.
 const FETCH_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// Maximum number of attempts to store the one copy of an uploaded file. Each attempt asks a
-/// different node. This is an unmeasured default.
+/// Maximum number of other nodes that this node asks to store a copy of an uploaded file. This node
+/// asks them in turn, and stops when one has stored the copy. This is an unmeasured default.
 ///
 /// The limit is small because the upload waits for a timeout at each node that does not answer.
 /// Nodes with older versions of the server never answer.
@@ -134,9 +134,9 @@ impl Uploads {
     /// Asks other nodes, one after the other, to store a copy of the slot's file, until one does.
     /// Also succeeds if no node answers.
     ///
-    /// Fails with `PutError::Used` if a client has used the same slot to upload to two nodes. Both
-    /// nodes try the other nodes in the same order. So the second copy is offered to a node that
-    /// already has the file.
+    /// Fails with `PutError::Used` if an asked node already has a file for the slot. This detects a
+    /// client that uses one slot to upload to two nodes. The detection works because all nodes use
+    /// the same order when they ask for a copy of that file.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));

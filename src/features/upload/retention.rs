@@ -1,6 +1,6 @@
-//! How long uploaded files are kept. Profile files can be kept longer than files sent in messages.
-//! A file in a chat is downloaded soon after it is sent, whereas an avatar is shown for as long as
-//! its owner uses it.
+//! How long uploaded files are kept. Files in a user's profile, such as avatars, can be kept longer
+//! than files shared in a chat. A file in a chat is downloaded soon after it is sent, whereas an
+//! avatar is shown for as long as its owner uses it.
 
 use crate::features::upload::config::Config;
 use crate::features::upload::slot::{FileId, FilePurpose};

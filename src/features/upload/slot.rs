@@ -95,8 +95,8 @@ impl UploadSlot {
 }
 
 impl FilePurpose {
-    /// Computes the `stamp` of a [`FileId`]. The stamp is `now`, in seconds since 1970, with
-    /// `PROFILE_BIT` set if this is a profile file.
+    /// Returns the `stamp` of a [`FileId`]: a number that encodes the time `now` and the file's
+    /// purpose. `now` is when the slot is granted, in seconds since 1970.
     pub(super) fn stamp(self, now: u64) -> u64 {
         match self {
             Self::Message => now,
@@ -135,8 +135,10 @@ impl FileId {
 }
 
 /// Makes the token for the URL of a slot. The token describes the slot, and is authenticated with
-/// the cluster's `secret`. `stamp` comes from [`FilePurpose::stamp`], and `nonce` is a random
-/// number.
+/// the cluster's `secret`.
+///
+/// `stamp` encodes the time at which the slot was granted, and the file's purpose (see
+/// [`FilePurpose::stamp`]). `nonce` is a random number.
 pub(super) fn seal(secret: &[u8], stamp: u64, size: u64, media_type: &str, nonce: u32) -> String {
     let claim = UploadSlotClaim { stamp, size, media_type, nonce };
     let claim = postcard::to_stdvec(&claim).expect("postcard can serialize all its fields");

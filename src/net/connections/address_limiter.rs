@@ -186,9 +186,11 @@ impl AddressLimiter {
         self.registrations.acquire(address, now)
     }
 
-    /// Records that a registration has failed, so that it counts as only a fraction of a new
-    /// account. [`Self::admit_registration`] has counted it in full. The fraction remains so that a
-    /// client cannot try names without limit, to find out which accounts exist.
+    /// Lowers the cost of a failed registration to a fraction of a new account.
+    /// [`Self::admit_registration`] has counted the attempt as a whole account.
+    ///
+    /// If failures were free, a client could find out which accounts exist by trying any number of
+    /// names.
     pub fn refund_registration(&self, address: IpAddr) {
         self.registrations.refund(address, FAILED_REGISTRATIONS_PER_ACCOUNT);
     }

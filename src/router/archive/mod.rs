@@ -219,8 +219,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Removes a room's archive, and the owner's choice to archive the room or not. Called when a
-    /// room is destroyed, and before a room is created.
+    /// Removes a room's archive, and the room's stored setting that turns archiving on or off.
+    /// Called when a room is destroyed, and before a room is created.
     fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
         let _ = room;
         Box::pin(ready(Ok(())))

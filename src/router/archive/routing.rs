@@ -44,12 +44,12 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
         context: RouteContext,
     );
 
-    /// Resends a message to be archived at the account's current home node, without waiting for
-    /// earlier messages. Called when the node of the previous attempt is lost or has refused the
-    /// message.
+    /// Resends a message to the account's current home node, to be archived there. Called when the
+    /// node of the previous attempt is lost or has refused the message.
     ///
-    /// If the message has already been sent between nodes `HOPS_MAX` times, this node archives it
-    /// instead.
+    /// The message is sent at once, even if a former home node has not yet handled earlier messages
+    /// for the same archive. If nodes have already forwarded the message `HOPS_MAX` times, this
+    /// node archives it instead.
     fn resend_to_archive(
         &self,
         router: &Router,

@@ -201,9 +201,8 @@ fn send_presence(router: &dyn RouterHandle, update: &GroupUpdate) {
 /// the contacts that the change affects. Those that may now see the session get its presence. Those
 /// that may no longer see it get unavailable presence.
 ///
-/// Returns how many contacts have gained or lost the right to see the session. Contacts that
-/// already had the presence are counted too. The caller uses the number to limit the rate of
-/// presence stanzas.
+/// Returns how many online contacts have gained or lost the right to see the session, even if some
+/// of them needed no stanza. The caller uses the number to limit the rate of presence stanzas.
 fn send_presence_of_session(
     router: &dyn RouterHandle,
     session: &BoundSession,

@@ -199,7 +199,7 @@ pub async fn receive_request(
 }
 
 /// Whether a subscription request contains a valid invitation from its recipient (XEP-0379 §3.5).
-/// If so, the invitation counts as used.
+/// If so, this call also marks the invitation as used.
 async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
     let Some((contact, account, _)) = parties(stanza) else { return false };
     let elements = stanza.elements().unwrap_or_default();

@@ -28,7 +28,8 @@ const COUNT_TIME_MAX: Duration = Duration::from_secs(600);
 /// Rows that are read at a time.
 const READ_ROWS: usize = 256;
 
-/// Number of rooms that have this node as their home node: in total, and owned by one account.
+/// Two counts of the rooms whose home node is this node. `total` counts all of them, and `owned`
+/// counts those that a given account owns.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RoomCount {
     pub(super) total: usize,
