@@ -22,8 +22,8 @@ const QUICK_ANSWER: Duration = Duration::from_millis(150);
 /// Multiplier for the round-trip time of the slowest link. The product is added to the age limit of
 /// envelopes if that round trip is longer than `QUICK_ANSWER`.
 ///
-/// The extra time allows for the retransmission of lost packets. It also allows for envelopes
-/// relayed by a third node, which get only half of the limit for each of their two hops.
+/// The extra time allows for the retransmission of lost packets. It also allows for relaying
+/// through a third node: each of the two hops may take only half of the limit.
 const AGE_LIMIT_FACTOR: u32 = 4;
 
 /// Length of the time window over which [`RoundTrip`] takes the minimum of the measured round-trip
@@ -137,8 +137,8 @@ impl EnvelopeAgeLimit {
 /// the peer has announced.
 ///
 /// If the peer raises its limit, this value follows at once. If the peer lowers its limit, it still
-/// accepts envelopes that were sent under the old one. This node therefore keeps the old limit
-/// until `CoreSettings::envelope_age_max` has passed since its last announcement.
+/// accepts envelopes that were sent under the old one. This node therefore keeps the old limit for
+/// the time `CoreSettings::envelope_age_max`, counted from the last announcement of the old limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,

@@ -1,7 +1,10 @@
-//! Delivery tokens. A delivery is a message to another node that must be acknowledged, and it
-//! travels in an envelope. If it cannot be delivered, it is returned to the module that sent it.
-//! Its token stays on the sending node and holds an observer, which is told what happens to the
-//! delivery. Upper modules (the modules that use the cluster) implement the observers.
+//! Envelope tokens, through which a module learns what happens to a delivery that it has sent.
+//!
+//! A delivery is a message to another node that must be acknowledged, and it travels in an
+//! envelope. A failed delivery is returned to the sending module.
+//!
+//! The token stays on the sending node and holds an observer, which the cluster notifies. Upper
+//! modules (the modules that use the cluster) implement the observers.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -30,7 +33,7 @@ pub trait EnvelopeObserver: Any + Debug + Send + Sync {
     fn on_processed(self: Arc<Self>);
 }
 
-/// Delivery token of one envelope: the [`EnvelopeObserver`] of the delivery, if there is one.
+/// Token of one envelope. It holds the [`EnvelopeObserver`] of the delivery, if there is one.
 #[derive(Debug, Clone, Default)]
 pub struct EnvelopeToken(Option<Arc<dyn EnvelopeObserver>>);
 

@@ -46,7 +46,7 @@ pub enum ClusterEvent {
         to: NodeId,
         /// The payload.
         body: Bytes,
-        /// The delivery token that was passed to
+        /// The token that was passed to
         /// [`Cluster::deliver_with_token`](super::handle::Cluster::deliver_with_token).
         token: EnvelopeToken,
         /// Why the delivery failed.
@@ -118,8 +118,10 @@ impl ClusterEventSender {
     }
 
     /// Sequence number of the event that upper modules are currently handling or waiting for,
-    /// starting at 1. With this number, [`AckDuty::acknowledge`] tells whether it is called during
-    /// the event that brought its delivery.
+    /// starting at 1.
+    ///
+    /// [`AckDuty::acknowledge`] compares this number with the number of a delivery's event. If they
+    /// are equal, the event is still being handled, and the acknowledgement is sent at once.
     pub(super) fn current(&self) -> u64 {
         self.backlog.current.load(Ordering::Relaxed)
     }

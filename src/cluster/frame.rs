@@ -62,9 +62,8 @@ pub enum MeshFrame {
     Heartbeat(Heartbeat),
     /// All nodes with which the sender has a direct link.
     Links(Vec<NodeId>),
-    /// The node that sends this frame is shutting down. The receiver no longer treats that node as
-    /// a member, and returns all envelopes that the node has not acknowledged to the modules that
-    /// sent them.
+    /// Announces that a node is shutting down. The receiver stops treating that node as a member.
+    /// Unacknowledged envelopes for that node are returned to the modules that sent them.
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
@@ -161,8 +160,8 @@ pub enum FramePayload {
         /// For each owner of rows, the version of the sender's copy. A version is the number of
         /// changes that the owner has made to its rows.
         clock: VClock<NodeId>,
-        /// Checksum of the sender's own rows. It covers as many changes as the sender's entry in
-        /// the vector clock `clock` counts.
+        /// Checksum of the sender's own rows. The version of these rows is the sender's entry in
+        /// `clock`.
         sum: EphemeralChecksum,
     },
     /// Request for missed updates. The sender's copy of the receiver's ephemeral rows is out of

@@ -34,8 +34,8 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// Interval of gossip while no node seems to be lost or new. Once per interval, chitchat sends its
 /// messages, and this node reads from chitchat which nodes are alive.
 ///
-/// This node reads earlier if a link is lost, if an unknown node sends a message, or if this node's
-/// state changes.
+/// This node skips the rest of the interval and reads at once when a link is lost. It does the same
+/// when an unknown node sends a message, or when this node's state changes.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
@@ -249,8 +249,8 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
     })
 }
 
-/// Formats one gossip value from a node's state and the time at which that state began. With a
-/// single value, other nodes receive both together.
+/// Combines a node's state and the start time of that state into one gossip value. Other nodes
+/// therefore always receive both together.
 fn write_state_since(state: NodeState, since: u64) -> String {
     format!("{state} {since}")
 }

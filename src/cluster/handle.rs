@@ -251,8 +251,9 @@ impl Cluster {
         PeerView::all(&state.core, self.now(), address, protocol)
     }
 
-    /// Returns the members that are too old for some administrative commands. Such a member runs
-    /// the first release of this program, or speaks only the oldest protocol between nodes.
+    /// Returns the members whose software is too old for some administrative commands. These
+    /// members run the first version of the server, or speak only the oldest protocol between
+    /// nodes.
     pub fn first_release_nodes(&self) -> Vec<ClusterNode> {
         let is_first = |peer: &PeerView| {
             peer.is_visible && (peer.is_of_first_release || peer.protocol == Some(Protocol::OLDEST))

@@ -40,7 +40,7 @@ pub enum ClusterHistoryEvent {
     Joined {
         /// Name of the node.
         node: String,
-        /// Number of members of the cluster after the node has joined, including this node.
+        /// Number of cluster members after the join, including the node that records the event.
         nodes: usize,
     },
     /// A node was lost or has left.

@@ -62,7 +62,7 @@ pub(super) struct OutboundEnvelopes {
 #[derive(Debug)]
 pub(super) struct QueuedEnvelope {
     pub(super) body: Bytes,
-    /// Delivery token, by which the module that has sent the envelope learns what happens to it.
+    /// Token through which the sending module learns what happens to the envelope.
     pub(super) token: EnvelopeToken,
 }
 
@@ -142,9 +142,8 @@ impl OutboundEnvelopes {
         (!self.is_all_received()).then_some(self.head_age)
     }
 
-    /// Whether this queue needs no further periodic checks. That requires that the peer has
-    /// received all envelopes. A periodic check must also have cleared any record that the queue
-    /// was making no progress (`head_age`, `is_blocked`).
+    /// Whether this queue needs no further periodic checks. True if the peer has received all
+    /// envelopes, and both `head_age` and `is_blocked` have been reset.
     pub(super) fn is_settled(&self) -> bool {
         self.is_all_received() && self.head_age.is_zero() && !self.is_blocked
     }

@@ -209,10 +209,11 @@ impl PeerNode {
 
     /// Decides from all evidence whether this peer is a member of the cluster.
     ///
-    /// `direct` says whether this node has a fresh link with the peer. `may_declare_dead` is false
-    /// shortly after a stall of this process, because the stall makes live peers look silent. Each
-    /// node refuses envelopes that were in transit for too long, and `envelope_age_max` is the
-    /// highest of these time limits.
+    /// - `direct` says whether this node has a fresh link with the peer.
+    /// - `may_declare_dead` is false shortly after a stall of this process, because the stall makes
+    ///   live peers look silent.
+    /// - `envelope_age_max` is the longest transit time after which any node still accepts an
+    ///   envelope.
     ///
     /// The peer is judged as follows:
     ///

@@ -54,7 +54,7 @@ pub(super) struct Replica {
     pull: Option<PendingPull>,
 }
 
-/// A request to the owner of the rows that is not completely answered yet.
+/// A request for missing rows, while this node waits for the owner's complete answer.
 #[derive(Debug)]
 struct PendingPull {
     epoch: u64,

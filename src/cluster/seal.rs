@@ -67,7 +67,8 @@ pub struct DatagramOpener {
 struct ReplayWindow {
     highest: u64,
     window: [u64; WINDOW_WORDS],
-    /// When this sender's latest datagram arrived, on the logical clock `DatagramOpener::opened`.
+    /// The count of all decrypted datagrams (`DatagramOpener::opened`) when this sender's latest
+    /// datagram arrived. The sender with the lowest value has been silent the longest.
     last: u64,
 }
 

@@ -35,9 +35,8 @@ const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 /// the cause and logs it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// Pause before this node probes a configured seed again after finding an unknown process there.
-/// Such a seed accepts connections, but its address belongs to no known node. This is an unmeasured
-/// default.
+/// Pause between two checks of an open seed. A configured seed is called open if it accepts
+/// connections, but its address belongs to no known node. This is an unmeasured default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
@@ -184,8 +183,8 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
     }
 }
 
-/// Checks the configured seeds, and records the silent ones in `cluster.seeds` as a warning for
-/// operators. A seed is silent if no process answers there.
+/// Checks which configured seeds are silent, meaning that no process answers there. Stores the
+/// result in the field `Cluster::seeds`, so that operators can be warned.
 ///
 /// `absent` contains the addresses of known nodes that are not members. A seed with such an address
 /// does not count as silent, because operators are already told that its node is missing.

@@ -194,8 +194,9 @@ impl Shard {
     /// Removes one owner's obsolete rows, and passes each to `out`. `slot` identifies the owner.
     /// Also frees memory if the removal leaves much of it unused.
     ///
-    /// A row is obsolete if `is_obsolete` returns `true` for the row's `snapshot_mark`. That mark
-    /// tells the owner's latest full copy of its rows (snapshot) from older rows.
+    /// A row is obsolete if `is_obsolete` returns `true` for the row's `snapshot_mark`. A snapshot
+    /// is a full copy of the owner's rows. The mark shows whether a row is older than the latest
+    /// snapshot.
     pub(super) fn sweep(
         &mut self,
         slot: OwnerSlot,

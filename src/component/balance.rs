@@ -1,5 +1,6 @@
-//! Chooses the component instance that gets a stanza. Pure functions: the caller supplies the
-//! instances, the policy and random numbers.
+//! Chooses the component instance that gets a stanza. Several processes of a component can serve
+//! the same domain, and each of them is called an instance. The functions are pure: the caller
+//! supplies the instances, the policy and random numbers.
 //!
 //! Each stanza has a key: the hash of one of its addresses, or a random number. A key belongs to
 //! the instance with the highest rendezvous hash (Thaler and Ravishankar, 1998). Every node
@@ -8,11 +9,12 @@
 //!
 //! The configuration can group the keys into buckets. Each instance then ranks all buckets, in an
 //! order that is derived from its name. A bucket, with all its keys, goes to the instance that
-//! ranks it highest. This spreads the buckets more evenly than a random assignment, because every
-//! instance has the same sum of ranks. With 1000 buckets and three instances, the number of buckets
-//! per instance has a standard deviation of 9 instead of 15.
+//! ranks it highest.
 //!
-//! Several processes of a component can serve the same domain: each is an instance.
+//! Every instance uses each rank exactly once, so none can have more high ranks than another by
+//! luck. The buckets are therefore spread more evenly than by a random assignment. With 1000
+//! buckets and three instances, the number of buckets per instance has a standard deviation of 9
+//! instead of 15.
 
 use std::collections::BTreeMap;
 
@@ -38,8 +40,8 @@ pub struct BalancePolicy {
     /// Number of buckets into which the keys are grouped, from 2 to 1000. If it is `None`, there
     /// are no buckets, and an instance is chosen for each key separately.
     pub component_number: Option<u16>,
-    /// Whether each node prefers its own instances, those connected to it, for the stanzas that it
-    /// routes. The default is `true` without `component_number`, and `false` with it.
+    /// Whether a node that routes a stanza prefers the instances that are connected to that node.
+    /// The default is `false` if buckets are configured (`component_number`), and `true` otherwise.
     pub prefer_local: Option<bool>,
     /// How long a stanza waits for an instance to connect if the domain has none. With 0, the
     /// stanza is returned to its sender at once.
@@ -105,8 +107,8 @@ pub struct Balance {
 /// Precomputed hashes of one instance, used whenever an instance is chosen for a stanza.
 #[derive(Debug)]
 struct InstanceHashes {
-    /// Different hashes of the instance's name, as many as its weight. More hashes give the
-    /// instance a larger share of the stanzas.
+    /// Different hashes of the instance's name. An instance with more hashes gets a larger share of
+    /// the stanzas. The number of hashes is `InstanceCandidate::weight`.
     name_hashes: Vec<u64>,
     /// The rank that this instance gives to each bucket, computed from `name_hashes`. A bucket goes
     /// to the instance that gives it the highest rank.

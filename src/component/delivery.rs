@@ -50,12 +50,12 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// Number of unacknowledged envelopes from other nodes above which this node acknowledges forwarded
-/// requests early.
+/// Threshold for acknowledging forwarded requests early. It counts the received envelopes that this
+/// node has not yet acknowledged.
 ///
 /// Another node may forward a request to a component on this node. Normally this node acknowledges
-/// the envelope only after the component's answer has been delivered. Above the limit, it does so
-/// as soon as the component has answered.
+/// the envelope only after the component's answer has been delivered. Above the threshold, it does
+/// so as soon as the component has answered.
 ///
 /// This prevents a deadlock. An acknowledgement must list the envelopes that are still being
 /// handled, and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose

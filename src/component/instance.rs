@@ -36,8 +36,9 @@ use crate::xmpp::jid::{Domain, FullJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, COMPONENT};
 use crate::xmpp::stanza::Stanza;
 
-/// Number that identifies an instance together with one of its domains, within one node. Numbers
-/// are not reused until the node restarts, and never collide with the numbers of client sessions.
+/// Identifier of an (instance, domain) pair, unique within one node. An instance has a separate
+/// number for each domain that it serves. Numbers are not reused until the node restarts, and never
+/// collide with the numbers of client sessions.
 pub type InstanceNumber = u64;
 
 /// Maximum number of stanzas that [`LateComponentStanzas`] holds back for one disconnected
@@ -115,9 +116,9 @@ pub struct InstanceProperties {
     pub title: Box<str>,
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
-    /// The features that the component adds to the disco info of the server and of accounts
-    /// (XEP-0355 §7.2). The component lists them under special disco nodes, and each key is the
-    /// name of one disco node. [`ComponentRow::nested`] describes the format of the values.
+    /// A map from the name of a disco node to the features that the component lists there. These
+    /// features are added to the disco info of the server and of accounts (XEP-0355 §7.2).
+    /// [`ComponentRow::nested`] describes the format of the values.
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
 
@@ -126,8 +127,8 @@ pub struct InstanceProperties {
 pub struct ComponentInstance {
     /// Name of the instance, unique in its domain.
     pub name: Box<str>,
-    /// The domains that the instance serves, and for each domain the number that identifies the
-    /// instance on this node.
+    /// The domains that the instance serves. For each domain, the instance has a separate number
+    /// that is unique on this node.
     pub domains: Vec<(Domain, InstanceNumber)>,
     /// The address that the instance connects from.
     pub address: SocketAddr,
@@ -388,7 +389,7 @@ impl ComponentInstance {
     }
 
     /// Whether the stream was closed because the instance stopped reading and its outbox
-    /// overflowed. If so, the task whose write caused the overflow reroutes the instance's stanzas.
+    /// overflowed. If so, the unhandled stanzas are rerouted by the task that caused the overflow.
     pub fn has_overflowed(&self) -> bool {
         self.has_overflowed.load(Ordering::Relaxed)
     }

@@ -40,9 +40,10 @@ const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of unanswered requests that keep their delivery tokens for longer than
 /// [`TOKEN_TIME_MAX`]. All components on this node share the limit.
 ///
-/// This node acknowledges the stanzas that other nodes send to it. An acknowledgement lists each
-/// request with a held token as an exception, so that the sending node keeps its copy. The list has
-/// room for 1,024 entries (`cluster/inbound`), and this limit is a quarter of that room.
+/// Acknowledgements between nodes are cumulative: each covers all stanzas up to some point, apart
+/// from a list of exceptions. While a request keeps its token, it stays on that list, so the
+/// sending node keeps its copy. The list has room for 1,024 entries (`cluster/inbound`), and this
+/// limit is a quarter of that room.
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
@@ -146,9 +147,8 @@ impl ComponentRequests {
     /// Forgets the requests that are older than [`REQUEST_TIME_MAX`].
     ///
     /// Also completes the delivery tokens of requests that are older than [`TOKEN_TIME_MAX`], so
-    /// that other nodes can drop their copies. As an exception, up to `held_max` slow requests keep
-    /// their tokens, so that they can still be resent if this node is lost. The oldest requests
-    /// have priority.
+    /// that other nodes can drop their copies. However, the oldest `held_max` of these requests
+    /// keep their tokens. They can then still be resent if this node is lost.
     pub(super) fn expire(&mut self, now: Instant, held_max: usize) {
         while let Some((key, sequence)) = self.order.front().copied() {
             let is_old = |request: &ComponentRequest| {

@@ -36,8 +36,8 @@ pub struct BlockRow {
     /// When the block expires, in seconds since 1970, or `None` if it never does.
     ///
     /// Older versions of the server do not know this field, so a stored row may lack it. Serde
-    /// skips the field. Instead, `encode` writes the time after the other fields if the block
-    /// expires.
+    /// therefore skips the field. If there is an expiry time, `encode` appends it to the other
+    /// fields.
     #[serde(skip)]
     pub until: Option<u64>,
 }
@@ -121,7 +121,8 @@ impl BlockTable {
     ///
     /// # Errors
     ///
-    /// [`ChangeError`], if the rows cannot be removed, or if another node has changed one of them.
+    /// [`ChangeError`], if the rows cannot be removed, or if another node changes one of them at
+    /// the same time.
     pub async fn remove_expired(&self, now: u64) -> Result<(), ChangeError> {
         let blocks = self.all();
         let expired = blocks.iter().filter(|(_, block)| !block.is_in_force(now));
@@ -138,8 +139,11 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node is the home node for this handle's blocks. The home node removes a block
-    /// as soon as the block expires. Other nodes do so only some time later.
+    /// Whether this node is the home node of the blocks in this `BlockTable`. All blocks of servers
+    /// share one home node, and so do all blocks of accounts and networks.
+    ///
+    /// The home node removes a block as soon as the block expires. Other nodes do so only some time
+    /// later.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()

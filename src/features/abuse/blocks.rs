@@ -24,9 +24,9 @@ use crate::xmpp::jid::{BareJid, Domain, Jid};
 /// each new connection is checked against every blocked network. This is an unmeasured default.
 const BLOCKS_MAX: usize = 10_000;
 
-/// Time after a block's expiry during which only its home node removes it, in seconds. Afterwards
-/// any node removes the block. This is needed because the home node may run an older version of the
-/// server, which does not remove expired blocks.
+/// Number of seconds that other nodes wait for the home node to remove an expired block. Afterwards
+/// any node removes the block. This fallback is needed because older versions of the server do not
+/// remove expired blocks, and the home node may run one of those versions.
 const FALLBACK_REMOVAL_SECONDS: u64 = 60;
 
 /// What an operator can block.

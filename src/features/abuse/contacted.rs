@@ -21,8 +21,8 @@ use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Maximum number of addresses that are stored for one account. At the limit, a new address
-/// replaces the oldest one. This is an unmeasured default, chosen to be more strangers than a
-/// person talks to at a time.
+/// replaces the oldest one. This is an unmeasured default: a person is expected to talk to fewer
+/// strangers at a time.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
 /// Minimum time between two updates of a stored address's timestamp: 30 days.
@@ -55,9 +55,9 @@ pub(super) struct ContactedAddresses {
 }
 
 impl ContactedAddresses {
-    /// Creates a `ContactedAddresses` with an empty cache. Also returns the receiver of the
-    /// (account, address) pairs that `record` queues. The caller must pass each pair to
-    /// [`ContactedAddresses::store`].
+    /// Creates a `ContactedAddresses` with an empty cache. Also returns the receiving end of a
+    /// channel. The method `record` sends (account, address) pairs into this channel, and the
+    /// caller must pass each pair to [`ContactedAddresses::store`].
     pub(super) fn new(durable: Arc<DurableTables>) -> (Self, mpsc::Receiver<ContactedPair>) {
         let (queue, pairs) = mpsc::channel(QUEUED_PAIRS_MAX);
         let (hasher, cache) = (DefaultHashBuilder::default(), DashSet::default());

@@ -1,5 +1,5 @@
-//! Stores reports of abuse that users attach to a blocking request (XEP-0377), and applies the
-//! rules of [`AbuseFilter`] to the stanzas of strangers and spammers.
+//! Stores the abuse reports that users attach to requests to block addresses (XEP-0377). Also
+//! applies the rules of [`AbuseFilter`] to the stanzas of strangers and spammers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -77,8 +77,9 @@ impl From<AbuseVerdict> for HookVerdict {
     }
 }
 
-/// Stores the abuse reports in a blocking request, and returns the messages that notify the
-/// administrators. A failure to store a report does not affect the block itself.
+/// Stores the abuse reports that a user has attached to `block`, a request to block addresses.
+/// Returns the messages that notify the administrators. A failure to store a report does not affect
+/// the block itself.
 pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element) -> Vec<Effect> {
     let items = block.elements().filter(|item| item.is("item", BLOCKING));
     let reports = items.filter_map(|item| {

@@ -4,8 +4,9 @@
 //! The reports are stored in the replicated settings table, because nodes that run older versions
 //! of the server preserve unknown rows in that table.
 //!
-//! A new report is stored by the home node of the reporter's account. Expired reports are removed
-//! by the home node of their key prefix, which may be a different node.
+//! A new report is stored by the home node of the reporter's account. Each expired report is also
+//! removed by a single node, but not necessarily the same one. That node is computed from the
+//! report's key.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -55,9 +56,9 @@ const PAGE_ROWS: usize = 256;
 /// The command `jabiru reports` still lists every report. This is an unmeasured default.
 const NOTIFY_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of reported addresses about which this node notifies the administrators within
-/// `NOTIFY_AGAIN_AFTER`. Reports about further addresses cause no notification. This is an
-/// unmeasured default.
+/// Limit for notifications to the administrators. In any period of length `NOTIFY_AGAIN_AFTER`,
+/// this node notifies them about at most this many reported addresses. Reports about further
+/// addresses cause no notification. This is an unmeasured default.
 const NOTIFIED_ADDRESSES_MAX: usize = 30;
 
 /// A report of abuse, in the form in which it is stored. New fields are only ever added at the end,

@@ -58,7 +58,8 @@ pub enum SpammerEntryError {
     /// The text is not an address.
     #[error("expected an account (user@domain) or a domain")]
     NoAddress,
-    /// The entry would block this server itself, its administrators or exempt addresses.
+    /// The entry would block this server, an administrator, or an address that is configured as
+    /// exempt.
     #[error("this server, its administrators and exempt addresses cannot be blocked")]
     Protected,
 }
@@ -71,8 +72,8 @@ struct SpammerSet {
     hashed: HashSet<AddressHash>,
 }
 
-/// Addresses that no list can block: the domains of this server, administrators and exempt
-/// addresses.
+/// Addresses that no list can block: this server's domains, its administrators, and the addresses
+/// that are configured as exempt.
 #[derive(Debug, Default)]
 pub struct ProtectedAddresses {
     plain: BTreeSet<Box<str>>,

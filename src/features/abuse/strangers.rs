@@ -250,9 +250,11 @@ fn may_have_text(stanza: &Stanza) -> bool {
             .any(|word| memchr::memmem::find(payload, word).is_some())
 }
 
-/// Whether a message from a local account counts as writing to its recipient. If so, the recipient
-/// is no longer a stranger to the account. A message counts if it accepts a call, or has content
-/// such as a body or an invitation. Typing notifications and receipts do not count.
+/// Whether a message from a local account shows that the account knows the recipient. If so, the
+/// recipient is no longer a stranger to the account.
+///
+/// A message counts if it accepts a call, or has content such as a body or an invitation. Typing
+/// notifications and receipts do not count.
 pub(super) fn is_answer(stanza: &Stanza) -> bool {
     let accepts_call = |element: &Element| {
         element.ns == CALLS && (element.name == "proceed" || element.name == "accept")

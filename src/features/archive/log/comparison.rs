@@ -32,9 +32,10 @@ const RETRY_MILLIS: u64 = 1_000;
 /// other one, as after a membership change.
 const GRACE_MILLIS: u64 = 3_000;
 
-/// How long the cluster waits for a lost node to return, in milliseconds, before it copies that
-/// node's archives to other nodes. During the wait, these archives have two copies instead of
-/// three. This is an unmeasured default, chosen to be longer than an upgrade or a reboot.
+/// How long the cluster waits for a lost node to return, in milliseconds. Afterwards, the archives
+/// that the lost node stored are copied to other nodes. During the wait, these archives have two
+/// copies instead of three. This is an unmeasured default, chosen to be longer than an upgrade or a
+/// reboot.
 const ABSENCE_MILLIS: u64 = 900_000;
 
 impl ReplicationCore {

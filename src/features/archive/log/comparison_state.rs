@@ -44,8 +44,9 @@ pub(super) struct ComparisonState {
     pub(super) running: Option<ArchiveComparison>,
 }
 
-/// How far this node has compared its archives with each of the other nodes, as stored on the disk.
-/// New fields are only added at the end, because the stored form has no field names.
+/// The marks that this node saves on its disk. They say how far this node has compared its archives
+/// with each other node. New fields are only added at the end, because the stored form has no field
+/// names.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marks {
     /// The nodes across which archives were distributed when `positions` was recorded. See
@@ -92,11 +93,12 @@ impl ComparisonState {
         members.others().all(|member| self.caught_up_with.contains(&member.node.id))
     }
 
-    /// Returns the nodes across which archives are distributed.
+    /// Returns the nodes across which archives are distributed, or an empty list if there are at
+    /// most three.
     ///
-    /// With at most three nodes, the list is empty: every node stores all archives, so the names do
-    /// not matter. The marks (saved results of comparisons) are valid only as long as this list
-    /// stays the same. An empty list therefore keeps them valid when nodes come and go.
+    /// Any change of this list invalidates the marks (saved results of comparisons). With at most
+    /// three nodes, every node stores all archives, so the names do not matter. They are left out
+    /// so that the marks stay valid when nodes come and go.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

@@ -129,8 +129,8 @@ pub enum ReplicationAction {
         /// is the lowest. If a record is on no disk at all, the result is an error.
         result: Result<u32, StoreError>,
     },
-    /// Report the result of a [`ReplicationEvent::Complete`] to the caller that asked to fetch an
-    /// owner's missing records.
+    /// Tell the caller whether an owner's missing records have been fetched. This action answers a
+    /// [`ReplicationEvent::Complete`], the request to fetch them.
     FinishCompletion {
         /// The `number` of the [`ReplicationEvent::Complete`] that is answered.
         number: u64,

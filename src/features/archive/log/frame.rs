@@ -35,11 +35,11 @@ const READ_FAILED: i32 = 5;
 /// What the payload of a frame contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameKind {
-    /// Groups of records, as `record` encodes them.
+    /// Records, in the encoding that the module `record` defines.
     Records,
-    /// The index of a segment: where its groups of records are.
+    /// Index entries of a segment: the locations of frames that contain records.
     Index,
-    /// Where the index frames of a segment are.
+    /// The table of contents of a segment: the locations of its index frames.
     Contents,
     /// The content of a small file with the log's metadata (see `state_file`). In a journal, a
     /// frame of this kind is only padding.

@@ -39,13 +39,14 @@ const FRAME_BYTES: usize = 256 << 10;
 /// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// Size limit for batches that get new padding, in bytes. A larger batch gets none: more large
-/// batches usually follow, and would use the padding up at once. This is an unmeasured default.
+/// Size of the largest batch after which new padding is written, in bytes. A large batch is usually
+/// followed by other large ones, which would use up the padding at once. This is an unmeasured
+/// default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// Step for the size of the buffer into which a whole journal is read, in bytes. The size is
-/// rounded up to a multiple of this step. Full journals differ only slightly in size, so the next
-/// journal usually fits into the same buffer.
+/// Granularity of the buffer for reading a whole journal: the buffer's size is a multiple of this
+/// many bytes. Full journals differ only slightly in size, so the next journal usually fits into
+/// the same buffer.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.

@@ -21,9 +21,9 @@ pub const VALUE_BYTES_MAX: usize = 512 << 10;
 /// Encoded in place of the value's size if the record is a removal, which has no value.
 pub(super) const REMOVED: u32 = u32::MAX;
 
-/// Size of an encoded group with one record, in bytes, without the owner's name and the value. It
-/// covers the length of the name, the number of records, the two halves of the id, and the value's
-/// size.
+/// Size of the fixed-width fields in an encoded group with one record, in bytes. These fields are
+/// the name's length (u16), the number of records (u32), the id (two u64), and the value's size
+/// (u32).
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
 /// The id of a record. The upper half is the time of the record in microseconds since 1970, the

@@ -44,8 +44,10 @@ const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper estimate of the time that a record waits in this node's write queue, in milliseconds.
 ///
-/// A full queue takes 16 writes to empty. Each takes at most 5 seconds: a slower disk counts as
-/// failing, and its node stops being a home node. That makes 80 seconds; the rest is a margin.
+/// A full queue takes 16 writes to empty, and each write takes at most 5 seconds. That makes 80
+/// seconds; the rest is a margin.
+///
+/// A disk that needs longer for a write counts as failing, and its node stops being a home node.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
 /// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`], that is, per half
@@ -59,9 +61,9 @@ const COPIED_BYTES_MAX: usize = 16 << 20;
 /// Gap between two events above which this process counts as having stalled, in milliseconds. A
 /// [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
 ///
-/// After a stall, this node compares its archives with those of all other nodes. A shorter gap
-/// causes no comparison by itself. If another node has lost contact during that gap, it tells this
-/// node to compare ([`LogRequest::Compare`]).
+/// After a stall, this node compares its archives with those of all other nodes. A gap below this
+/// limit causes no comparison by itself. However, any other node that has lost contact with this
+/// node asks it to compare once contact is back ([`LogRequest::Compare`]).
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -80,9 +82,9 @@ pub struct ReplicationCore {
     /// The size of the records that comparisons have fetched since the last
     /// [`ReplicationEvent::Tick`], in bytes.
     copied_bytes: usize,
-    /// The id of the [`FetchJob`] that waits for the next [`ReplicationEvent::Tick`], if there is
-    /// one. A job waits once comparisons have fetched [`COPIED_BYTES_MAX`] bytes since the last
-    /// tick.
+    /// The id of the paused [`FetchJob`], if there is one. Comparisons may fetch
+    /// [`COPIED_BYTES_MAX`] bytes per [`ReplicationEvent::Tick`]. At that limit, the job is paused
+    /// until the next tick.
     paused_fetch: Option<u64>,
     completions: BTreeMap<u64, PendingCompletion>,
     pub(super) comparison: ComparisonState,
@@ -331,9 +333,11 @@ impl ReplicationCore {
         self.now < self.comparison.changed_at + QUEUED_MILLIS_MAX
     }
 
-    /// Whether this node has fetched all the records that it lacked from `node`. A membership
-    /// change or a `ReplicationEvent::CatchUp` for `node` resets the result to `false`, until a
-    /// new comparison with `node` has succeeded.
+    /// Whether this node has fetched all the records that it lacked from `node`.
+    ///
+    /// Any change of the cluster's membership resets the result to `false`. So does a
+    /// `ReplicationEvent::CatchUp` for `node`. The result becomes `true` again when a new
+    /// comparison with `node` has succeeded.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.comparison.caught_up_with.contains(&node)
     }

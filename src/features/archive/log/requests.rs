@@ -64,12 +64,11 @@ const READ_RECORDS: usize = 256;
 /// read, up to `READ_RECORDS`.
 const FIRST_RECORDS: usize = 4;
 
-/// Number of short ranges in a request for missing records. They cover the newest records of the
-/// archive.
+/// Number of ranges that get a digest of their own in a request for missing records.
 ///
-/// The local store splits an archive into short ranges of records. The newest ranges get one digest
-/// each. Older ranges are combined to keep the request short: going back in time, a digest covers
-/// two ranges, then four, then eight, and so on.
+/// The local store splits an archive into short ranges of records. Only the newest ranges get one
+/// digest each. Older ranges are combined to keep the request short: going back in time, a digest
+/// covers two ranges, then four, then eight, and so on.
 const SINGLE_RANGES: usize = 4;
 
 /// The answer to [`LogRequest::Store`] if the records are on the disk.
@@ -122,8 +121,8 @@ pub struct ExportRequest {
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// Selects further archives to send, by their home node. They are sent in the order of their
-    /// owners' names, beginning after the name in `owner`. If this field is `None`, only the
+    /// A share whose archives are sent after the archive of `owner`. They are sent in the order of
+    /// their owners' names, beginning after the name in `owner`. If this field is `None`, only the
     /// archive of `owner` is sent.
     pub share: Option<ArchiveShare>,
 }
@@ -141,10 +140,11 @@ pub struct ExportedRecords {
 /// Asks how many old records each owner has. A record is old if its id is less than `before`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountRequest {
-    /// Selects the archives whose old records are counted, by their home node.
+    /// The share whose archives are searched for old records.
     pub share: ArchiveShare,
-    /// The owner with whom the counting of old records begins. The answering node goes through the
-    /// owners in the order of their names. An empty name means that it starts at the beginning.
+    /// The name of the first owner whose old records are counted. The answering node goes through
+    /// the owners in the order of their names. If the name is empty, counting starts at the
+    /// beginning.
     pub first: Box<str>,
     /// The first id that is not old.
     pub before: RecordId,
@@ -156,8 +156,8 @@ pub struct OldRecordCounts {
     /// For each owner, the number of records with ids below `CountRequest::before`. The list is
     /// sorted by name, and leaves out owners without such records.
     pub owners: Vec<(Box<str>, u64)>,
-    /// The name at which the next request continues (`CountRequest::first`). `None` if all owners
-    /// have been covered.
+    /// Where the next request continues in the sorted list of owners: the value for
+    /// `CountRequest::first`. `None` if all owners have been covered.
     pub next: Option<Box<str>>,
 }
 

@@ -333,7 +333,7 @@ impl SegmentFile {
     /// the frame's position in `contents.frames`.
     ///
     /// Each index frame covers a range of records. The result is the last index frame whose range
-    /// does not begin after the wanted record, or 0 if there is none.
+    /// begins at or before the wanted record. If there is none, the result is 0.
     fn index_frame_of(&self, owner: &str, id: RecordId) -> usize {
         let is_before = |frame: &IndexFrame| (&*frame.owner, frame.first) <= (owner, id);
         self.contents.frames.partition_point(is_before).saturating_sub(1)

@@ -160,8 +160,8 @@ enum RunEvent {
     },
     Append(Vec<OwnedRecord>),
     /// Tells the node to fetch the records that it lacks in the archive of `owner`. The event is
-    /// delayed until the node's disk has caught up. `writes` is the number of writes that must have
-    /// finished since the node started.
+    /// delayed until the node's pending disk writes have finished. `writes` is the number of
+    /// finished writes to wait for, counted from the start of the node.
     Complete {
         number: u64,
         owner: Arc<str>,

@@ -63,7 +63,8 @@ fn retention() -> Retention<'static> {
     }
 }
 
-/// Runs `work` while a second thread rewrites files, as on a node.
+/// Runs `work` while a second thread maintains the log, as in a running server. Maintenance
+/// rewrites and merges the log's files, and deletes expired ones.
 fn with_maintenance(log: &ArchiveLog, work: impl FnOnce()) {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {

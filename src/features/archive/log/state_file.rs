@@ -13,7 +13,7 @@ use crate::features::archive::log::frame::{
 };
 use crate::store::backup::replace_file;
 
-/// The initial value of the checksums in a state file.
+/// The seed for computing the checksums in a state file.
 ///
 /// A constant is enough, because state files contain no text from clients. The other files of the
 /// log need a random value, so that a client cannot craft a message that looks like a valid frame.

@@ -83,8 +83,9 @@ const CATCH_UP_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// make reads search more files.
 const MERGED_SEGMENTS: usize = 16;
 
-/// Number of segments at which the segments of a time span are merged once that span has ended. It
-/// is smaller than `MERGED_SEGMENTS`, because hardly any new records belong to such a span.
+/// Threshold for merging the segments of a past time span. They are merged when there are at least
+/// this many. The threshold is lower than `MERGED_SEGMENTS`, because a past span gets hardly any
+/// new records.
 const MERGED_OLD_SEGMENTS: usize = 4;
 
 /// Maximum size of the segment that a merge produces, in bytes. A merge temporarily needs free disk
@@ -253,9 +254,9 @@ impl LogFile {
     /// Reads some of an owner's records in the given order, starting at the id `from`. An empty
     /// list means that there are no more records.
     ///
-    /// If the file is a journal, the result has at most `limit` records. A segment is read in
-    /// blocks and ignores `limit`: the result ends with the block that has the first matching
-    /// record.
+    /// For a journal, the result has at most `limit` records. For a segment, `limit` is ignored. A
+    /// segment stores its records in blocks, and each call returns the matching records of a single
+    /// block.
     fn read(
         &self,
         owner: &str,
@@ -910,9 +911,11 @@ impl ArchiveLog {
         StoreError { place: Arc::clone(&self.place), reason: error.to_string().into() }
     }
 
-    /// Whether `position` marks a point that this log has reached in one of its remembered epochs.
-    /// Other nodes send such positions to ask what has changed since. A position can be unknown,
-    /// for example if this log's files have been replaced by an older copy.
+    /// Whether `position` lies in this log's history. Other nodes send a position to ask what has
+    /// changed since then.
+    ///
+    /// The history covers the last `EPOCHS_MAX` epochs, so an older position is unknown. A position
+    /// can also be unknown if this log's files have been replaced by an older copy.
     fn is_known(&self, position: &StorePosition) -> bool {
         let at = self.epochs.iter().position(|epoch| epoch.id == position.epoch);
         let Some(at) = at else { return false };
@@ -1085,10 +1088,12 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
 /// Chooses segments to merge. Segments qualify if they cover the same time span and have about the
 /// same size. Returns `None` if there are not enough such segments.
 ///
-/// A segment's name has the range of journal numbers that its records came from. The chosen
-/// segments must be neighbours in the order of these ranges, because the merged segment gets one
-/// range that spans all inputs. A skipped segment within that range would look like an input, and
-/// would be deleted at the next start (see `SegmentName::is_part_of`).
+/// A segment's name contains the range of journal numbers that its records came from. The merged
+/// segment gets one range that spans the ranges of all chosen segments.
+///
+/// The chosen segments must therefore be neighbours in the order of their ranges. At the next
+/// start, a skipped segment between them would be mistaken for a leftover of the merge and deleted
+/// (see `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
     sorted.sort_unstable_by_key(|segment| segment.name);
