@@ -61,18 +61,17 @@ const LATE_STANZAS_MAX: usize = 1_000;
 
 /// A session of this node that has been replaced. Its successor may be on any node.
 ///
-/// A client may resume twice in quick succession. Then this session has itself replaced an earlier
-/// session, and may still be waiting for that session's stanzas. To keep the order, the successor
-/// is sent `from_predecessor` first, then `waiting`, then `late`.
+/// If a client resumes twice in quick succession, this session has both a predecessor and a
+/// successor. Stanzas from the predecessor may still be on their way when this session ends. To
+/// keep the order, the successor is sent `from_predecessor` first, then `waiting`, then `late`.
 #[derive(Debug)]
 pub(super) struct FormerSession {
     session: Arc<BoundSession>,
     successor: SessionRef,
-    /// Messages that this session held back, so that they would not overtake the stanzas handed
-    /// over by an earlier session.
+    /// Messages that this session held back, so that they would not overtake the stanzas from its
+    /// predecessor.
     waiting: Vec<OutboxItem<DeliveryToken>>,
-    /// Stanzas that an earlier session has handed over since this session ended. Used only if this
-    /// session had itself replaced an earlier one.
+    /// Stanzas from this session's predecessor that arrived only after this session had ended.
     from_predecessor: LateStanzas,
     /// Stanzas that have arrived for this session since it ended, except those that belong in
     /// `from_predecessor`.

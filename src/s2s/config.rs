@@ -32,7 +32,7 @@ pub struct Config {
     pub depth_max: u16,
     /// Maximum number of attributes of an element.
     pub attributes_max: u16,
-    /// Listeners for load balancers that use the PROXY protocol.
+    /// Settings for additional listeners, on which load balancers connect with the PROXY protocol.
     pub proxy_protocol: ProxyProtocol,
     /// Limits for the connections from one IP address.
     pub per_address: PerAddressLimits,

@@ -112,8 +112,9 @@ impl ReverseDirection {
         self.link.is_some()
     }
 
-    /// Removes and returns the pair of domains for which [`Self::attach_link`] has failed, with the
-    /// peer's size limit for stanzas. Returns `None` if there is nothing to retry.
+    /// Removes and returns the values needed to retry a failed [`Self::attach_link`]. They are the
+    /// pair of domains and the peer's size limit for stanzas. Returns `None` if no attempt has
+    /// failed, or if the values were already removed.
     pub(super) fn take_refused_pair(&mut self) -> Option<(DomainPair, usize)> {
         self.refused_pair.take()
     }
@@ -151,8 +152,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Records for operators whether the incoming rate limit keeps this server from reading the
-    /// stream. The value appears in the link's status, and affects no timeout.
+    /// Records whether reading from the stream is currently paused by the incoming rate limit. The
+    /// value is only shown to operators, in the link's status. It affects no timeout.
     pub(super) fn note_unread(&self, is_unread: bool) {
         if let Some(link) = &self.link {
             link.note_read_paused(is_unread);
@@ -220,7 +221,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Sends stanzas from the link's queue, and counts them for its rate limit.
+    /// Sends stanzas that were taken from the link's queue. Counts them towards the outgoing rate
+    /// limit for the peer's domain.
     pub(super) fn send_stanzas(
         &mut self,
         stanzas: VecDeque<OutboxItem<TransitToken<DeliveryToken>>>,

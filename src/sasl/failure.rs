@@ -40,8 +40,9 @@ pub enum SaslFailure {
 pub struct SaslRefusal {
     /// What the client is told.
     pub failure: SaslFailure,
-    /// Whether the login failed because the account does not exist. The flag affects only the log,
-    /// the metrics and the record of an account's failed logins. The client never sees the flag.
+    /// Whether the login failed because the account does not exist. If so, the log and the metrics
+    /// show that reason, and the failure is not added to any account's list of failed logins. The
+    /// client never sees the flag.
     pub is_unknown: bool,
 }
 

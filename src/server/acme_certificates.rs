@@ -90,7 +90,8 @@ pub(super) fn bind_challenge_ports(config: &Config) -> Result<Vec<TcpListener>, 
     config.acme.listen_addresses().iter().map(|address| bind_http(*address)).collect()
 }
 
-/// Starts the tasks that answer the certificate authority, and that order and install certificates.
+/// Starts the ACME tasks. They answer the certificate authority's challenges on `listeners`, order
+/// certificates, and install them.
 pub(super) fn start(
     acme: &Arc<Acme>,
     listeners: Vec<TcpListener>,

@@ -31,8 +31,8 @@ use crate::store::node_registry::{NodeRegistry, Removal};
 /// because the command that readmits it may be run on another node.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Everything that this node needs to ask for admission: its identity, keys, protocol version,
-/// store and health status.
+/// The inputs for this node's admission request: the node's identity, keys, protocol version, store
+/// and health status.
 pub(super) struct StartupContext<'a> {
     pub(super) me: &'a ClusterNode,
     pub(super) keyring: &'a Arc<Keyring>,

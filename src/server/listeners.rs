@@ -168,10 +168,10 @@ type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;
 ///
 /// Normally the task starts accepting once this node has joined the cluster. Until then,
 /// connections wait in the kernel's backlog. There are two exceptions:
-/// - The join takes too long, but clients can be redirected. The task then starts accepting at
-///   once.
-/// - The join takes too long and clients cannot be redirected, or the node cannot join at all. The
-///   port is then closed until the node has joined, so that clients and load balancers use other
+/// - The join takes too long, and clients can be redirected to another node. The task then stops
+///   waiting and accepts connections, so that the clients get the redirect.
+/// - The join takes too long and clients cannot be redirected, or this node cannot join at all. The
+///   port is then closed until this node has joined, so that clients and load balancers use other
 ///   nodes.
 ///
 /// The future `slow_join` completes once the join has taken too long. Its output tells whether

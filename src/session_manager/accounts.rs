@@ -74,8 +74,8 @@ pub(super) struct AccountRow {
 }
 
 /// The part of an account's row that says whether the account is banned or being removed. It is
-/// encoded after the credentials. Rows that the first version of this server has written lack it.
-/// New fields may only be appended.
+/// encoded after the credentials, and is missing in rows from the first version of the server. New
+/// fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AccountStatus {
     ban: Option<AccountBan>,

@@ -90,8 +90,9 @@ impl ClusterSecret {
         }
     }
 
-    /// Whether this node may write the secret: its name sorts first, and it has received the table
-    /// rows of all other nodes.
+    /// Whether this node may write the secret. Both conditions must hold:
+    /// - This node's name sorts first among the members of the cluster.
+    /// - This node has received the table rows of all other members.
     fn may_write(&self) -> bool {
         let cluster = self.durable.cluster();
         let (members, me) = (cluster.members(), &cluster.me().name);

@@ -67,7 +67,7 @@ const WAIT_TIME_MAX: Duration = Duration::from_secs(3);
 /// How often the node of a waiting sender is notified again that the sender must wait.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Interval between reads from a client that must wait.
+/// Interval between two reads from a slowed client.
 ///
 /// Reading does not stop completely, because the client's acknowledgements and its stanzas for
 /// other recipients must still get through. At 8 KiB per read, the client can still send 32 kB a
@@ -78,10 +78,11 @@ const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// slowed down: with so many senders, each one can have sent only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// Divisor for the free space of a crowded outbox. The senders share a quarter (1 / `SHARE`) of the
-/// free space equally. A sender must wait once it has added more bytes than its share. The rest of
-/// the space stays free for stanzas that are already on their way from other nodes. This is an
-/// unmeasured default.
+/// Limit for what all senders together may add to a crowded outbox: 1 / `SHARE` of the free space.
+///
+/// Each sender gets an equal part, and must wait once it has added more. The rest of the space
+/// stays free for stanzas that are already on their way from other nodes. This is an unmeasured
+/// default.
 const SHARE: usize = 4;
 
 /// Number of bytes that each sender may add to a crowded outbox without having to wait, even if the
@@ -139,11 +140,12 @@ enum StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether the outbox has stopped making senders wait. The flag is set in two cases:
+    /// Whether flow control is turned off for this outbox, so that no sender is slowed. The flag is
+    /// set in two cases:
     /// - The recipient has read nothing for `STALL_TIME_MAX`. The flag is cleared when the
     ///   recipient reads again.
-    /// - The outbox is no longer crowded, so this `OutboxSenders` is being discarded. A task may
-    ///   still hold a reference, but must not slow a sender, because no release would follow.
+    /// - The outbox is no longer crowded, and this `OutboxSenders` is being discarded. Without the
+    ///   flag, a concurrent `Congestion::note_stanza` could slow a sender after the final release.
     is_stalled: AtomicBool,
 }
 
@@ -260,9 +262,12 @@ impl Congestion {
         congestion
     }
 
-    /// Counts the bytes that a stanza's sender adds to the crowded outbox `queue`. Slows the sender
-    /// down once its total exceeds both `FREE_BYTES` and a fraction of the free space (see
-    /// `SHARE`).
+    /// Counts a stanza that is added to the crowded outbox `queue`, and slows the stanza's sender
+    /// if necessary.
+    ///
+    /// Each sender's bytes are summed from the time when the outbox became crowded. A sender is
+    /// slowed once the sum exceeds both `FREE_BYTES` and the sender's part of the outbox's free
+    /// space (see `SHARE`).
     ///
     /// Must be called for each stanza that is added to a crowded outbox of this node. `number`
     /// identifies the session or server link that owns the outbox.

@@ -55,8 +55,8 @@ impl PresenceContacts {
     /// Returns everyone who receives the presence of `account`, the owner of these contacts:
     /// - `account` itself.
     /// - The subscribers among its own contacts.
-    /// - The subscribers from shared groups for which `is_selected` returns `true`. This lets the
-    ///   caller leave out those that are offline.
+    /// - Each subscriber from a shared group, if `is_selected` returns `true` for that subscriber.
+    ///   The caller can thus leave out subscribers that are offline.
     pub fn watchers(
         &self,
         account: &BareJid,

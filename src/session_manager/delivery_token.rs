@@ -93,9 +93,9 @@ pub enum Duty {
     /// A copy of the message is on its way to the sender's archive. The original goes to the
     /// recipient separately, and does not wait for the archive.
     ///
-    /// The `FlowGuard` keeps the messages for that archive in order. The wrapped token is a share
-    /// of the original's token. When the token with this duty ends, the guard is dropped and the
-    /// wrapped token ends.
+    /// The `FlowGuard` keeps the messages for that archive in order. The wrapped `DeliveryToken`
+    /// makes the copy one more holder of the original's token. Both fields are kept until the
+    /// copy's own token ends.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive. The wrapped token ends when that
     /// is done.
@@ -219,7 +219,7 @@ impl DeliveryToken {
     /// Ends the token early, so that the sending client or node need not wait for the delivery. The
     /// result is a new token that has the same deduplication id but notifies nothing.
     ///
-    /// If the token's duty is to the offline store, the token is returned unchanged.
+    /// A token that must notify the offline store does not end, and is returned unchanged.
     pub fn without_sender_duty(self) -> Self {
         let is_of_store =
             |duty: &Duty| matches!(duty, Duty::OfflineStore(_) | Duty::OfflineCopy(_));
@@ -347,12 +347,13 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Records one of the events that an early acknowledgement waits for: two nodes have the
-    /// message, or an archive can no longer lose the message.
+    /// Records one of the events that allow this node to acknowledge a message before its delivery.
+    /// The events are:
+    /// - Two nodes have the message.
+    /// - An archive can no longer lose the message. This event occurs once for each archive.
     ///
-    /// After the last event, the token's duty decides what happens:
-    /// - If the duty is to the sending client, that client gets its acknowledgement.
-    /// - If the duty wraps another token, the progress is recorded in the wrapped token.
+    /// Once all events are recorded, a token with `Duty::Client` acknowledges the message to the
+    /// sending client. A token that wraps another token reports the progress to the wrapped token.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

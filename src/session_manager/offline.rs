@@ -48,17 +48,17 @@ pub(super) const BATCH_MESSAGES_MAX: usize = 256;
 /// stored alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Tolerated difference between the clocks of two nodes, in microseconds. This is an unmeasured
-/// default.
+/// Limit for the clock difference between nodes, in microseconds. The home node replaces a sending
+/// time that appears to be off by more than this limit. This is an unmeasured default.
 ///
 /// Two messages from one sender can be stored in the wrong order only if both conditions hold:
-/// - The messages pass through different nodes.
+/// - The messages got their sending times from different nodes.
 /// - The second message is sent within this time of the first.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// Maximum delay of a repeated message, in microseconds. The delay counts from the message's
-/// sending time to the time of the latest stored message. Below this limit, the repeated message is
-/// ordered by its sending time. Otherwise it is stored after all others.
+/// Age limit for ordering a repeated message by its sending time, in microseconds. An older message
+/// is placed after all stored messages instead. The age is measured from the sending time to the
+/// time of the latest stored message.
 ///
 /// If a home node does not answer, a message may need 10 seconds to reach the new home node
 /// (`CoreSettings::unreachable_max`). The limit must be longer than those 10 seconds.
@@ -211,7 +211,8 @@ impl OfflineStore {
         offline
     }
 
-    /// The channel that passes abandoned messages to the router, which routes them again.
+    /// The channel that returns a message to the router if its delivery token was dropped, for
+    /// example by a panic. The router then routes the message again.
     pub fn recovery(&self) -> &RecoverySender {
         &self.recovery
     }
@@ -551,8 +552,8 @@ impl<'a> SenderQuotas<'a> {
 /// In these cases, the message gets a new time that places it after all stored messages:
 /// - The sending time is unknown (0), or too far in the future.
 /// - The message is too late: a stored message is newer by `delay_max` or more.
-/// - The message would be sorted before an earlier arrival that got a new time. That happens if
-///   `sent` is at most [`OfflineUsage::latest_assigned`].
+/// - An earlier message was given a new time ([`OfflineUsage::latest_assigned`]), and `sent` is not
+///   after that time. With `sent`, this message could overtake the earlier one.
 fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
     let is_plausible = sent != 0 && sent <= now.saturating_add(CLOCK_SKEW_MAX);
     match is_plausible

@@ -47,15 +47,16 @@ const NEGOTIATION_BYTES_MAX: usize = 64 << 10;
 /// yet. A host is ready when it has completed the TCP and TLS handshakes and sent its stream
 /// features.
 ///
-/// This is an unmeasured default, longer than a TLS handshake over a slow network. A shorter
-/// `connect_timeout` replaces this delay.
+/// If the setting `connect_timeout` is shorter, it is used as the delay instead. The constant is an
+/// unmeasured default, longer than a TLS handshake over a slow network.
 const HOST_DELAY: Duration = Duration::from_secs(5);
 
 /// Delay after which the domain's next host is tried in parallel, if the current host has not
 /// answered this server's authentication request.
 ///
-/// This is an unmeasured default. It allows for dialback, in which the host has to look up this
-/// server and connect to it. A shorter `connect_timeout` replaces this delay.
+/// If the setting `connect_timeout` is shorter, it is used as the delay instead. The constant is an
+/// unmeasured default. It leaves time for dialback, in which the host has to look up this server
+/// and connect to it.
 const AUTHENTICATION_DELAY: Duration = Duration::from_secs(10);
 
 /// Opens a stream to another server. The fields say which server to connect to, and how.

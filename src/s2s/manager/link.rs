@@ -155,8 +155,8 @@ impl<T> S2sLink<T> {
         properties.as_ref().is_none_or(|properties| bytes <= properties.stanza_bytes_max)
     }
 
-    /// Records whether the rate limit pauses sending. Also counts each pause in the metric
-    /// `S2S_THROTTLED`.
+    /// Records whether sending is currently paused by the rate limit. Also counts each new pause in
+    /// the metric `S2S_THROTTLED`.
     pub fn note_write_paused(&self, is_paused: bool) {
         if self.is_write_paused.swap(is_paused, Ordering::Relaxed) != is_paused && is_paused {
             metrics::count(metrics::S2S_THROTTLED, "outgoing");

@@ -57,13 +57,13 @@ impl FlowId {
 }
 
 /// Chooses the node whose link carries a flow. `rows` lists the links of all nodes for the flow's
-/// pair of domains.
+/// pair of domains. It also lists failed attempts to open a link.
 ///
-/// The flow goes to the candidate with the highest hash of flow and node (`FlowId::weight`). The
-/// candidates are:
-/// - The nodes whose links stay open (`kept_link_owners`).
-/// - This node, if there are fewer than `links_max` other candidates and `known_failure` returns no
-///   failure. If chosen, this node opens a link.
+/// The flow goes to the candidate with the highest hash of flow and node. The candidates are:
+/// - The nodes that have a link. If more than `context.links_max` nodes have one, the surplus nodes
+///   are left out.
+/// - This node, if there are fewer than `context.links_max` other candidates. If chosen, this node
+///   opens a link. Failed attempts in `rows` can rule this node out (see `known_failure`).
 ///
 /// A node that is about to leave the cluster is never a candidate. Its link is used only if there
 /// is no candidate.

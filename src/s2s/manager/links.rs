@@ -85,7 +85,8 @@ pub struct S2sLinks<T> {
     /// Queues that keep outgoing stanzas in order. A stanza waits here if it could overtake an
     /// earlier stanza with the same sender and recipient.
     pub flow_queues: FlowQueues<T>,
-    /// Passes to the router the stanzas that other servers send on links opened by this node.
+    /// The destination for incoming stanzas on links that this node has opened. It passes the
+    /// stanzas to the router.
     pub(super) received_sink: received_stanza::S2sStanzaSink,
     pub(super) next: AtomicU64,
     /// The number of links that have not ended, including those that accept no further stanzas.

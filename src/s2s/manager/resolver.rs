@@ -37,8 +37,8 @@ const ENDPOINTS_MAX: usize = 16;
 /// unmeasured default, chosen to be more than any host needs.
 const ADDRESSES_MAX: usize = 8;
 
-/// The lowest port from an SRV record to which this server connects. `HTTPS_PORT` is the only
-/// exception. Lower ports belong to other services (RFC 6335 §6).
+/// Lower limit for the port in an SRV record. This server does not connect to lower ports, except
+/// `HTTPS_PORT`, because they belong to other services (RFC 6335 §6).
 const SYSTEM_PORTS: u16 = 1024;
 
 /// The only port below 1024 that this server accepts in an SRV record. Some XMPP servers use this

@@ -60,12 +60,12 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Raises the outbox's size limit, so that the outbox has room for stanzas. Above that limit,
-    /// `send_element` fails. Must be called before the stream carries a link's stanzas.
-    /// `queue_bytes_max` is the size limit of the link's queue.
+    /// Makes room for stanzas in the outbox. Must be called before the stream carries a link's
+    /// stanzas.
     ///
-    /// Stanzas share the outbox with other elements. Without this call, a backlog of stanzas would
-    /// be mistaken for a peer that does not read.
+    /// `send_element` assumes that the peer has stopped reading if the outbox exceeds a size limit.
+    /// A normal backlog of stanzas must not reach that limit. So this function raises the limit by
+    /// several times `queue_bytes_max`, the capacity of the link's queue.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back
@@ -170,10 +170,10 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         Ok(())
     }
 
-    /// Adds data to the outbox, or drops the data if the stream has ended.
+    /// Adds data to the outbox. Does nothing if the stream has ended.
     ///
-    /// No stanza is lost. Once the stream has ended, new stanzas stay in the link's queue. This
-    /// sender also keeps sent stanzas until the peer acknowledges them.
+    /// After the end of the stream, callers pass no new stanzas: those stay in the link's queue.
+    /// Unacknowledged stanzas stay in `window`. So ignoring the data loses no stanza.
     fn write(&self, bytes: Bytes, token: T) {
         let _ = self.outbox.push(bytes, token);
     }

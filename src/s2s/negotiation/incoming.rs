@@ -57,8 +57,8 @@ pub enum IncomingS2sAction {
     /// Our stanzas for this pair of domains may be sent on this stream (XEP-0288). The second value
     /// is the largest stanza that the peer accepts, in bytes.
     Bidirectional(DomainPair, usize),
-    /// The peer has enabled stream management (XEP-0198). It counts all stanzas that we send after
-    /// this action. The value is the resumption id, or `None` if the stream cannot be resumed.
+    /// Start counting the stanzas that we send, because the peer has enabled stream management
+    /// (XEP-0198). The value is the resumption id, or `None` if the stream cannot be resumed.
     AcksEnabled(Option<String>),
     /// The peer wants to resume an earlier stream. The values are the stream's domains, its id, and
     /// how many of our stanzas the peer has received. Find the stream, then pass in

@@ -20,11 +20,11 @@ pub(super) enum CheckedS2sStanza {
 
 /// Parses a stanza and checks its addresses (RFC 6120 §8.1.1.2, §8.1.2.2).
 ///
-/// `may_send(sender, domain)` tells whether the peer has authenticated for stanzas from the address
-/// `sender` to our `domain`.
+/// `ours` is our domain in the stream header. `may_send(sender, domain)` tells whether the peer has
+/// authenticated for stanzas from the address `sender` to our `domain`.
 ///
-/// A malformed stanza is not an error, provided that its sender is authenticated. For that check,
-/// `may_send` is called with `ours`, our domain in the stream header.
+/// For a malformed stanza, the result is `CheckedS2sStanza::Invalid` if `may_send(sender, ours)` is
+/// true. Otherwise the malformed stanza closes the stream.
 ///
 /// # Errors
 /// The error with which the stream has to be closed.

@@ -59,8 +59,8 @@ const LOOKUPS_MAX: usize = 2;
 /// running. After this time, the lookup fails. This is an unmeasured default.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Minimum number of seconds before the cache records again that the service has accepted the same
-/// password. A new password is recorded at once. This is an unmeasured default.
+/// Minimum number of seconds between two cache writes for successful logins with the same password.
+/// A login with a new password is written to the cache at once. This is an unmeasured default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
 /// Minimum number of seconds between checks that a logged-in account still exists in its external
@@ -77,12 +77,13 @@ pub struct ExternalAccounts {
     unknown: DashMap<Box<str>, Instant, DefaultHashBuilder>,
 }
 
-/// The stored row that caches an external service's most recent answers about one account. New
-/// fields may only be appended.
+/// The cache entry for one account, with the external service's most recent answers. The entry is a
+/// row in the table `last`, separate from the account's row in `accounts`. New fields may only be
+/// appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ExternalAccountRow {
-    /// Salted keys of the last password that the service has accepted. `None` if this server does
-    /// not remember the password.
+    /// Cached salted keys of the last password that the service has accepted. `None` if no password
+    /// is cached.
     keys: Option<Credentials>,
     /// When the service last accepted a password, in seconds since 1970.
     accepted: u64,
@@ -396,9 +397,9 @@ impl AccountStore {
     /// Returns the credentials to which an account's login tokens are bound. A change of these
     /// credentials invalidates the tokens. Returns `None` if the account does not exist.
     ///
-    /// Normally the result is the account's stored credentials. If an external service manages the
-    /// account, the keys come from the cache instead. They belong to the last password that the
-    /// service accepted.
+    /// Normally the credentials come from the table `accounts`. If an external service manages the
+    /// account, they come from the cache. The cached credentials are derived from the last password
+    /// that the service accepted.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.

@@ -40,8 +40,8 @@ const TOKEN_BYTES: usize = 24;
 const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of devices per account that can hold a token. When one more device gets a token,
-/// the device whose tokens expire first loses them, and must log in with the password. This is an
-/// unmeasured default.
+/// the device with the earliest expiry loses its tokens. That device must then log in with the
+/// password. This is an unmeasured default.
 const DEVICES_MAX: usize = 64;
 
 /// A token is due for renewal once 1 / `RENEWED_AFTER` of its lifetime has passed. The next login

@@ -388,9 +388,10 @@ impl AuthService {
         Ok(self.search_in(search, SearchScope::Entry).await?.into_iter().next())
     }
 
-    /// Finds the directory entries of all accounts of a domain. Each entry contains `attribute` and
-    /// the user name, so it can be passed to [`Self::accounts_of`]. Returns `None` if the service
-    /// is not a directory.
+    /// Finds the directory entries of all accounts of a domain. Returns `None` if the service is
+    /// not a directory.
+    ///
+    /// Each entry contains `attribute`, and also the user name that [`Self::accounts_of`] needs.
     pub async fn account_entries(
         &self,
         domain: &Domain,
@@ -402,8 +403,9 @@ impl AuthService {
 
     /// Searches the service's directory.
     ///
-    /// When other requests fail repeatedly, this node pauses all requests to the service. Failed
-    /// searches cause no pause, because logins may still work.
+    /// After repeated failures of the service, this node pauses all requests to it, including
+    /// searches. A failed search does not count as one of those failures, because logins may still
+    /// work.
     async fn search_in(
         &self,
         search: &DirectorySearch,

@@ -21,8 +21,8 @@ pub struct AnnouncedGroups {
     /// The state that each session's client received with its last roster request. A session has an
     /// entry only if that state is newer than `known_to_all`.
     roster_snapshots: SessionGroupSnapshots,
-    /// The state according to which each session has sent its presence to group members. A session
-    /// has an entry only if that state is newer than `known_to_all`.
+    /// For each session, the state that was used to choose the recipients of its presence. A
+    /// session has an entry only if that state is newer than `known_to_all`.
     presence_snapshots: SessionGroupSnapshots,
 }
 
@@ -91,11 +91,9 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns the changes that the session's presence does not reflect yet, or `None` if there are
-    /// none.
-    ///
-    /// The session has sent its presence to group members according to some state of the groups.
-    /// The result leads from that state to the state after `update`.
+    /// Returns how the groups have changed since the recipients of the session's presence were
+    /// chosen. The changes in `update` are included. Returns `None` if the recipients are already
+    /// up to date.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -104,8 +102,8 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.presence_snapshots, session)
     }
 
-    /// Records that a session has sent its presence to all accounts that may see it according to
-    /// `groups`.
+    /// Records `groups` as the state that was used to choose the recipients of the session's
+    /// presence.
     pub fn note_presence(&self, session: u64, groups: Arc<GroupSnapshot>) {
         self.presence_snapshots.insert(session, groups);
     }
@@ -126,8 +124,8 @@ impl SharedGroups {
         }
     }
 
-    /// Records that the current state of the groups determines who gets the session's first
-    /// presence.
+    /// Records the current state of the groups for a session that is sending its first presence.
+    /// That state is needed later, to find who gains or loses the presence when the groups change.
     pub fn note_first_presence(&self, session: u64) {
         if let Some(groups) = self.unannounced() {
             self.announced.note_presence(session, groups);

@@ -25,7 +25,8 @@ pub type GroupDefinitions = BTreeMap<String, GroupDefinition>;
 /// The members of a shared group, how rosters show it, and which groups its members see.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupDefinition {
-    /// The name of the group in rosters. If empty, the group's own name is used.
+    /// The display name of the group in rosters. If it is empty, rosters show the name under which
+    /// the group is defined.
     pub label: String,
     /// The groups that this group's members see in their rosters. If `None`, they see only this
     /// group.

@@ -38,11 +38,11 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 const TAKEOVER_INTERVALS: u32 = 3;
 
 /// How long the stored groups are kept when no node reads the directory any more. After this time,
-/// a home node without `[directory_groups]` in its configuration removes them.
+/// the home node removes the groups if its configuration has no `[directory_groups]`.
 ///
-/// The delay gives other nodes time to take over, in case they still have that section. They take
-/// over [`TAKEOVER_INTERVALS`] configured intervals after the last successful read. An interval is
-/// at most one day, so the takeover needs at most three days.
+/// Other nodes may still have that section, and need time to take over. They start reading when the
+/// last successful read is [`TAKEOVER_INTERVALS`] configured intervals old. An interval is at most
+/// one day, so the takeover needs at most three days.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.
@@ -203,14 +203,14 @@ impl SharedGroups {
     }
 }
 
-/// The groups to store after a reading of the directory: the result of [`plan_update`].
+/// The groups to store after the directory has been read: the result of [`plan_update`].
 struct GroupsUpdate {
     /// The new groups.
     after: GroupDefinitions,
     /// Warnings for the log about skipped groups and members.
     omissions: BTreeSet<String>,
-    /// Whether the reading was usable for at least one domain. Only then does the caller store the
-    /// time of the reading as the last success.
+    /// Whether the directory's answer was usable for at least one domain. Only then does the caller
+    /// update the time of the last successful read.
     is_useful: bool,
     /// Why a domain's directory could not be used. The group members from that domain stay as they
     /// were. If several domains have failed, only one error is kept. `None` if no domain has
@@ -218,8 +218,8 @@ struct GroupsUpdate {
     error: Option<DirectoryUpdateError>,
 }
 
-/// Computes the groups to store after a reading of the directory. `before` are the groups that are
-/// stored now.
+/// Computes the groups to store after the directory has been read. `before` holds the groups that
+/// are stored now.
 ///
 /// The members from a domain stay as in `before` in two cases:
 /// - The domain's directory could not be read.
@@ -249,8 +249,8 @@ fn plan_update(before: &GroupDefinitions, reading: DirectoryReading) -> GroupsUp
     GroupsUpdate { after, omissions, is_useful: !read.is_empty(), error }
 }
 
-/// Restores the group members from `domain` to their state in `before`. Changes the groups in
-/// `after`.
+/// Undoes all changes to one domain's group members. In each group of `after`, the accounts of
+/// `domain` are replaced with those that the group had in `before`.
 fn keep_members(domain: &Domain, before: &GroupDefinitions, after: &mut GroupDefinitions) {
     let is_member = |jid: &BareJid| jid.domain() == domain.as_str();
     for group in after.values_mut() {

@@ -87,8 +87,8 @@ pub struct SharedGroups {
     directory_groups: StoredGroups,
     directory: DirectoryGroupsConfig,
     directory_fault: Mutex<Option<DirectoryFault>>,
-    /// The record of which stored rows of the LDAP groups this node has loaded. Used to detect that
-    /// the groups must be loaded again.
+    /// The state of this node's loaded copy of the LDAP groups. Used to detect that the copy must
+    /// be loaded from the store again.
     directory_rows: Mutex<RowsInUse>,
     configured: RwLock<Arc<GroupDefinitions>>,
     /// Number of times that a reload of the configuration has replaced `configured`.
@@ -97,8 +97,8 @@ pub struct SharedGroups {
     /// The value of [`SharedGroups::version`] at the last computation, if that computation found no
     /// groups. `u64::MAX` if there are groups, or before the first computation.
     ///
-    /// While the version keeps this value, lookups return at once. The shortcut exists because many
-    /// installations have no groups.
+    /// While the current version equals `empty_at`, there are no groups, and lookups return at
+    /// once. The shortcut exists because many installations have no groups.
     empty_at: AtomicU64,
     /// The result of the last account search. Locked while the groups are computed.
     search: Mutex<DomainMemberSearch>,

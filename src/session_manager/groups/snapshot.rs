@@ -26,7 +26,8 @@ const CACHED_ITEMS_BYTES_MAX: usize = 64 << 20;
 /// Appends a contact to the buffer, as an item of a roster.
 pub type WriteRosterItem = fn(&Contact, &mut Vec<u8>);
 
-/// A map from a domain to all its accounts. Contains only the domains that are group members.
+/// A map from a domain to all its accounts. Contains only the domains that some group includes as a
+/// whole.
 pub(super) type DomainAccounts = BTreeMap<Box<str>, Arc<[BareJid]>>;
 
 /// All shared groups, and who sees whom because of them. A snapshot never changes: a new one is
@@ -38,9 +39,9 @@ pub struct GroupSnapshot {
     groups: Vec<IndexedGroup>,
     classes: Vec<Class>,
     positions: HashMap<BareJid, ClassPosition>,
-    /// The class of each domain's accounts, as an index into `classes`. Contains only the domains
-    /// that are group members. An account may be in another class if a group also names the account
-    /// individually.
+    /// For each domain that a group includes as a whole, the class of the domain's accounts. The
+    /// value is an index into `classes`. An account may be in another class if a group also names
+    /// the account individually.
     domains: BTreeMap<Box<str>, usize>,
     item_cache: Mutex<RosterItemCache>,
 }
@@ -102,15 +103,16 @@ struct RosterItemCache {
     bytes: usize,
 }
 
-/// The roster items of all contacts that a class sees.
+/// The roster items that the accounts of one class have in common. The listed contacts may belong
+/// to several classes, and the items are grouped by those classes.
 #[derive(Debug, Default)]
 struct ClassRosterItems {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which the XML of each roster item ends.
     ends: Vec<usize>,
-    /// For each class of contacts, the number of the first roster item of that class. The items of
-    /// a class are consecutive, in the order of its members. The map's key is the class index.
-    /// Items are numbered from 0, in the order in which `bytes` holds them.
+    /// The position at which the items for each class of contacts start. The key is the index of
+    /// the contacts' class, and the value is an index into `ends`. The items for one class are
+    /// consecutive, in the order of the class's members.
     first: HashMap<usize, usize>,
 }
 
@@ -226,8 +228,9 @@ impl GroupSnapshot {
         })
     }
 
-    /// Sets the sequence number of this snapshot, which is 0 at first. The caller assigns the next
-    /// number if the groups differ from those in the previous snapshot.
+    /// Sets the sequence number of this snapshot, which is 0 at first. Called only if this snapshot
+    /// replaces the previous one. If the groups are unchanged, the previous snapshot stays in use,
+    /// with its number.
     pub(super) fn with_number(self, number: u64) -> Self {
         Self { number, ..self }
     }
@@ -242,8 +245,8 @@ impl GroupSnapshot {
         self.groups.is_empty()
     }
 
-    /// Whether two snapshots have the same groups and the same members. The names of both groups
-    /// and members must match too.
+    /// Whether two snapshots have the same groups and the same members. The names that rosters show
+    /// for groups and for members must match too.
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
         let classes = |snapshot: &Self| snapshot.classes.len();
         let mut pairs = self.classes.iter().zip(&other.classes);

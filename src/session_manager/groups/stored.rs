@@ -87,7 +87,7 @@ pub(super) fn directory_read_change(read_at: Option<u64>) -> DurableChange {
     }
 }
 
-/// The numbers of writes to the rows that store the LDAP groups. If the numbers are unchanged, the
+/// The write counters of the rows that store the LDAP groups. If the counters are unchanged, the
 /// rows are unchanged too.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DirectoryWriteCounts {
@@ -98,7 +98,7 @@ pub(super) struct DirectoryWriteCounts {
 }
 
 impl DirectoryWriteCounts {
-    /// Returns the current numbers of writes in this node's store.
+    /// Returns the current write counters of this node's store.
     pub(super) fn of(durable: &DurableTables) -> Self {
         // the order matters: if `readings` includes an update from the directory, `groups` must
         // include all rows of that update
@@ -108,8 +108,8 @@ impl DirectoryWriteCounts {
     }
 }
 
-/// The record of which stored rows of the LDAP groups this node has loaded. Used to decide when to
-/// load the groups again.
+/// The state of this node's loaded copy of the LDAP groups. Used to decide when to load the groups
+/// from the store again.
 ///
 /// The node that reads the directory stores an update in many transactions. A half-written update
 /// should not be used. So this node keeps the old groups until one of these things happens:
@@ -117,21 +117,18 @@ impl DirectoryWriteCounts {
 /// - No further row has arrived for [`READ_TIME_DELAY_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct RowsInUse {
-    /// The numbers of writes to the rows of the LDAP groups, at the time when this node last loaded
-    /// the groups. `None` before the first load.
+    /// The store's write counters for the LDAP groups, as they were when this node last loaded the
+    /// groups. `None` before the first load.
     counts: Option<DirectoryWriteCounts>,
-    /// A record of the rows that have arrived but are not loaded yet. `None` if there are no such
-    /// rows.
-    ///
-    /// Holds the latest number of writes to the groups' rows, and the time when this node first saw
-    /// that number. The time shows for how long no further row has arrived.
+    /// The latest value of the groups' write counter, and the time when this node first saw that
+    /// value. The time shows for how long no further row has arrived. `None` unless the store has
+    /// changes that this node has not loaded yet.
     unused: Option<(u64, Instant)>,
 }
 
 impl RowsInUse {
-    /// Whether this node must load the LDAP groups from the store again. `present` holds the
-    /// current numbers of writes to the groups' rows. They are compared with the numbers at the
-    /// last load.
+    /// Whether this node must load the LDAP groups from the store again. Compares the store's
+    /// current write counters, `present`, with the counters at the last load.
     pub(super) fn are_outdated(&mut self, present: DirectoryWriteCounts, now: Instant) -> bool {
         let Some(counts) = &mut self.counts else { return true };
         if counts.groups == present.groups {
@@ -144,9 +141,8 @@ impl RowsInUse {
         counts.readings != present.readings || now.duration_since(since) >= READ_TIME_DELAY_MAX
     }
 
-    /// Records that this node has loaded the LDAP groups from the store. `counts` holds the numbers
-    /// of writes to the groups' rows. The caller must take `counts` before loading, so that a write
-    /// during the load causes another load.
+    /// Records that this node has loaded the LDAP groups from the store. The caller must read the
+    /// write counters, `counts`, before loading. A write during the load then causes another load.
     pub(super) fn set_read(&mut self, counts: DirectoryWriteCounts) {
         *self = Self { counts: Some(counts), unused: None };
     }

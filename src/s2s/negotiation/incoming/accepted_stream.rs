@@ -28,9 +28,8 @@ pub(super) struct AcceptedS2sStream {
     pub(super) pairs: Vec<(DomainPair, DialbackState)>,
     pub(super) failures: u32,
     pub(super) is_challenged: bool,
-    /// Size in bytes of the largest stanza that the peer accepts from us. `Some` only from the
-    /// peer's request for a bidirectional stream (XEP-0288) until [`Self::enable_bidi`] acts on
-    /// that request.
+    /// Size in bytes of the largest stanza that the peer accepts from us. The field is set when the
+    /// peer requests a bidirectional stream (XEP-0288). [`Self::enable_bidi`] resets it to `None`.
     pub(super) accepted_bytes_max: Option<usize>,
     /// Number of stanzas received since the peer enabled stream management (XEP-0198), or `None` if
     /// it is not enabled.
@@ -209,8 +208,8 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Tells the caller that it may send our stanzas for `pair` on this stream. `pair` must be
-    /// authenticated.
+    /// Makes this stream bidirectional (XEP-0288), by adding the action `Bidirectional` to `out`.
+    /// The stream may then carry our stanzas for `pair`, which must be authenticated.
     ///
     /// Does nothing unless the peer has requested a bidirectional stream. Only the first call after
     /// the request has an effect, because a stream carries our stanzas for only one pair of
