@@ -239,9 +239,10 @@ impl OfflineCopy {
     /// Acknowledges the message to the sending client or node, if the stage is
     /// `CopyStage::Unknown`. Does nothing in other stages.
     ///
-    /// In that stage, no confirmation of the copy is expected, for example because the home node
-    /// did not answer. So the sender would keep waiting for the receiving client. The caller
-    /// accepts that the message may be lost with this node (see [`DeliveryToken::release_sender`]).
+    /// In that stage, the home node is not expected to confirm the copy any more. Without this
+    /// call, the sender would have to wait until the receiving client acknowledges the message.
+    /// After this call, the message may be lost if this node fails (see
+    /// [`DeliveryToken::release_sender`]).
     pub(super) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -291,12 +292,13 @@ impl OfflineCopy {
         token.stored();
     }
 
-    /// Stops tracking the copy, and returns three things for the caller to clean up:
-    /// - The stored rows of the copy, if the home node has handed them out to this node. Normally
-    ///   there is at most one.
-    /// - The message's delivery token.
-    /// - The row key that the copy has if it was stored. `None` if the first result has a row, if
-    ///   the home node has refused the copy, or if the key is unknown.
+    /// Stops tracking the copy. Returns `(rows, token, key)` for the caller to clean up:
+    /// - `rows`: the stored rows of the copy, if the home node has handed them out to this node.
+    ///   Normally there is at most one.
+    /// - `token`: the message's delivery token.
+    /// - `key`: the key for removing the copy from the offline store when `rows` is empty. It is
+    ///   `None` if `rows` is not empty, if the home node has refused the copy, or if the key is
+    ///   unknown.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;

@@ -215,8 +215,9 @@ impl OfflineStore {
     /// Answers a request from another node about stored messages (see [`topic`]). Returns `request`
     /// unanswered if it is about something else.
     ///
-    /// `exists` tells whether a session still exists and its client is connected. If not, the
-    /// messages that were handed out to that session may be handed out to another one.
+    /// A requested message may already have been handed out to another session. `exists` is then
+    /// called with that session, and must return whether its client is still connected. If `exists`
+    /// returns `false`, the message is handed out again.
     pub fn answer(
         self: &Arc<Self>,
         request: NodeRequest,

@@ -83,7 +83,7 @@ pub struct OfflineUsage {
     total: Amount,
     strangers: Amount,
     by_owner: HashMap<QuotaOwner, Amount>,
-    /// The latest time in the keys of the stored messages, in microseconds since 1970.
+    /// The timestamp of the newest stored message, in microseconds since 1970.
     pub latest: u64,
     /// The latest timestamp that the home node has assigned to a message, in microseconds since
     /// 1970.
@@ -103,7 +103,7 @@ impl Default for OfflineUsage {
 }
 
 impl OfflineUsage {
-    /// Counts a message. `time` is the time in the message's key.
+    /// Counts a stored message. `time` is the message's timestamp.
     pub fn add(&mut self, owner: QuotaOwner, bytes: usize, time: u64) {
         self.total = self.total.with_message(bytes);
         if matches!(owner, QuotaOwner::Strangers(_)) {

@@ -83,7 +83,8 @@ pub struct ReplyDuty {
 }
 
 impl QueueDuty {
-    /// Makes this node responsible for `stanza`.
+    /// Creates a guard that keeps a copy of `stanza`. If the guard is dropped before `done` is
+    /// called, the router routes the copy again.
     pub fn new(recovery: &RecoverySender, stanza: &Stanza) -> Self {
         let (recovery, stanza) = (recovery.clone(), Some(Box::new(stanza.clone())));
         Self { recovery, stanza, dedup_id: rand::random::<DedupId>().max(1), tries: 0 }
@@ -119,7 +120,8 @@ impl Drop for QueueDuty {
 }
 
 impl ReplyDuty {
-    /// Makes this node responsible for an answer to `stanza`.
+    /// Creates a guard for the request `stanza`. If the guard is dropped before `done` is called,
+    /// the router answers the request with an error.
     pub fn new(recovery: &RecoverySender, stanza: &Stanza) -> Self {
         Self { recovery: recovery.clone(), stanza: Some(Box::new(stanza.clone())) }
     }
@@ -142,7 +144,8 @@ impl Drop for ReplyDuty {
 #[derive(Debug, Clone)]
 pub struct RecoverySender(mpsc::UnboundedSender<RecoveryItem>);
 
-/// Receiving end of the recovery channel. The router reads abandoned messages and requests from it.
+/// Receiving end of the recovery channel, which the router reads. Each item is work that was left
+/// unfinished, such as an abandoned message or an unanswered IQ request.
 pub type RecoveryReceiver = mpsc::UnboundedReceiver<RecoveryItem>;
 
 /// Creates the recovery channel.

@@ -90,7 +90,10 @@ pub(super) fn hash(contact: &Contact) -> u64 {
 }
 
 impl RosterSummaries {
-    /// Returns the account's cached summary, or `None` if none is cached for these change counters.
+    /// Returns the account's cached summary, or `None` if the summary is missing or outdated.
+    ///
+    /// `counters` says how often the account's roster and subscriptions have changed so far. The
+    /// summary is outdated if it was cached with different counts.
     pub(super) fn get(
         &self,
         account: &str,
@@ -111,12 +114,14 @@ impl RosterSummaries {
         self.0.insert(account.into(), (counters, summary));
     }
 
-    /// Updates the account's cached summary after one contact has changed from the state `before`
-    /// to the state `after`. The change has advanced the account's change counters from `from` to
-    /// `to`.
+    /// Updates the account's cached summary after a change to one contact.
     ///
-    /// Does nothing if the counters in the cache differ from `from`. In that case, another task or
-    /// node has changed the roster too.
+    /// `before` and `after` are the contact's old and new state. `from` and `to` count the changes
+    /// to the account's roster and subscriptions: `from` excludes this change, and `to` includes
+    /// it.
+    ///
+    /// Does nothing unless the summary was cached with the counts in `from`. Other counts mean that
+    /// another task or node has changed the roster too.
     pub(super) fn change(
         &self,
         account: &str,

@@ -42,8 +42,8 @@ pub const BLOCKING: u8 = 4;
 /// Flag of a session row: the connection is lost, and the client may resume the stream (XEP-0198
 /// §5).
 ///
-/// If all receiving sessions of an account have this flag, storable messages go to the offline
-/// store instead of those sessions.
+/// If all sessions that could receive a message have this flag, the message goes to the offline
+/// store instead. This applies only to the kinds of messages that the offline store keeps.
 pub const DISCONNECTED: u8 = 8;
 
 /// Maximum number of addresses to which a session may send directed presence. Presence to any

@@ -383,8 +383,9 @@ impl SessionRegistry {
 
 /// Converts a bind stamp to the time at which the session was bound, in milliseconds since 1970.
 ///
-/// A bind stamp (`SessionRow::bound`) is a number that orders the sessions of an account. The time
-/// is approximate, because stamps keep increasing even if the clocks of the nodes differ.
+/// A bind stamp (`SessionRow::bound`) is a timestamp that orders the sessions of an account. Each
+/// new stamp must exceed the account's earlier stamps, even those from a node with a fast clock.
+/// The result can therefore be later than the real time of binding.
 pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }

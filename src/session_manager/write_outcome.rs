@@ -32,8 +32,8 @@ pub enum SessionWriteError {
 impl SessionWriteError {
     /// Adds the unwritten stanza `item` to this error, so that the caller gets the stanza back.
     ///
-    /// A session holds back some stanzas while its client is inactive (XEP-0352), and writes them
-    /// ahead of `item`. `self` is the error from that earlier write.
+    /// Used when a write fails before it reaches `item`. This can happen because a session first
+    /// writes the stanzas that it held back while its client was inactive (XEP-0352).
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

@@ -48,14 +48,18 @@ const PART_BYTES_MAX: u32 = 512 << 20;
 /// one reach this size.
 const PART_BYTES: usize = 1 << 20;
 
-/// Identifies the rows in `Table::Last` that record whom an account has sent messages to
-/// (`features::abuse::contacted`). The key of such a row consists of the account, a NUL, these
-/// bytes and the recipient's address.
+/// Key part that marks a row as the record of a recipient: an address that an account has sent
+/// messages to (`features::abuse::contacted`).
+///
+/// These rows are kept in the last-activity table (`Table::Last`). The full key consists of the
+/// account, a NUL, these bytes and the recipient's address.
 pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
 
-/// Identifies the rows in `Table::Last` that contain an account's credentials for SCRAM-SHA-512
-/// (`session_manager::accounts::sha512_keys`). The key of such a row begins with the account, a NUL
-/// and these bytes.
+/// Key part that marks a row as an account's credentials for SCRAM-SHA-512
+/// (`session_manager::accounts::sha512_keys`).
+///
+/// These rows are kept in the last-activity table (`Table::Last`). The full key begins with the
+/// account, a NUL and these bytes.
 pub const SHA512_KEYS: &[u8] = b"scram-sha-512";
 
 /// How many rows a backup contains, and how many it lacks because they are damaged.
@@ -118,7 +122,8 @@ impl FurtherBackupRows {
         Self(pages)
     }
 
-    /// No further rows, for a backup of the durable tables only.
+    /// Creates an empty source of rows. The backup then contains only the durable tables, without
+    /// the separate log of archived messages.
     pub fn none() -> Self {
         Self(mpsc::channel(1).1)
     }

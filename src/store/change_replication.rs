@@ -42,8 +42,10 @@ pub(super) struct ChangeReplication {
     pub(super) members: Arc<ClusterMembers>,
 }
 
-/// Whether [`ACKNOWLEDGE_TIME_MAX`] has passed since `since`, the time when rows were sent. After
-/// that, a change waits only for the minimum number of disks, and no longer for all nodes.
+/// Whether the timeout [`ACKNOWLEDGE_TIME_MAX`] has expired for rows that were sent at `since`.
+///
+/// Until the timeout, a change normally waits for all nodes. After the timeout, it waits only for
+/// the minimum number of disks.
 pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
     Duration::from_millis(at.steady.saturating_sub(since)) >= ACKNOWLEDGE_TIME_MAX
 }
@@ -55,14 +57,12 @@ impl ChangeReplication {
     /// reads the row from that disk. If this node has stopped being a home node
     /// (`has_lost_home_role`), it is enough that another node has stored the rows.
     ///
-    /// Second, all other nodes must have answered. There are exceptions once `DISKS_MIN` disks have
-    /// the rows, or all working disks if there are fewer. A node's answer is then not awaited in
-    /// any of these cases:
+    /// Second, each other node must have answered or be exempt. A node is exempt in these cases:
     ///
-    /// - `ACKNOWLEDGE_TIME_MAX` has passed.
-    /// - The node was recently late (`slow_nodes`).
-    /// - The node is still joining the cluster. This case always requires the full `DISKS_MIN`
-    ///   disks, because the joining node may have the only other disk.
+    /// - `ACKNOWLEDGE_TIME_MAX` has passed, and enough disks have the rows (see `disks_min`).
+    /// - The node was recently late (`slow_nodes`), and enough disks have the rows.
+    /// - The node is still joining the cluster, and at least two disks (`DISKS_MIN`) have the rows.
+    ///   One disk is not enough here, because the joining node may have the only other disk.
     pub(super) fn has_ended(
         &self,
         at: ClockReading,

@@ -40,9 +40,11 @@ const COMMITS_PER_GROUP: u64 = 4;
 /// are listed by key only. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
-/// Minimum number of rows in a received batch for which the planner uses range scans to find out
-/// which rows are new. For a large batch that is sorted by key, scans are faster than looking up
-/// each key. This is an unmeasured default.
+/// Threshold for range scans, in rows. This is an unmeasured default.
+///
+/// The planner must find out which rows of a received batch are new. If the batch has at least this
+/// many rows and is sorted by key, the planner scans the store. That is faster than looking up each
+/// key.
 const RANGE_ROWS_MIN: usize = 16;
 
 /// Plans commits, and keeps the state that is needed from one commit to the next.
@@ -75,7 +77,8 @@ pub struct CommitPlan {
     pub outcomes: Vec<IntentOutcome>,
     /// The commit's changes to the bucket checksums and to the number of rows.
     pub delta: ChecksumDelta,
-    /// The commits that the saved checksums and the journal will cover once this plan is written.
+    /// The state of the journal after this commit. It says which commits are in the journal, and up
+    /// to which commit each group's checksums have been saved.
     journal_extent: JournalExtent,
     /// The latest timestamp that the plan gives to a changed row, or 0 if the plan changes no row.
     latest_time: u64,
@@ -84,8 +87,8 @@ pub struct CommitPlan {
 impl CommitPlan {
     /// Takes the changed rows out of the plan, so that they can be sent to other nodes.
     ///
-    /// `numbers` must contain one id for every planned intent, in the order of planning. The result
-    /// has one entry for each intent that changed rows: the intent's id and its rows.
+    /// The caller identifies intents by number: `numbers[i]` is its number for the i-th intent of
+    /// the plan. For each intent that changed rows, the result contains that number and the rows.
     pub fn take_changed_rows(&mut self, numbers: &[u64]) -> Vec<(u64, StoredRows)> {
         let outcomes = numbers.iter().zip(&mut self.outcomes);
         let made = outcomes.filter_map(|(number, outcome)| match outcome {

@@ -43,9 +43,9 @@ const BATCH_INTENTS_MAX: usize = 2_048;
 
 /// Approximate maximum size of the rows in one commit, in bytes.
 ///
-/// The limit is high so that a joining node, which writes many rows, needs few commits. Each commit
-/// rewrites disk pages all over the index of rows by bucket (`layout`), so fewer commits rewrite
-/// the same pages less often.
+/// The limit is high because a joining node writes many rows. Each commit rewrites disk pages
+/// throughout the store's index (`layout`). A few large commits therefore cause fewer disk writes
+/// than many small ones.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// Minimum pause between two attempts to use a failing store.

@@ -86,14 +86,15 @@ impl Comparison {
     }
 }
 
-/// Tells other modules which offline messages and archived messages the comparison has fetched, so
-/// that clients receive the messages.
+/// Tells other modules which offline messages and archived messages the comparison has fetched.
 pub(super) fn announce_new_rows(comparison: &mut Comparison, out: &mut Vec<DurableAction>) {
     announce_keys(comparison.announcement.take(), out);
 }
 
-/// Tells other modules about newly fetched rows, so that clients receive any offline messages and
-/// archived messages among them. `keys` are the keys of the rows.
+/// Tells other modules that this node has fetched the rows with these `keys`.
+///
+/// Only rows that hold messages matter. The server then delivers offline messages to clients, and
+/// moves archived messages that arrived late to the end of their archive.
 pub(super) fn announce_keys(keys: Vec<Vec<u8>>, out: &mut Vec<DurableAction>) {
     if !keys.is_empty() {
         out.push(DurableAction::AnnounceNewRows(keys));

@@ -15,9 +15,10 @@ use crate::store::table_copy::TableCopy;
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// Maximum pause between comparisons after this node has refused rows with timestamps in the
-/// future, in milliseconds. The pause is short because such rows may soon become acceptable. This
-/// is an unmeasured default.
+/// Maximum pause, in milliseconds, between comparisons after this node has refused rows.
+///
+/// This node refuses a row if its timestamp is in the future. The row may soon become acceptable,
+/// so the pause is short. This is an unmeasured default.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
 /// The schedule of this node's comparisons. It records when the next comparison with each other

@@ -64,11 +64,11 @@ const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 /// The timeout can be long, because these requests do not hold up any comparison.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of retries for a change that has a single row. `tries_max` allows more retries
-/// for more rows.
+/// Maximum number of retries for a change that has a single row. The first attempt is not counted.
+/// `tries_max` allows more retries for more rows.
 ///
 /// A change is retried if the home node does not answer, or if another node has a newer version of
-/// the row. This node makes the last attempt itself, without the home node. If another node has a
+/// the row. This node makes the last retry itself, without the home node. If another node has a
 /// newer version even then, the change fails.
 const TRIES_MAX: u32 = 5;
 

@@ -174,8 +174,8 @@ pub enum DurableLogMessage {
     /// This node has discarded rows that other nodes removed while this node was away. It was away
     /// for so long that the tombstones of those rows had expired.
     Discarded {
-        /// The node with which this node has compared its rows. That node had already removed the
-        /// rows.
+        /// The other node in the comparison. It no longer had the rows that this node has
+        /// discarded.
         from: NodeId,
         /// How many rows were discarded.
         rows: usize,

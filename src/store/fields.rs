@@ -103,10 +103,11 @@ pub(super) struct FieldTimes {
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// The time of a pending edit, or 0 if the value is not an edit. It is 0 in every stored row.
+    /// The time of the edit, if these field times are part of an edit. Otherwise 0, as in every
+    /// stored row.
     ///
-    /// An edit is a request to change only some fields of a row. It marks each changed field by
-    /// giving it this time in `fields`.
+    /// An edit is a request to change only some fields of a row. To mark a field as changed, the
+    /// edit sets the field's entry in `fields` to `edit_time`.
     pub(super) edit_time: u64,
     /// A time at which this row is known to have existed. It protects the row in a merge with an
     /// older tombstone: a removal before this time must refer to a former row with the same key.
@@ -128,10 +129,11 @@ pub fn without_field_times(value: &[u8]) -> &[u8] {
     split_field_times(value).0
 }
 
-/// Returns `content`, a value without field times, followed by the field times of `stored`.
+/// Copies the field times from a row's current value (`stored`), and returns `content` with those
+/// times appended.
 ///
-/// [`based_on`](super::change::DurableChange::based_on) needs a value with field times. Use this
-/// function if you have kept only the content. `stored` is the row's current value.
+/// [`based_on`](super::change::DurableChange::based_on) needs a base value with field times. If you
+/// have kept the base value without its field times, pass it as `content` to add them.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()

@@ -78,8 +78,8 @@ pub struct IncomingRows {
 /// before that time have expired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardRange {
-    /// The buckets that the range is limited to, in ascending order. This node has requested the
-    /// rows of these buckets from a peer.
+    /// The buckets in which this node looks for rows to discard, in ascending order. This node has
+    /// requested the rows of these buckets from a peer, and compares them with its own.
     pub buckets: Vec<u16>,
     /// The position at which the range begins (inclusive).
     pub from: BucketCursor,

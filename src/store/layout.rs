@@ -40,8 +40,10 @@ pub const FORMAT_KEY: &[u8] = &[METADATA, b'f'];
 /// The key of this node's [`SyncHistory`](super::sync_history::SyncHistory).
 pub const HISTORY_KEY: &[u8] = &[METADATA, b'm'];
 
-/// The key under which the row count is saved. The value also holds the sequence number of the
-/// first commit that the count does not include.
+/// The key under which the total number of rows in the store is saved, tombstones included.
+///
+/// Commits are numbered. The total is followed by the number of the first commit that has not been
+/// counted yet.
 pub const COUNT_KEY: &[u8] = &[METADATA, b'c'];
 
 /// The key of a test row. After a failure, the store is used again only if this row can be written

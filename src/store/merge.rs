@@ -72,7 +72,7 @@ pub(super) fn merge(
 }
 
 /// Decides whether the row `live` survives a merge with a tombstone (`removed`). The row survives
-/// if the tombstone refers to an earlier row with the same key.
+/// if it was created again after the removal.
 ///
 /// Returns `Some(Some(row))` if the row survives, and `Some(None)` if it does not. Returns `None`
 /// if the value of `live` cannot be parsed.
@@ -101,9 +101,9 @@ fn removal_covers_until(removed: &DurableRow) -> u64 {
 
 /// Returns the time of the removal that the tombstone `row` records.
 ///
-/// This is normally the time in the tombstone's timestamp. But a merge may give a tombstone a later
-/// timestamp. The merge then reuses the timestamp's field for the node id to hold the original time
-/// (`removal_node`).
+/// A tombstone's timestamp consists of a time and a node id. Normally the timestamp has the time of
+/// the removal. But a merge may overwrite that time with a later one. The merge then saves the
+/// original time in place of the node id (see `removal_node`).
 fn removed_at(row: &DurableRow) -> u64 {
     let time = row.stamp.node.generation;
     match row.stamp.node == removal_node(time, row.change_id) {
@@ -112,11 +112,13 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Encodes `time`, the original time of a removal, as a fake node id. `change_id` is the id of the
-/// change that removed the row. It goes into a checksum that tells the fake id from a real one.
+/// Builds a fake node id that preserves the time of a removal (`time`) in a merged tombstone.
 ///
-/// A timestamp consists of a time and a node id. When a merge gives a tombstone a later time, the
-/// timestamp gets this fake id. `removed_at` recovers the original time from the id.
+/// A tombstone's timestamp consists of a time and a node id. A merge may overwrite the time with a
+/// later one, so the original time is saved in place of the node id.
+///
+/// The fake id also contains a checksum of `time` and the tombstone's `change_id`. By this
+/// checksum, `removed_at` tells a fake id from a real one.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
@@ -125,8 +127,10 @@ fn removal_node(time: u64, change_id: u64) -> NodeId {
 /// Merges two versions of a row that belongs to an account, such as a roster item.
 ///
 /// An account can be removed and created again with the same name. If only one version belongs to
-/// the existing account, that version wins. Otherwise the later version wins. `account` identifies
-/// the existing account: it holds the field times of its row in `Table::Accounts`.
+/// the existing account, that version wins. Otherwise the later version wins.
+///
+/// `account` is the field times of the existing account. They include the account's creation time,
+/// which distinguishes it from removed accounts of the same name.
 pub(super) fn merge_owned(
     account: &FieldTimes,
     one: &DurableRow,
@@ -158,11 +162,12 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
     DurableRow { stamp, change_id, value: Some(value) }
 }
 
-/// Maximum number of existing field times that are sent to the home node with a change.
+/// Maximum number of existing field times that are sent to the home node with a change. If a row
+/// has more, only the times of the changed fields are sent.
 ///
-/// If a row has more, only the times of the changed fields are sent, to keep the change small. The
-/// home node takes the omitted times from its stored row. But a home node that runs the first
-/// version of the server stores the received value unmodified, and so loses the omitted times.
+/// Only a home node that runs the server's first release needs the existing times. That release
+/// overwrites its stored times with the received ones, and so loses any omitted times. This loss is
+/// accepted to keep changes small.
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
@@ -204,8 +209,10 @@ pub(super) fn restored_value(value: Bytes, time: u64) -> Bytes {
 }
 
 /// Computes the value to store when a caller writes `new` over the row `old`. `time` is the
-/// timestamp of the write. Returns `None` if `new` changes individual fields of a row that has been
-/// removed in the meantime.
+/// timestamp of the write.
+///
+/// `new` is either a replacement for the whole value, or an edit that changes only some fields (see
+/// `encode_edit`). Returns `None` for an edit if the row has been removed in the meantime.
 pub(super) fn updated_value(
     codec: Option<&FieldCodec>,
     old: Option<&DurableRow>,

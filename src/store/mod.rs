@@ -411,9 +411,10 @@ impl DurableTables {
         self.commit_handle.watch_finished()
     }
 
-    /// Returns a counter that increases with each write to the rows of `owner` in `table`. Writes
-    /// of archived messages are not counted. All other data read from those rows is up to date as
-    /// long as the counter stays the same.
+    /// Returns a counter that increases with each write to the rows of `owner` in `table`.
+    ///
+    /// Data read from those rows is up to date as long as the counter stays the same. Archived
+    /// messages are an exception, because their writes are not counted.
     ///
     /// Read the counter before the rows, so that a concurrent change is noticed. Several owners
     /// share one counter, so it may also increase when the rows of `owner` have not changed.

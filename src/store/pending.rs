@@ -25,11 +25,13 @@ pub(super) struct CallerChange {
     pub(super) change_id: u64,
     pub(super) changes: Vec<DurableChange>,
     pub(super) tries: u32,
-    /// The home node that did not answer the previous attempt at this change, if any. If the home
-    /// node is still the same, the next attempt is made locally.
+    /// The home node that did not answer when this change was last forwarded, if any. If that node
+    /// is still the owner's home node at the retry, this node makes the change itself.
     pub(super) silent_home: Option<NodeId>,
-    /// Lower bound for the timestamps of the changed rows: the time at which the current attempt
-    /// began. Has the format of [`RowTimestamp::time`](super::row::RowTimestamp::time).
+    /// Lower bound for the timestamps of the changed rows, in the format of
+    /// [`RowTimestamp::time`](super::row::RowTimestamp::time). It starts as the time when the
+    /// caller requested the change. If the change must be retried, it advances to the time of the
+    /// retry.
     pub(super) time_min: u64,
 }
 

@@ -190,12 +190,12 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
     may_serve
 }
 
-/// Returns why this new node may not form a cluster, as a message for the operator. Returns `None`
-/// if the `survey` of its seeds allows it to form one.
+/// Returns the reason that prevents this new node from forming a cluster, as a message for the
+/// operator. Returns `None` if the `survey` of the seeds has found no obstacle.
 ///
-/// `others` is the number of other new nodes that this node has found. If there are any, this node
-/// is allowed to form a cluster with them, unless a seed has refused it. A refusing seed might
-/// belong to an existing cluster with a different cookie (shared secret).
+/// `others` is the number of other new nodes that this node has found. If there are any, the only
+/// possible obstacle is a seed that has refused this node's connection. That seed might belong to
+/// an existing cluster with a different cookie (shared secret).
 fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     let may_begin = match others {
         0 => survey.may_begin_cluster(),

@@ -55,8 +55,10 @@ const SECOND_DISK_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// still slow. This is an unmeasured default.
 const SLOW_MILLIS: u64 = 10_000;
 
-/// Interval in milliseconds at which a node that may have missed rows is asked to compare its rows
-/// with this node's, until it answers. This is an unmeasured default.
+/// Interval between reminders to a peer that may have missed rows, in milliseconds.
+///
+/// Each reminder asks the peer to compare its rows with this node's. This node sends reminders
+/// until the peer answers. This is an unmeasured default.
 const WAKE_INTERVAL_MILLIS: u64 = 1_000;
 
 /// Changed rows that are sent to the other nodes in one request.

@@ -96,10 +96,11 @@ pub struct MergeAnswer {
     pub wall: u64,
     /// The refused rows: their keys in the store and their timestamps.
     pub refused_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// The answering node's version of each row that was outdated in the request.
+    /// Newer versions of the request's rows. The answering node lists a row here if its own version
+    /// is newer than the one in the request.
     ///
-    /// Once the list reaches a size limit, further rows are sent as a key with empty bytes. Such an
-    /// entry says only that the row was outdated.
+    /// Each entry is a key and the encoded row. Once the list reaches a size limit, further entries
+    /// contain only the key, and the encoded row is left empty.
     #[serde(with = "encoded_rows")]
     pub later_rows: StoredRows,
 }

@@ -49,12 +49,15 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Decides whether a restore without the option `everything` leaves out the rows of `table`. If so,
-/// returns the name under which [`RestoreSummary::left_out`] counts these rows.
+/// Returns a description of the rows of `table` if a restore skips them by default, or `None` if it
+/// restores them. The description is used as a key in [`RestoreSummary::left_out`].
 ///
-/// The rows are left out if users may have read or deleted them since the backup. Examples are
-/// offline messages and blocked addresses. If the cluster has lost its data, the caller passes
-/// `false` for `missing_were_removed`. Then only offline messages are left out.
+/// Rows are skipped if users may have read or deleted them since the backup. Examples are offline
+/// messages and blocked addresses.
+///
+/// `missing_were_removed` says whether rows that are in the backup but not in the cluster were
+/// removed on purpose. It is `false` if the cluster has lost its data. Then only offline messages
+/// are skipped.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
@@ -193,8 +196,8 @@ impl DurableTables {
     }
 
     /// Whether the account in `backup_row` and the current account of that name are two different
-    /// accounts. That happens if the current account was created after the backup, or on the other
-    /// side of a network split.
+    /// accounts. That happens if the account was removed and created again after the backup. It
+    /// also happens if both sides of a network split created an account with that name.
     fn is_other_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         let backup_incarnation =
             split_field_times(&backup_row.value).1.map_or(0, |times| times.incarnation);

@@ -111,12 +111,13 @@ impl DurableTables {
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
     ///
-    /// The id identifies the incarnation of the rows' owner (an account or a chat room), so that a
-    /// later owner of the same name does not see these rows. There are three kinds of ids:
+    /// The rows have an owner: an account or a chat room. The id records when that owner was
+    /// created, so that a later owner of the same name does not see the rows. There are three kinds
+    /// of ids:
     ///
-    /// - Normally the id consists of a hash of the owner's creation time, and random bits.
-    /// - If the whole change is the removal of the owner's own row, the id contains the creation
-    ///   time itself (see `incarnation`).
+    /// - Normally the high bits are a hash of the owner's creation time. The low bits are random.
+    /// - If the change only removes the owner's own row, the id contains the creation time itself
+    ///   instead of a hash (see the module `incarnation`).
     /// - If the local store has no row for the owner, the whole id is random.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();

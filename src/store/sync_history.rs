@@ -19,13 +19,14 @@ use crate::store::row::hlc_from_millis;
 /// one time. When the maximum is reached, a new name replaces the oldest one.
 const KNOWN_MAX: usize = 1_024;
 
-/// Number of batches in which tombstones expire per retention period. With a period of a week, one
-/// batch expires every hour. With batches, nodes remove the same tombstones even if their clocks
-/// differ slightly.
+/// Number of steps into which the retention period is divided. Tombstones expire in batches, one
+/// batch at each step. With a period of a week, a step is one hour.
+///
+/// Because of the batches, nodes remove the same tombstones even if their clocks differ slightly.
 const EXPIRY_STEPS: u64 = 168;
 
-/// Approximate limit for how long an isolated node keeps its tombstones, in retention periods. This
-/// is an unmeasured default.
+/// Factor by which an isolated node may extend the retention period of its tombstones. The
+/// resulting limit is approximate. This is an unmeasured default.
 ///
 /// An isolated node keeps tombstones longer than usual, because the other nodes might not know of
 /// the removals yet.
@@ -65,8 +66,8 @@ pub struct Downtime {
 /// How current a node's rows are. Sent to other nodes when rows are compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFreshness {
-    /// A rating of how likely the node is to have missed removals of rows. When two nodes compare
-    /// their rows, only the node with the worse rank may have to discard rows.
+    /// The node's risk of having missed removals of rows. A greater rank means a greater risk. When
+    /// two nodes compare their rows, only the node with the greater rank may have to discard rows.
     pub rank: FreshnessRank,
     /// How many milliseconds ago the node was last in sync with another node, or `None` if it never
     /// was.
@@ -97,11 +98,15 @@ pub enum StaleNode {
     /// Neither node discards rows: their rows are equally current, or the nodes were never in the
     /// same cluster.
     Neither,
-    /// This node was away for longer than the retention period. It discards each row that the other
-    /// node lacks, if the row is so old that its tombstone could have expired.
+    /// This node was away for longer than the retention period.
+    ///
+    /// When this node compares rows with a peer, it discards old rows that the peer lacks. The peer
+    /// may have removed those rows so long ago that its tombstones have expired.
     Local,
-    /// The other node was away for longer than the retention period. This node ignores each unknown
-    /// row from that node, if the row is so old that its tombstone could have expired.
+    /// The peer in a comparison of rows was away for longer than the retention period.
+    ///
+    /// If the peer sends old rows that this node lacks, this node ignores them. This node may have
+    /// removed those rows so long ago that its tombstones have expired.
     Remote,
 }
 
@@ -119,13 +124,13 @@ impl SyncHistory {
         history
     }
 
-    /// Checks whether this node was stopped for longer than the retention period before the current
-    /// process started. If so, records the stop in the field `downtime`. Otherwise clears that
-    /// field.
+    /// Checks whether this node's last downtime was longer than the retention period. If so, sets
+    /// the field `downtime`. Otherwise clears that field.
     ///
-    /// `started` is the start time of the process: the current time minus the uptime. A correction
-    /// of the clock changes that value, so this method is called repeatedly. After
-    /// [`Self::record_sync`], it does nothing.
+    /// The downtime ended at `started`, the start time of this process. The caller computes
+    /// `started` as the current time minus the uptime. A correction of the clock therefore changes
+    /// `started`, so the caller repeats the check. After [`Self::record_sync`], this method does
+    /// nothing.
     pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
         if let Some(last_running) = self.last_running_before_start {
             let is_down = has_elapsed(last_running, started, tombstones_kept);
@@ -136,8 +141,8 @@ impl SyncHistory {
     /// Records `synced_at` as the time when this node last had the same rows as other nodes. `None`
     /// means never.
     ///
-    /// After a sync, it no longer matters how long this node was stopped before its start. So
-    /// `judge_downtime` stops checking that.
+    /// After a sync, the length of this node's last downtime no longer matters. Later calls of
+    /// `judge_downtime` therefore do nothing.
     pub fn record_sync(&mut self, synced_at: Option<u64>) {
         self.last_in_sync = synced_at;
         self.last_running_before_start = None;

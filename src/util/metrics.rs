@@ -391,7 +391,8 @@ pub struct Metric {
     pub name: &'static str,
     /// The help text that Prometheus gets.
     pub description: &'static str,
-    /// All values of a counter's label `reason`. Empty if the metric has no label.
+    /// The values that the label named `reason` can have. Only counters use this label. Empty if
+    /// the metric has no label.
     pub reasons: &'static [&'static str],
 }
 

@@ -272,10 +272,13 @@ impl Assembly {
 
     /// Resolves the namespace of an element's name.
     ///
-    /// A prefix must be declared within the first-level element. If only the stream header declares
-    /// it, this function fails. [`Self::inherit`] then copies the declaration into the first-level
-    /// element. As an exception, the name of the first-level element itself may use the header's
-    /// stream or dialback prefix.
+    /// Fails if the name's prefix is not declared within the first-level element. There is one
+    /// exception: the first-level element's own name may use the stream header's prefix for the
+    /// stream or dialback namespace.
+    ///
+    /// The failure is not final if the stream header declares the prefix. The framer then calls
+    /// [`Self::inherit`] to copy the declaration into the first-level element, and parses that
+    /// element again.
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();

@@ -54,8 +54,9 @@ impl Element {
     /// Parses an element. `default_ns` is the default namespace that applies around the element.
     ///
     /// # Errors
-    /// [`NotAnElement`]. For XML that the framer has accepted, there is one possible cause: only
-    /// the stream header declares the prefix of the element's name, as in `stream:features`.
+    /// [`NotAnElement`]. XML that the framer has accepted fails only if the element's name has a
+    /// prefix that is not declared in `bytes`. An example is `stream:features`, whose prefix is
+    /// declared in the stream header.
     pub fn parse(bytes: &[u8], default_ns: &str) -> Result<Self, NotAnElement> {
         Self::parse_all(bytes, default_ns)?.into_iter().next().ok_or(NotAnElement)
     }
@@ -126,7 +127,8 @@ impl Element {
         self.name == name && self.ns == ns
     }
 
-    /// The value of the attribute with this name, which includes the prefix if there is one.
+    /// The value of the attribute `name`. For a prefixed attribute, pass the full name, such as
+    /// `xml:lang`.
     pub fn attribute(&self, name: &str) -> Option<&str> {
         self.attributes.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -238,7 +240,7 @@ impl Element {
 }
 
 /// Returns the namespace in a declaration such as `xmlns='…'`, truncated to about [`NS_CHARS_MAX`]
-/// characters. `raw` is the declaration's value with references unresolved.
+/// characters. `raw` is the text between the quotes, with escapes such as `&amp;` not yet decoded.
 fn namespace(raw: &str) -> String {
     if raw.len() <= NS_CHARS_MAX {
         return attribute_value(raw).into_owned();

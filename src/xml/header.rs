@@ -45,8 +45,8 @@ pub struct Root {
 pub enum Prolog {
     /// More bytes are needed.
     Cut,
-    /// The byte order mark and the XML declaration together have this length in bytes; 0 if the
-    /// stream has neither.
+    /// The byte order mark and the XML declaration are complete or absent. The number is their
+    /// combined length in bytes, which is 0 if the stream has neither.
     Ends(usize),
 }
 
@@ -69,9 +69,10 @@ impl Root {
         }
     }
 
-    /// Looks up `prefix` among the header's declarations, and returns it as an owned string.
-    /// Returns `None` if the header does not declare the prefix. Declarations beyond
-    /// `INHERITED_BYTES_MAX` count as missing, because elements cannot inherit them.
+    /// Returns a copy of `prefix` if the header declares that prefix, and `None` otherwise.
+    ///
+    /// Elements can inherit only a limited amount of declarations (`INHERITED_BYTES_MAX`). A prefix
+    /// beyond that limit counts as undeclared.
     pub(super) fn declared(&self, prefix: &str) -> Option<Box<str>> {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }

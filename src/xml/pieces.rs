@@ -9,9 +9,9 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// Limit on an element's number of children, for copying its namespace declarations into them. If
-/// the element has more children, [`children`] copies no declarations at all, and fails if a child
-/// needs one.
+/// Maximum number of children into which an element's namespace declarations are copied. If the
+/// element has more children, the function [`children`] copies no declarations at all. It then
+/// fails if a child needs one.
 ///
 /// Copying is costly: each child that gets the declarations grows by up to 1 KiB, and causes one
 /// copy of the payload. This is an unmeasured default: stanzas have few children.

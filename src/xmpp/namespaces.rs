@@ -137,7 +137,7 @@ pub const BLOCKING: &str = "urn:xmpp:blocking";
 pub const BLOCKING_ERRORS: &str = "urn:xmpp:blocking:errors";
 /// Reports of abuse (XEP-0377).
 pub const REPORTING: &str = "urn:xmpp:reporting:1";
-/// Reports of abuse as some clients send them, from an earlier version of XEP-0377.
+/// Reports of abuse (an earlier version of XEP-0377). Some clients still use this namespace.
 pub const OLD_REPORTING: &str = "urn:xmpp:reporting:0";
 /// Entity capabilities (XEP-0115).
 pub const CAPS: &str = "http://jabber.org/protocol/caps";
@@ -171,7 +171,8 @@ pub const REGISTER: &str = "jabber:iq:register";
 pub const REGISTER_FEATURE: &str = "http://jabber.org/features/iq-register";
 /// Stream feature: an invitation can be presented before registration (XEP-0445 §3).
 pub const INVITE_FEATURE: &str = "urn:xmpp:invite";
-/// [`INVITE_FEATURE`] as some clients know it, from an earlier version of XEP-0445.
+/// Stream feature for registration by invitation (an earlier version of XEP-0445). Some clients
+/// still look for this namespace instead of [`INVITE_FEATURE`].
 pub const INVITE_FEATURE_OLD: &str = "urn:xmpp:ibr-token:0";
 /// Invitations in requests for registration (XEP-0445) and subscription (XEP-0379).
 pub const PREAUTH: &str = "urn:xmpp:pars:0";

@@ -24,7 +24,8 @@ pub enum JidError {
     /// The part after the `/` is invalid.
     #[error("the resource is invalid")]
     Resource,
-    /// The local part or the resource is missing, or is not allowed in this type of address.
+    /// The address lacks a part that its type requires, or has a part that its type forbids. For
+    /// example, a full JID must have a resource, and a bare JID must not.
     #[error("the local part or the resource is missing, or not allowed here")]
     Form,
 }
