@@ -19,8 +19,8 @@ use crate::xmpp::stanza::Stanza;
 /// URI that identifies this software (§4).
 const NODE: &str = "urn:jabiru:server";
 
-/// Maximum combined length, in bytes, of a capabilities hash and the name of its algorithm
-/// (`ClientCaps::name`). Capabilities that exceed it are ignored. Real values are far shorter.
+/// Maximum length of `ClientCaps::name`, in bytes. That string has the form `ALGORITHM HASH`. A
+/// client's capabilities are ignored if the string is longer. Real values are far shorter.
 const NAME_BYTES_MAX: usize = 256;
 
 /// Maximum total length, in bytes, of the PEP node names for which one client can request

@@ -11,7 +11,8 @@ pub type Bounded = (&'static str, u64, RangeInclusive<u64>);
 
 /// The value of one key of `[xep]`.
 pub trait Setting: Default {
-    /// The numbers in this value that have a permitted range.
+    /// Returns the numbers that the configuration check must validate in this setting. Each entry
+    /// has a key, the configured number and the permitted range.
     fn bounds(&self) -> Vec<Bounded> {
         Vec::new()
     }

@@ -99,9 +99,10 @@ pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
     forms.into_iter().fold(info, Element::child)
 }
 
-/// The disco#info answer for a subdomain that an extension serves. Some clients read only the first
-/// identity of an answer. The server's own identity would hide the subdomain's from them, so it is
-/// omitted.
+/// Builds the disco#info answer for a subdomain that an extension serves.
+///
+/// The answer omits the server's own identity. Some clients read only the first identity, and would
+/// otherwise miss the identity of the subdomain.
 fn subdomain_info(extensions: &[Box<dyn Extension>]) -> Element {
     let mut info = Element::new("query", DISCO_INFO);
     for about in extensions.iter().map(|extension| extension.about()) {

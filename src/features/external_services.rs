@@ -31,12 +31,12 @@ pub struct ExternalService {
     pub kind: String,
     /// Host name or IP address of the service.
     pub host: String,
-    /// Port of the service. The default is the standard port for this kind of service, such as
-    /// STUN.
+    /// Port of the service. The default is 3478 for `stun` and `turn`, and 5349 for `stuns` and
+    /// `turns`.
     #[serde(default)]
     pub port: Option<u16>,
-    /// `udp` or `tcp`. The default is the standard transport for this kind of service, such as
-    /// STUN.
+    /// Transport protocol: `udp` or `tcp`. The default is `udp` for `stun` and `turn`, and `tcp`
+    /// for `stuns` and `turns`.
     #[serde(default)]
     pub transport: Option<String>,
     /// Secret shared with the service, if the service requires credentials. The server uses it to

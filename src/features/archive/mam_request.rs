@@ -24,8 +24,8 @@ const IDS_MAX: usize = PAGE_MAX;
 ///
 /// A client sends the complete lists with every change, so the limit has two constraints:
 /// - It must be high enough for lists imported from another server, or the client could not change
-///   them. The other server also needed the lists in one stanza (256 KiB by default), so they
-///   rarely exceed this limit.
+///   them. On the other server, the lists also had to fit into one stanza (256 KiB by default). So
+///   they rarely exceed this limit.
 /// - It must be below the maximum number of elements in a stanza (`Limits::client`). The server
 ///   closes the stream if a stanza has more.
 const ADDRESSES_MAX: usize = 8_000;

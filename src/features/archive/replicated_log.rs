@@ -150,12 +150,13 @@ pub trait RetentionPolicy: Send + Sync {
     /// deleted. Returns [`RecordId::MIN`] if nothing was deleted. Reads from the disk.
     fn first_kept(&self, owner: &str) -> RecordId;
 
-    /// Returns the id from which file maintenance must keep an owner's records on the disk.
+    /// Returns the smallest id that must stay on the disk for an owner's archive. File maintenance
+    /// may discard records with smaller ids.
     ///
     /// This is a cheaper variant of [`Self::first_kept`], because maintenance asks about many
-    /// owners. It reads from the disk only if it already knows that the owner has deleted records.
-    /// It can therefore miss a deletion and return a smaller id. The deleted records then stay on
-    /// the disk for longer.
+    /// owners. It reads from the disk only if a deletion in this archive is already known. It can
+    /// therefore miss a deletion and return a smaller id. The deleted records then stay on the disk
+    /// for longer.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
@@ -282,8 +283,9 @@ impl ExpiryClock {
         Self { checked_at: now, time, trusted_time: 0 }
     }
 
-    /// Advances `trusted_time` to the previous reading of the system clock, unless that clock has
-    /// jumped forward since. Does nothing if the previous reading is less than an hour old.
+    /// Checks the system clock, at most once an hour. A reading is trusted only at the next check,
+    /// and only if the clock has not jumped forward in between. The trusted reading is stored in
+    /// `trusted_time`.
     ///
     /// Must be called regularly. `time` is the current system time, in microseconds since 1970.
     fn update(&mut self, now: Instant, time: u64) {

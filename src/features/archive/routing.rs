@@ -82,8 +82,10 @@ pub(super) struct ArchiveRouter {
 }
 
 impl ArchiveRouting for ArchiveRouter {
-    /// Sends a message to its sender's archive. Returns `false`, and does nothing, unless the type
-    /// is `chat` or `normal` and the recipient is not the sender's own account.
+    /// Sends a message to its sender's archive, and returns `true`. Returns `false` if the message
+    /// is skipped:
+    /// - its type is neither `chat` nor `normal`, or
+    /// - it is addressed to the sender's own account.
     fn archive_for_sender(&self, router: &Router, stanza: &Stanza, context: &RouteContext) -> bool {
         let is_to_oneself = ArchiveParty::Sender
             .account_and_contact(stanza)
@@ -358,8 +360,13 @@ impl ArchiveRouter {
         }
     }
 
-    /// Adds a message to the archive of `party` (the sender or the recipient), and delivers it. If
-    /// that archive already has the message, `known` is its id there, and it is not added again.
+    /// Adds a message to the archive of `party`, and then delivers it as follows:
+    /// - `Recipient`: the message goes to the recipient.
+    /// - `Sender`: copies go to the sender's other sessions.
+    /// - `RoomReader`: the message is from a chat room, and is only archived here.
+    ///
+    /// For a message that is already archived, the caller passes the archive id as `known`. The
+    /// message is then not added again.
     fn archive_and_deliver(
         &self,
         router: &Router,

@@ -280,8 +280,8 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
 /// The two lists differ by the addresses in `changed`. When addresses are blocked, `more` is the
 /// new list. When they are unblocked, `more` is the old list.
 ///
-/// Each contact comes with its bare JID. If only some of its full JIDs are affected, the contact is
-/// returned once with each of them instead.
+/// Each entry of the result is a contact and the affected address, normally the contact's bare JID.
+/// If only some full JIDs of a contact are affected, there is one entry for each of those JIDs.
 fn newly_covered(
     modules: &Modules,
     account: &BareJid,

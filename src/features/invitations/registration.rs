@@ -39,13 +39,13 @@ use crate::xmpp::jid::BareJid;
 /// the module `uses`).
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Age in seconds at which an unfinished registration with an invitation counts as abandoned. The
+/// Age in seconds at which an invited user's unfinished registration counts as abandoned. The
 /// maintenance task then finishes it. A registration stays unfinished if the node that began it was
 /// killed, or could not reach the home node of the new account.
 ///
-/// The same limit applies to subscription requests. If a client sends its request again with the
-/// same invitation, the request is approved automatically for this long after the first use. Later,
-/// the inviter has to approve it.
+/// The constant has a second use, for invitations to become the inviter's contact. The invited user
+/// sends a subscription request, which the server approves automatically. For this long afterwards,
+/// the server also approves a repetition of the request. Later, the inviter has to approve it.
 const ABANDONED_SECONDS: u64 = 60;
 
 /// Maximum number of expired rows (invitations, their uses, or registrations) that are removed in
@@ -101,8 +101,10 @@ pub enum RegisterError {
     /// An administrator has refused the account.
     #[error("an administrator has refused this registration")]
     Refused,
-    /// Another service manages the accounts of the domain. Either that service cannot create
-    /// accounts, or the registration involves an invitation or an administrator's approval.
+    /// An external service manages the accounts of the domain, and one of these applies:
+    /// - The service cannot create accounts.
+    /// - The registration uses an invitation or needs an administrator's approval. Neither is
+    ///   supported for such domains.
     #[error("the accounts of this domain are managed elsewhere")]
     Outside,
     /// Too many accounts were created from the client's IP address.
@@ -542,12 +544,12 @@ impl Invites {
         Ok(())
     }
 
-    /// Finishes an interrupted registration with an invitation, for example after its node was
-    /// killed. If that fails, the maintenance task tries again in its next run.
+    /// Finishes an invited user's interrupted registration, for example after a node was killed. If
+    /// this attempt fails, the maintenance task tries again in its next run.
     ///
-    /// The attempts end if the account still does not exist after `REPEATABLE_SECONDS`. By then,
-    /// the client may no longer repeat its registration either. The invitation can then be used
-    /// again.
+    /// The registration is given up if the account still does not exist `REPEATABLE_SECONDS` after
+    /// the registration began. Retries by the client have the same time limit. Giving up frees the
+    /// invitation for another use.
     async fn resume_registration(&self, invitation: &Invitation, stored_use: &StoredUse) {
         let used = &stored_use.content;
         let result = match self.has_new_password(used) {
@@ -578,13 +580,16 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether the user has changed the password while the registration was unfinished. `used` is
-    /// the record of that registration. The result is `true` if the account was created after the
-    /// registration began, and its credentials differ from those in `used`.
+    /// Whether the user appears to have changed the password while the registration `used` was
+    /// unfinished.
     ///
-    /// A registration can be interrupted after it has created the account, and the user can log in
-    /// before it is resumed. Without this check, a changed password would look as if another person
-    /// had taken the username.
+    /// A registration can be interrupted after it has created the account. The user can then log in
+    /// and change the password, so the account no longer has the credentials in `used`. Without
+    /// this check, the resumed registration would fail with "username taken".
+    ///
+    /// The check relies on the account's creation time. An account that was created after the
+    /// registration began is assumed to belong to this user. An older account belongs to another
+    /// person, so the result is `false`.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

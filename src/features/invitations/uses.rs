@@ -76,10 +76,11 @@ pub(super) struct StoredUse {
 
 /// Result of an attempt to use an invitation.
 pub(super) enum InvitationClaim {
-    /// The invitation is used for this bare JID for the first time; the use is stored.
+    /// The invited account uses the invitation for the first time. Contains the use, which has just
+    /// been stored.
     New(StoredUse),
-    /// The invitation was already used for the same bare JID, so the client is repeating its
-    /// request. Contains that earlier use.
+    /// The same account has used the invitation before, so the client is repeating its request.
+    /// Contains the earlier use.
     Repeated(StoredUse),
     /// The invitation cannot be used. Either another account has used it, or the invitation has
     /// reached the limit of void uses (`FAILED_USES_MAX`).

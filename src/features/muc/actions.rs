@@ -11,7 +11,7 @@ use crate::cluster::node_request::NodeRequestError;
 use crate::router::extension::Modules;
 use crate::xmpp::jid::BareJid;
 
-/// The number that identifies a request between nodes as a [`RoomAdminCommand`].
+/// The request type that nodes use to send each other a [`RoomAdminCommand`].
 pub const TOPIC: u8 = 44;
 
 /// Maximum length in bytes of the reason that an operator gives for closing a room. A room's owner

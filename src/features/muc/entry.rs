@@ -31,15 +31,16 @@ const LOCKED_SECONDS_MAX: u64 = 300;
 /// The length of an occupant id in hexadecimal digits: 128 bits.
 const ID_DIGITS: usize = 32;
 
-/// Selects the sessions of an occupant to which [`RoomHandler::send_presence`] sends the occupant's
-/// own presence.
+/// Selects which of an occupant's sessions get the occupant's own presence from
+/// [`RoomHandler::send_presence`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SelfPresence {
-    /// All sessions except the one that is entering the room. The entering session gets the
-    /// occupant's presence as part of [`RoomOutput::Welcome`] instead.
+    /// One of the occupant's sessions is entering the room. Only the occupant's other sessions get
+    /// the presence from `send_presence`. The entering session gets it as part of
+    /// [`RoomOutput::Welcome`].
     InWelcome,
-    /// All sessions. No session is entering the room, so each gets the occupant's presence as a
-    /// separate stanza.
+    /// All of the occupant's sessions get the presence from `send_presence`. Used when no session
+    /// is entering the room.
     Separate,
 }
 

@@ -16,11 +16,13 @@ use crate::features::muc::sizes::{ENTRY_BYTES, affiliation_bytes};
 use crate::features::muc::step::RoomChange;
 use crate::xmpp::jid::BareJid;
 
-/// The maximum total size, in bytes, of the former affiliations that a fork remembers. This is
-/// enough even if nearly all affiliations of a full room change.
+/// Maximum total size of the affiliations in a fork, in bytes. A fork stores the previous value of
+/// each affiliation that has changed. The limit is enough even if nearly all affiliations of a full
+/// room change.
 ///
-/// A fork that exceeds the limit forgets all former values. The merge then uses the fork from the
-/// other side of the split.
+/// A fork that exceeds the limit discards everything that it has saved of the room's state:
+/// affiliations, settings and subject. The merge then uses the fork from the other side of the
+/// split.
 ///
 /// If both forks have exceeded the limit, the node that merges the copies keeps its own settings,
 /// affiliations and subject. For a persistent room, that node still picks up the other side's

@@ -41,12 +41,13 @@ pub struct RoomContext<'a> {
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
-    /// Whether the owner has just turned the archive on (`true`) or off (`false`). Set only when
-    /// the room handles the owner's configuration request for the second time.
+    /// The archive setting that the room service has just stored: on (`true`) or off (`false`).
     ///
-    /// The first time, the room only asks the room service to store the choice
-    /// ([`RoomStep::archive_choice`]). The service stores it, and then passes the request to the
-    /// room again.
+    /// An owner's request to turn the archive on or off is handled in two passes:
+    /// 1. The room asks the room service to store the setting ([`RoomStep::archive_choice`]).
+    /// 2. The service passes the same request to the room again, with this field set.
+    ///
+    /// In all other cases, the field is `None`.
     pub stored_archive_choice: Option<bool>,
     /// If the stanza is a retraction request, the message to retract, as read from the archive.
     /// [`requested_id`](crate::features::muc::retraction::requested_id) gives that message's id.

@@ -66,12 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Builds a made-up previous row ([`RoomStep::row_before`]) that makes the next write overwrite the
-/// rows of both sides of a network split. `ours` and `theirs` are those rows, and `merged` is the
-/// room to write.
+/// Builds a made-up previous row ([`RoomStep::row_before`]) for writing the room `merged` after a
+/// network split. `ours` and `theirs` are the rows of the two sides.
 ///
-/// A write stores only the fields that differ from the previous row. So if a field of `ours` or
-/// `theirs` differs from `merged`, that field of the result differs from `merged` too.
+/// A write stores only the fields that differ from the previous row. But every field in which
+/// `ours` or `theirs` differs from `merged` must be overwritten. The function therefore makes the
+/// returned row differ from `merged` in all those fields.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,

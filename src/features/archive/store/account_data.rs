@@ -48,14 +48,15 @@ impl ArchiveStore {
     }
 
     /// Stores imported messages, given as `rows`, in the log. `account` is the account or chat room
-    /// that owns the archive. Returns the rows that were not stored, which the caller must write to
-    /// the durable tables. Implements `MessageArchive::store_imported`.
+    /// that owns the archive. Implements `MessageArchive::store_imported`.
     ///
-    /// All rows are returned if the log is not in use. A deletion in the log is final, and also
-    /// hides messages that are imported later with the deleted ids. So these messages are returned
-    /// too:
-    /// - all messages of an account that was removed and created again;
-    /// - for a chat room that was closed and created again, the messages from before it was closed.
+    /// Returns the rows that were not stored, which the caller must write to the durable tables:
+    /// - all rows, if the log is not in use;
+    /// - all rows, if the account was removed and created again;
+    /// - the messages from before a room was closed, if the room was created again.
+    ///
+    /// In the last two cases, the log may have deleted messages with the same ids. A deletion in
+    /// the log is final, so it would hide the imported messages too.
     ///
     /// Repeating an import does not change the log, and does not restore messages that were deleted
     /// from it.

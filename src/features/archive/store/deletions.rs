@@ -62,10 +62,10 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// The value looks like a message with the sequence number 0. This protects messages from older
-/// server versions, which mistake a mark for the newest message of its archive. Those versions trim
-/// an archive by removing the messages whose numbers are far below the newest number. No number is
-/// below 0, so trimming removes nothing.
+/// The value looks like a message with the sequence number 0, so that older versions of the server
+/// do not empty the archive. Those versions mistake a mark for the archive's newest message. They
+/// trim an archive by removing the messages whose numbers are far below the newest number. No
+/// number is below 0, so they remove nothing.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
@@ -83,8 +83,10 @@ impl DeletionMarks {
     }
 
     /// Returns the id of the first message to keep in the log for `owner`. Normally this is the id
-    /// in the owner's mark. For an account that was removed and not created again, the id's
-    /// timestamp is at least the time of the removal.
+    /// in the owner's mark.
+    ///
+    /// If the owner is an account that was removed and not created again, no message from before
+    /// the removal is kept. The result may then be greater than the id in the mark.
     ///
     /// # Errors
     /// [`StoreError`].

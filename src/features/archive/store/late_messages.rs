@@ -59,9 +59,9 @@ const WAITING_MAX: usize = 2_000_000;
 /// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// The time since which this node has watched the archive for late messages, as a position.
-    /// This node does not know in which order earlier messages arrived. The value helps to decide
-    /// whether this node moves the messages (`ArchiveStore::is_ordering_node`).
+    /// The time since which this node has watched the archive for late messages, in microseconds
+    /// since 1970. `ArchiveStore::is_ordering_node` uses the time to decide whether this node is
+    /// responsible for moving the late messages.
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
     /// Messages that are not late, but are duplicates of messages that this node has archived.

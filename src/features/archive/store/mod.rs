@@ -83,8 +83,9 @@ const RECENT_MICROS: u64 = 600_000_000;
 /// for pending writes to finish.
 const OWN_IDS_MAX: usize = 1_024;
 
-/// Capacity of the cache of [`OwnerSettings`], in items. Each account or room takes two items, a
-/// key and a value, so 50,000 of them fit. A full cache takes a few MB (not measured).
+/// Capacity of the cache of [`OwnerSettings`], in items. The cache counts a key and its value as
+/// two items, so it holds the settings of 50,000 accounts or rooms. A full cache takes a few MB
+/// (not measured).
 const CACHED_SETTINGS_MAX: usize = 100_000;
 
 /// Average size allowed per archived message, in bytes. An archive's size limit is this number
@@ -152,9 +153,11 @@ struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// The latest position that clients may already have received, whether this node or another
-    /// home node has assigned it. A message from another node is in order if its position is
-    /// greater. Otherwise clients may have missed that message (see `late_messages`).
+    /// The latest position that clients may already have received.
+    ///
+    /// During a network split, a second node can act as home node and assign positions too. Its
+    /// messages reach this node later, by replication. Clients may have missed those whose position
+    /// is not greater than `last_assigned` (see `late_messages`).
     last_assigned: u64,
     /// The ids of the messages that this node has recently added to this archive. Another node may
     /// write one of these messages to disk on this node's behalf and then replicate it back. The
@@ -164,15 +167,15 @@ pub struct Tail {
     /// one archive. A room's message gets its number together with its position. An account's
     /// message gets its number later, just before it is written to disk.
     last_number: u64,
-    /// Whether the log's last message has been read into `last_position` and `last_number`. If not,
-    /// both fields reflect only the durable table, and [`ArchiveStore::read_log_end`] must be
-    /// called before new messages are written.
+    /// Whether `last_position` and `last_number` have been updated from the log. If not, both
+    /// fields reflect only the durable table. [`ArchiveStore::read_log_end`] must then be called
+    /// before new messages are written.
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// The number of messages that this node had queued for all archives, up to and including this
-    /// archive's latest message. It is 0 if none was queued for this archive. Readers of the
-    /// archive wait until that many messages are on disk.
+    /// The place of this archive's latest message in the write queue, or 0 if none was queued. All
+    /// archives on this node share the queue, which numbers its messages from 1. Readers of this
+    /// archive wait until the queue has been written to disk up to this place.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.

@@ -1,7 +1,9 @@
-//! Reads archives from the local disk. A message is normally in the archive log. It is in the
-//! durable table, a database table that every node has, if an older server version archived it or
-//! the log could not store it. Clients' queries are answered by the account's home node, which
-//! makes all changes to the account.
+//! Reads archives from the local disk. Clients' queries are answered by the account's home node,
+//! which makes all changes to the account.
+//!
+//! Messages are stored in two places. Most are in the archive log. The others are in the durable
+//! table, a database table that every node has. The table holds the messages that an older version
+//! of the server archived, and those that the log could not store.
 //!
 //! A message's position is the timestamp that orders it in its archive. The tail of an archive is
 //! the in-memory state needed to append to it.
@@ -228,9 +230,8 @@ impl ArchiveStore {
         })
     }
 
-    /// Reads the last message of an archive, and records the message's position and sequence number
-    /// in the tail. Sequence numbers count the messages of one archive. Must be called before new
-    /// messages are written, so that they continue from there.
+    /// Updates an archive's tail with the position and the sequence number of the last message on
+    /// disk. Must be called before new messages are written, so that they continue from there.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -332,8 +333,10 @@ impl ArchiveReader<'_> {
     }
 
     /// Reads messages from the durable table backwards, newest first. Starts before the id
-    /// `before`, or at the end of the archive if `before` is `None`. Only an empty list means that
-    /// the table has no earlier messages of this archive.
+    /// `before`, or at the end of the archive if `before` is `None`.
+    ///
+    /// The result may be shorter than `limit` even if the table has more messages to read. It is
+    /// empty only if none are left.
     fn rows_before(
         &self,
         before: Option<ArchiveId>,
@@ -412,9 +415,11 @@ impl EntryList {
         Self { entries, end }
     }
 
-    /// Merges two lists that are both sorted by `order`. If more messages may follow a list on
-    /// disk, the result ends at that list's last entry. Continuing past that point could skip
-    /// messages that have not been read yet.
+    /// Merges two lists that are both sorted by `order`.
+    ///
+    /// A list is incomplete if reading stopped before the end of the messages on disk. The result
+    /// never goes past the last entry of an incomplete list. Otherwise it could skip messages that
+    /// have not been read yet.
     fn merge(self, other: Self, order: EntryOrder) -> Vec<ArchiveEntry> {
         let (ends, mut entries) = ([self.end, other.end], self.entries);
         if !other.entries.is_empty() {

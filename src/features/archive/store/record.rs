@@ -46,9 +46,9 @@ pub struct LoggedMessage {
     /// A number that identifies the account's incarnation (`AccountIncarnation::tag`). It is 0 for
     /// a chat room, and for an account of an older server version, which recorded no incarnations.
     pub incarnation: u32,
-    /// Whether the message was imported from another server. A message that is replicated after
-    /// newer ones is normally moved to the end of its archive (see `late_messages`). An imported
-    /// message is never moved.
+    /// Whether the message was imported from another server. Imported messages keep their place in
+    /// the archive. Other messages are moved to the end if they reach a node out of order (see
+    /// `late_messages`).
     pub is_imported: bool,
     /// The message, with its number and time.
     pub record: ArchiveRecord,
@@ -58,9 +58,9 @@ pub struct LoggedMessage {
 /// the field `incarnation`, which needs only 24 of the bits.
 const IMPORTED: u32 = 1 << 31;
 
-/// Maximum overhead of an encoded message in the log, in bytes, on top of the fields `with` and
-/// `message` of `ArchiveRecord`. It covers the number that identifies the incarnation, the sequence
-/// number, the time and two length prefixes.
+/// Maximum encoding overhead of a message in the log, in bytes. It covers the incarnation, the
+/// sequence number, the time and two length prefixes. The stanza and the other party's address are
+/// counted separately.
 const ENCODING_BYTES: usize = 4 + 10 + 10 + 5 + 5;
 
 /// Converts the id of an archived message to the id of its record in the log.

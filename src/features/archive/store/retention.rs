@@ -62,15 +62,15 @@ fn failed(error: JoinError) -> ChangeError {
     ChangeError::Store(error.to_string())
 }
 
-/// Finds where to cut an archive so that only its newest `messages_max` messages remain.
+/// Finds where to cut an archive so that only its newest `messages_max` messages remain. `first`
+/// and `last` are the ids of the archive's oldest and newest message.
+///
+/// The messages of an archive are numbered consecutively, so the caller can compute the `number` of
+/// the oldest message to keep. A binary search finds that message. The numbers may turn out to be
+/// out of order, as after an import. The function then counts back from the newest message instead.
 ///
 /// Returns the time of the oldest message to keep, in microseconds since 1970. Returns `None` if
-/// counting shows that the archive has fewer than `messages_max` messages.
-///
-/// Each message has a sequence number, which counts the messages of its archive. `number` is the
-/// sequence number that the oldest message to keep should have. A binary search finds that message;
-/// `first` and `last` are the ids of the archive's oldest and newest message. If the numbers turn
-/// out to be out of order, as after an import, the function counts the messages instead.
+/// counting finds fewer than `messages_max` messages.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -243,9 +243,10 @@ impl ArchiveStore {
     /// Deletes a removed account's messages from the log. Ids are ordered by time, and `removed_at`
     /// is the id for the time of the removal. All messages with lower ids are deleted.
     ///
-    /// The deletion is needed because the account's tombstone hides the messages only until the
-    /// tombstone expires. They would then reappear in backups, and be visible to an externally
-    /// managed account of the same name.
+    /// The account's tombstone hides the messages only for a limited time. Without this deletion,
+    /// the messages would reappear in backups. They could also pass for messages of an account with
+    /// the same name in an external service, such as LDAP. This server cannot tell the two accounts
+    /// apart until the external one is first used.
     ///
     /// Returns `true` if nothing is left to do. Returns `false`, and deletes nothing, if this node
     /// is not the account's home node. The caller must then try again later, because this node may
@@ -301,8 +302,10 @@ impl ArchiveStore {
         }
     }
 
-    /// Removes the messages that are older than `archive.keep`, or exceed `archive.messages_max` or
-    /// [`Self::bytes_max`]. Returns the number of removed messages.
+    /// Trims an archive to its limits, and returns the number of removed messages.
+    ///
+    /// First removes the messages that are older than `archive.keep`. Then removes the oldest
+    /// messages until the archive is within `archive.messages_max` and [`Self::bytes_max`].
     async fn shorten(self: &Arc<Self>, account: &BareJid) -> Result<usize, ChangeError> {
         let expired = self.remove_rows(account, self.expired_before(), usize::MAX).await?;
         self.deletions.remove_expired(account.as_str()).await?;

@@ -1,5 +1,6 @@
 //! Archives of chat rooms (XEP-0313 §6.1.2). They work like the archives of accounts, except for
-//! how a message gets its position (its time and sequence number in the archive).
+//! how a message gets its position. In this file, a position is a pair of values
+//! (`ArchivePosition`): the message's timestamp and its sequence number in the archive.
 //!
 //! A room runs on its home node, and a backup node has a copy of it. The home node replicates the
 //! position of each message together with the room's state, so the backup node knows the position

@@ -52,8 +52,9 @@ pub(super) struct ArchiveWrite {
     /// The account or room that has the archive.
     pub(super) owner: BareJid,
     pub(super) id: ArchiveId,
-    /// The message. Its field `number` counts the messages of the archive. A room's message already
-    /// has its number. For an account's message, the field is 0 until just before the write.
+    /// The message, with its sequence number in the archive (`record.number`). A room's message is
+    /// already numbered when it is queued. An account's message has the number 0 until just before
+    /// the write.
     pub(super) record: ArchiveRecord,
     /// A number that distinguishes the account from earlier accounts of the same name
     /// (`AccountIncarnation::tag`).

@@ -53,7 +53,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// reuse sequence numbers, and clients would see wrong counts.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Messages in the order of archiving, by the owner of the archive.
+/// A map from an archive's owner (an account or a room) to the messages to write, oldest first.
 type WritesByOwner = HashMap<BareJid, Vec<ArchiveWrite>>;
 
 /// The rows of one write to the durable table, and the delivery tokens of their messages. The
@@ -162,8 +162,9 @@ impl ArchiveStore {
     /// it is possibly too large. Returns `true` if the numbers were assigned.
     ///
     /// The numbers continue from the archive's last message. If that message has not been read from
-    /// the log yet, the function does nothing and returns `false`. With `is_forced`, the numbers
-    /// continue from the last one that this node knows instead.
+    /// the log yet, `is_forced` decides what happens:
+    /// - `false`: the function does nothing, and returns `false`.
+    /// - `true`: the numbers continue from the last number that this node has in memory.
     fn assign_numbers(
         &self,
         owner: &BareJid,
@@ -233,9 +234,10 @@ fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
     owners
 }
 
-/// Sends messages to the log, and returns a future that waits until they are on disk. On success,
-/// the future yields an empty list. If the write fails, the future yields all the messages, grouped
-/// by archive.
+/// Starts to write messages to the log, and returns a future that waits for the outcome.
+///
+/// The future yields the messages that were not written, grouped by archive. The list is empty on
+/// success. After any failure, it contains all the messages.
 fn write_to_log(
     log: &ReplicatedLog,
     owners: WritesByOwner,
@@ -260,8 +262,9 @@ fn write_to_log(
     }
 }
 
-/// Writes the messages of one archive to the durable table, one batch after the other. Each write
-/// is repeated until it succeeds; writing a batch twice has no further effect.
+/// Writes the messages of one archive to the durable table, one batch after the other. A failed
+/// batch is retried until it succeeds. Retrying is safe, because storing a batch twice creates no
+/// duplicates.
 async fn write_rows(durable: Arc<DurableTables>, writes: Vec<ArchiveWrite>) {
     for (changes, tokens) in row_batches(writes) {
         while let Err(error) = durable.change(changes.clone()).await {

@@ -37,8 +37,9 @@ const READING_MAX: usize = 32;
 /// The longest time that a room waits for its archive: for writes to catch up (`wait_for_disks`),
 /// or for a message to be read (`find_retracted_message`).
 ///
-/// If writes take longer, the room continues anyway. Its backup node can hold only a limited number
-/// of unwritten messages, and drops the oldest. Those can be lost if this node fails.
+/// If writes take longer, the room continues at the risk of losing messages. Until a message is
+/// written, the room's backup node keeps a copy in case this node fails. The number of copies is
+/// limited, so the backup node drops the oldest if writes fall too far behind.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between attempts to delete an archive if the disks fail.
@@ -132,7 +133,8 @@ impl MucService {
         occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
     }
 
-    /// Stores `tombstone` in the room's archive, in place of the retracted message `id`.
+    /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
+    /// this placeholder a tombstone: it is the message without its content.
     pub(super) async fn store_tombstone(&self, name: &BareJid, id: ArchiveId, tombstone: &Bytes) {
         let archive = self.router.archive();
         if let Err(error) = archive.replace_room_message(name, id, tombstone.clone()).await {

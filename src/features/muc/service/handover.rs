@@ -65,7 +65,7 @@ const IN_PARTS: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// For a backup copy, the home node that sent the copy. `None` for the room itself.
+    /// For a backup copy, the home node whose room was copied. `None` for the room itself.
     ///
     /// The replica that an old home node keeps counts as the room itself until the new home node
     /// has confirmed the hand-over.
@@ -166,8 +166,8 @@ impl MucService {
         (bytes.len() == length).then(|| bytes.into())
     }
 
-    /// Sends another node a part of a room that was offered to it. An empty answer means that the
-    /// offer has expired.
+    /// Answers another node's request for one part of a large room. An empty answer means that this
+    /// node's offer of the room has expired.
     pub(super) fn answer_snapshot_part_request(&self, node_request: NodeRequest) {
         let Ok(request) = postcard::from_bytes::<SnapshotPartRequest>(&node_request.body) else {
             return warn!("cannot decode a request for a part of a room");

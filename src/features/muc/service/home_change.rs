@@ -34,11 +34,11 @@ use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;
 
-/// Pause before this node checks again whether a room's occupants are on a lost node.
+/// Pause before this node repeats its search for occupants whose node is lost.
 ///
-/// The check is repeated for occupants on a node that has just joined: other nodes report a link
-/// with it, but it is not visible yet. Those occupants stay in the room meanwhile. This is an
-/// unmeasured default.
+/// A node that has just joined can look lost: other nodes report a link with it, but it is not
+/// visible yet. Occupants on such a node stay in the room, and are checked again after this pause.
+/// This is an unmeasured default.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long to wait before asking a node for its replica again, if the node did not answer.
@@ -57,11 +57,11 @@ struct FoundReplicas {
     may_exist_elsewhere: bool,
 }
 
-/// Says whether a lost node is still away, is back, or is gone for good. That node may have kept
-/// its own replica of a room on the other side of a network split.
+/// The status of a lost node that had a replica of a room. That node may still run the room on the
+/// other side of a network split. If it returns, the two replicas must be merged.
 #[derive(Debug)]
 enum SeparatedNode {
-    /// The room is not waiting for a lost node, so there is nothing to merge.
+    /// No merge is pending: no node with a replica was lost, or the merge is already settled.
     None,
     /// The node is still lost.
     StillLost,
@@ -108,9 +108,10 @@ impl MucService {
         }
     }
 
-    /// Records a fork in `state`: the last state that this replica had in common with the replica
-    /// on the node `other`. The fork is the base for a later merge (`features::muc::fork`). Does
-    /// nothing unless `other` was just lost.
+    /// Stores a fork in `state` if the node `other` was just lost. Otherwise does nothing.
+    ///
+    /// A fork is the last state that the replicas on this node and on `other` had in common. It is
+    /// the base for a later merge (`features::muc::fork`).
     pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
         if self.modules.cluster.members().contains(other) {
             return;
@@ -166,7 +167,7 @@ impl MucService {
         }
     }
 
-    /// Takes over a room or reports this node's replica, after the cluster's members have changed.
+    /// Checks what this node must do with a room after the cluster's members have changed.
     ///
     /// - If this node is the room's home node, it takes over the room and merges other replicas
     ///   into it. It also removes the sessions of lost nodes.
@@ -227,9 +228,11 @@ impl MucService {
         self.replicate_room(name, None).await;
     }
 
-    /// Checks again after `pause` whether this node must take over, merge or report a room
-    /// (`check_room`). `replica_node` names a node that may have a replica too. The check is
-    /// skipped if that node has been lost by then.
+    /// Runs `check_room` after `pause`. That check takes over or merges the room, or tells the
+    /// room's home node about this node's replica.
+    ///
+    /// `replica_node` names another node that may have a replica. If that node is lost during the
+    /// pause, the check is skipped.
     pub(super) fn check_room_later(
         &self,
         name: &BareJid,
@@ -306,11 +309,11 @@ impl MucService {
     }
 
     /// Asks all other nodes for their replicas of a room, and adds `own`, this node's replica. In
-    /// the result, the room itself comes before backup copies, and newer states come before older
-    /// ones.
+    /// the result, replicas from home nodes come before backup copies, and newer states come before
+    /// older ones.
     ///
-    /// A backup copy is left out if the home node that sent it has answered too. That node knows
-    /// the room's latest state.
+    /// Each backup copy was made from the room on some home node. If that home node has answered,
+    /// the copy is left out, because the home node knows the room's latest state.
     async fn find_room_replicas(
         &self,
         name: &BareJid,
@@ -464,8 +467,8 @@ impl MucService {
         }
     }
 
-    /// Cancels the room's pending merge with the replica of a lost node. Discards the fork, which
-    /// is the state that was saved as the base for that merge.
+    /// Stops waiting for a lost node to return with its replica of the room. Discards the state
+    /// that was saved for merging the two replicas (the "fork").
     fn end_fork(&self, name: &BareJid) {
         if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.end_fork();

@@ -118,11 +118,12 @@ pub struct MucService {
     rooms_max_warning: Mutex<LogRateLimiter>,
 }
 
-/// The state of a stanza that this node has sent to a room's home node. It is kept until the home
-/// node has processed the stanza.
+/// The token for a stanza on its way to a room's home node. The sending node keeps it until the
+/// home node has processed the stanza.
 ///
-/// The first field is the stanza's delivery token. The second keeps the room's stanzas in order: as
-/// long as this guard exists, later ones go to the same node (see [`MucService::routes`]).
+/// The first field is the stanza's delivery token. The second is a guard that keeps the room's
+/// stanzas in order. While the guard exists, later stanzas go to the same node (see
+/// [`MucService::routes`]).
 #[derive(Debug)]
 struct RoomEnvelopeToken(
     DeliveryToken,
@@ -337,9 +338,9 @@ impl MucService {
         }
     }
 
-    /// Resends unavailable presence to a room after a pause. Used when the room's queue was full.
-    /// The client will not repeat the presence, so the server must. The number of pending retries
-    /// is bounded by the number of occupants.
+    /// Sends a leaving occupant's unavailable presence to the room again, after a pause. Used when
+    /// the room's queue was full. The occupant's client will not repeat the presence, so the server
+    /// must. The number of pending retries is bounded by the number of occupants.
     fn retry_leave(&self, stanza: Stanza, session_ref: Option<SessionRef>, dedup_id: DedupId) {
         let Some(service) = self.this.upgrade() else { return };
         spawn(async move {
@@ -450,8 +451,9 @@ impl MucService {
         }
     }
 
-    /// Removes a room from memory. Called when the room no longer exists, or when it has neither
-    /// occupants nor history, so that its whole state is on disk.
+    /// Removes a room from memory. Called in two cases:
+    /// - The room no longer exists.
+    /// - The room has neither occupants nor history. Its whole state is then on disk.
     fn unload_room(&self, name: &BareJid) {
         if let Some((_, RoomReplica::Home(home))) = self.replicas.remove(name.as_str())
             && let Some(backup_node) = home.backup_node

@@ -113,12 +113,12 @@ impl KnownRoomRow {
         Some(self.content.replace(room.clone()))
     }
 
-    /// Records that this node has written `room` to the row. `stored` is the row as read back from
-    /// disk after the write.
+    /// Records that this node has written the content `room` to the row. `stored` is the row as
+    /// read back from disk after the write.
     ///
-    /// If `stored` equals `room`, its timestamp is recorded too, so that the row is not merged into
-    /// the room again. The two can differ after a disk failure, or if another node has also written
-    /// the row.
+    /// `stored` and `room` can differ after a disk failure, or if another node has also written the
+    /// row. If they are equal, the row's timestamp is recorded too. This node then does not merge
+    /// its own write back into the room in memory.
     pub(super) fn record_written(
         &mut self,
         room: StoredRoom,
@@ -191,7 +191,8 @@ impl HomeReplica {
         self.recent_steps.len() >= RECENT_STEPS_MAX / 2
     }
 
-    /// The highest step number such that this step and all earlier ones have reached all occupants.
+    /// Returns the step number up to which delivery is complete. All steps up to and including that
+    /// number have reached all occupants.
     pub(super) fn delivered_up_to(&self) -> u64 {
         self.recent_steps
             .front()

@@ -170,7 +170,7 @@ impl MucService {
         self.modules.cluster.deliver(to, header.pack(&encode_message(name.as_str(), message)));
     }
 
-    /// Handles a message about a room from another node.
+    /// Decodes and handles a replication message (`ReplicaMessage`) that the node `from` has sent.
     pub(super) fn receive_replica_message(&self, from: NodeId, body: &Bytes) {
         let Ok(((name, message), rest)) =
             postcard::take_from_bytes::<(Box<str>, ReplicaMessage)>(body)
