@@ -139,13 +139,13 @@ impl MachineMonitor {
 
 /// Resident memory of this process in bytes, or `None` if it is unknown.
 fn memory() -> Option<u64> {
-    kibibytes(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
+    bytes_in_line(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
 /// Finds the line of `text` that begins with `name`, such as `VmRSS: 1234 kB`, and returns its
 /// value in bytes. Returns `None` if there is no such line. The kernel writes "kB" for KiB
 /// (proc(5)).
-fn kibibytes(text: &str, name: &str) -> Option<u64> {
+fn bytes_in_line(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1 << 10)
 }
@@ -156,7 +156,8 @@ fn kibibytes(text: &str, name: &str) -> Option<u64> {
 /// unit with `MemoryMax`.
 fn available_memory(control_groups: &Path) -> Option<(u64, u64)> {
     let machine = fs::read_to_string("/proc/meminfo").ok()?;
-    let machine = (kibibytes(&machine, "MemAvailable:")?, kibibytes(&machine, "MemTotal:")?);
+    let machine =
+        (bytes_in_line(&machine, "MemAvailable:")?, bytes_in_line(&machine, "MemTotal:")?);
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"));
     let group = group.and_then(|group| group_memory(&control_groups.join(group)));

@@ -17,9 +17,9 @@ use crate::util::metrics;
 /// The log target of failed logins, for filters and for `[log] level`.
 const TARGET: &str = "jabiru::login";
 
-/// Maximum number of log lines that one [`LogLineLimiter`] allows per second. Further failed logins
-/// are counted, but not logged. This is an unmeasured default. At this rate, fail2ban sees all IP
-/// addresses of a large attack within seconds, and the log grows by about 1 GB a day.
+/// Maximum number of log lines that one [`LoginLogLimiter`] allows per second. Further failed
+/// logins are counted, but not logged. This is an unmeasured default. At this rate, fail2ban sees
+/// all IP addresses of a large attack within seconds, and the log grows by about 1 GB a day.
 const LINES_PER_SECOND_MAX: u32 = 100;
 
 /// Maximum length of an account's JID in the log, in characters. A JID can have 3,071 bytes, but
@@ -32,8 +32,8 @@ pub(super) struct Logins {
     /// Limits the log lines about password guesses: wrong passwords and unknown accounts. Failures
     /// of other kinds have their own limiter, `others`, because they are cheap to cause. With a
     /// shared limiter, an attacker could use them to keep the guesses out of the log.
-    guesses: Mutex<LogLineLimiter>,
-    others: Mutex<LogLineLimiter>,
+    guesses: Mutex<LoginLogLimiter>,
+    others: Mutex<LoginLogLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not
     /// exist are not included.
     by_account: FailedByAccount,
@@ -41,13 +41,13 @@ pub(super) struct Logins {
 
 /// Limits the number of log lines per second, and counts the lines that are left out.
 #[derive(Debug, Default)]
-struct LogLineLimiter {
+struct LoginLogLimiter {
     begin: Option<Instant>,
     lines: u32,
     left_out: u64,
 }
 
-impl LogLineLimiter {
+impl LoginLogLimiter {
     /// Decides whether another line may be logged now. Lines are counted in windows of one second.
     ///
     /// Also returns the number of lines that were left out in the previous window, for the caller
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn failed_login_log_lines_are_limited() {
-        let (mut limiter, begin) = (LogLineLimiter::default(), Instant::now());
+        let (mut limiter, begin) = (LoginLogLimiter::default(), Instant::now());
         let written = (0..250).filter(|_| limiter.allow_line(begin).0).count();
         assert_eq!(written, LINES_PER_SECOND_MAX as usize);
         let next = begin + Duration::from_secs(1);

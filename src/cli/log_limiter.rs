@@ -27,7 +27,7 @@ type SourceLine = (Option<&'static str>, Option<u32>);
 /// Leaves out warnings and errors that are repeated too often, and counts them. All clones share
 /// the counts.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LogLimiter(Arc<Mutex<HashMap<SourceLine, RepeatedLine>>>);
+pub(super) struct LogLimitLayer(Arc<Mutex<HashMap<SourceLine, RepeatedLine>>>);
 
 /// Count of the warnings and errors that one log statement has produced in the current `PERIOD`.
 /// `count` includes those that were left out of the log.
@@ -38,7 +38,7 @@ struct RepeatedLine {
     message: String,
 }
 
-impl LogLimiter {
+impl LogLimitLayer {
     /// At the end of each period, logs how many repeated lines were left out. Never returns.
     pub(super) async fn run(self) {
         let mut ticks = interval(PERIOD);
@@ -62,7 +62,7 @@ impl LogLimiter {
     }
 }
 
-impl<S: Subscriber> Layer<S> for LogLimiter {
+impl<S: Subscriber> Layer<S> for LogLimitLayer {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         // the more urgent a level is, the smaller its value
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn repeated_warnings_are_counted_instead_of_written() {
-        let (limiter, output) = (LogLimiter::default(), Output::default());
+        let (limiter, output) = (LogLimitLayer::default(), Output::default());
         let writer = output.clone();
         let log = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
         with_default(log.with(limiter.clone()), || {

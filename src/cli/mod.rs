@@ -50,7 +50,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::admin::http;
 use crate::cli::log_filter::log_filter;
-use crate::cli::log_limiter::LogLimiter;
+use crate::cli::log_limiter::LogLimitLayer;
 use crate::cli::log_output::{LogOutput, level_prefix};
 use crate::config::{Config, ConfigOrigin, LogFormat};
 use crate::server;
@@ -355,7 +355,7 @@ fn check_config(config: &Config) -> Exit {
 
 /// Starts logging, and uses `level` as the log filter. The returned function replaces the filter
 /// while the process runs.
-fn start_log(level: &str, format: LogFormat, limiter: LogLimiter) -> SetLogLevel {
+fn start_log(level: &str, format: LogFormat, limiter: LogLimitLayer) -> SetLogLevel {
     let log = tracing_subscriber::fmt()
         .with_env_filter(log_filter(level).unwrap_or_default())
         .with_writer(LogOutput)
@@ -383,7 +383,7 @@ fn start_log(level: &str, format: LogFormat, limiter: LogLimiter) -> SetLogLevel
 }
 
 fn serve(config: Config, origin: ConfigOrigin) -> Exit {
-    let log_limiter = LogLimiter::default();
+    let log_limiter = LogLimitLayer::default();
     let set_log_level = start_log(&config.log.level, config.log.format, log_limiter.clone());
     for note in config.warnings() {
         tracing::warn!("{note}");

@@ -127,7 +127,7 @@ impl ClusterEventSender {
     }
 
     /// Waits while [`WAITING_MAX`] or more events are queued.
-    pub(super) async fn wait_for_room(&self) {
+    pub(super) async fn wait_for_capacity(&self) {
         while self.backlog.count.load(Ordering::Relaxed) >= WAITING_MAX {
             let below_limit = self.backlog.below_limit.notified();
             if self.backlog.count.load(Ordering::Relaxed) >= WAITING_MAX {

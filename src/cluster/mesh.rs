@@ -154,7 +154,7 @@ async fn read(
             warn!(link = link.0, %error, "closed the connection to a node: it sent an invalid frame");
             return error.into();
         }
-        cluster.events.wait_for_room().await;
+        cluster.events.wait_for_capacity().await;
         if buffer.is_empty() && buffer.capacity() > BUFFER_BYTES_KEPT {
             (buffer, events) = (BytesMut::new(), Vec::new());
         }

@@ -64,10 +64,10 @@ impl Router {
         session: &BoundSession,
         items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
     ) {
-        let owes_too_many = self.owes_too_many_acks();
+        let has_too_many = self.has_too_many_pending_acks();
         let mut pending = PendingOfflineCopies::new();
         for item in items {
-            let is_awaited = item.token.is_awaited() || (owes_too_many && item.token.owes_ack());
+            let is_awaited = item.token.is_awaited() || (has_too_many && item.token.needs_ack());
             if !is_awaited {
                 continue;
             }
@@ -82,7 +82,7 @@ impl Router {
         self.store_offline_copies(session.jid.bare(), Some(holder), pending);
     }
 
-    fn owes_too_many_acks(&self) -> bool {
+    fn has_too_many_pending_acks(&self) -> bool {
         self.modules.cluster.unacknowledged() > PENDING_ACKS_MAX
     }
 
@@ -161,7 +161,7 @@ impl Router {
                 Some(time) => copy.note_stored(time),
                 None => {
                     copy.note_failed(CopyStage::Refused);
-                    if self.owes_too_many_acks() {
+                    if self.has_too_many_pending_acks() {
                         copy.acknowledge_sender();
                     }
                 }

@@ -205,13 +205,13 @@ impl ReverseDirection {
                 None => pending().await,
             }
         };
-        let has_room = !self.is_retired
+        let has_capacity = !self.is_retired
             && paused_until.is_none()
-            && self.sender.has_room(link.outbox.bytes_max());
+            && self.sender.has_capacity(link.outbox.bytes_max());
         let (mut stanzas, stanzas_max) = (VecDeque::new(), self.rate_limiter.stanzas_max());
         let take_stanzas = poll_fn(|cx| link.outbox.poll_take(cx, &mut stanzas, stanzas_max));
         tokio::select! {
-            action = take_stanzas, if has_room => match action {
+            action = take_stanzas, if has_capacity => match action {
                 OutboxAction::Write => ReverseEvent::Stanzas(stanzas),
                 OutboxAction::Finish(_) => ReverseEvent::Retire,
             },

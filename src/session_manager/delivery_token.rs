@@ -297,15 +297,15 @@ impl DeliveryToken {
     }
 
     /// Whether another node keeps the message until this node acknowledges it.
-    pub fn owes_ack(&self) -> bool {
+    pub fn needs_ack(&self) -> bool {
         match self.duty() {
             Some(Duty::Ack(ack_duty, _)) => !ack_duty.is_released(),
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
                 | Duty::Component(_, token),
-            ) => token.owes_ack(),
-            Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::owes_ack),
+            ) => token.needs_ack(),
+            Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::needs_ack),
             _ => false,
         }
     }

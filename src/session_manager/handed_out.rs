@@ -36,18 +36,18 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
     }
 
     /// Tries to reserve a message for `session`. Returns `false` if the message was already handed
-    /// out to another session for which `exists` returns `true`. That callback tells whether a
-    /// session still exists and its client is connected.
+    /// out to another session for which `is_connected` returns `true`. That callback tells whether
+    /// a session still exists and its client is connected.
     pub(super) fn claim(
         &self,
         account: &str,
         key: &[u8],
         session: S,
-        exists: impl Fn(S) -> bool,
+        is_connected: impl Fn(S) -> bool,
     ) -> bool {
         let mut holders = self.accounts.entry(account.into()).or_default();
         let holder = holders.get(key).copied();
-        if holder.is_some_and(|holder| holder != session && exists(holder)) {
+        if holder.is_some_and(|holder| holder != session && is_connected(holder)) {
             return false;
         }
         if holder != Some(session) {

@@ -256,8 +256,8 @@ impl OfflineCopy {
     pub fn acknowledge_sender(&self) {
         let token = {
             let mut state = self.lock();
-            let owes_ack = state.token.as_ref().is_some_and(DeliveryToken::owes_ack);
-            if owes_ack { state.token.take() } else { None }
+            let needs_ack = state.token.as_ref().is_some_and(DeliveryToken::needs_ack);
+            if needs_ack { state.token.take() } else { None }
         };
         if let Some(token) = token {
             token.forwarded();

@@ -215,13 +215,13 @@ impl OfflineStore {
     /// Answers a request from another node about stored messages (see [`topic`]). Returns `request`
     /// unanswered if it is about something else.
     ///
-    /// A requested message may already have been handed out to another session. `exists` is then
-    /// called with that session, and must return whether its client is still connected. If `exists`
-    /// returns `false`, the message is handed out again.
+    /// A requested message may already have been handed out to another session. `is_connected` is
+    /// then called with that session, and must return whether its client is still connected. If
+    /// `is_connected` returns `false`, the message is handed out again.
     pub fn answer(
         self: &Arc<Self>,
         request: NodeRequest,
-        exists: impl Fn(&str, SessionRef) -> bool + Send + 'static,
+        is_connected: impl Fn(&str, SessionRef) -> bool + Send + 'static,
     ) -> Option<NodeRequest> {
         match request.topic {
             topic::HAND_OUT => {
@@ -236,7 +236,7 @@ impl OfflineStore {
                         let later = postcard::to_stdvec(&later).expect("it can be written");
                         return request.answer(later.into());
                     }
-                    let hand_out = move || match offline.hand_out(&page_request, exists) {
+                    let hand_out = move || match offline.hand_out(&page_request, is_connected) {
                         Ok(page) => {
                             let page = postcard::to_stdvec(&page).expect("messages can be written");
                             request.answer(page.into());
@@ -312,7 +312,7 @@ impl OfflineStore {
     fn hand_out(
         &self,
         request: &OfflinePageRequest,
-        exists: impl Fn(&str, SessionRef) -> bool,
+        is_connected: impl Fn(&str, SessionRef) -> bool,
     ) -> Result<OfflinePage, StoreError> {
         let account = &*request.account;
         let mut page = OfflinePage::default();
@@ -333,9 +333,9 @@ impl OfflineStore {
                     break;
                 }
                 if !self.removing.contains(&key)
-                    && self
-                        .handed_out
-                        .claim(account, &key, request.session_ref, |holder| exists(account, holder))
+                    && self.handed_out.claim(account, &key, request.session_ref, |holder| {
+                        is_connected(account, holder)
+                    })
                 {
                     bytes += message.len();
                     page.messages.push((key, message));

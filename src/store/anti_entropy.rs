@@ -390,9 +390,9 @@ impl DurableCore {
     ) {
         let (serial, node) = (comparison.serial, comparison.node);
         let is_requested = matches!(comparison.step, ComparisonStep::Rows(Some(_)));
-        let has_room = comparison.unwritten_bytes < UNWRITTEN_BYTES_MAX;
+        let has_capacity = comparison.unwritten_bytes < UNWRITTEN_BYTES_MAX;
         if !is_requested
-            && has_room
+            && has_capacity
             && let Some(position) = comparison.next_page.take()
         {
             let limit = comparison.page_size.request(at);

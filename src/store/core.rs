@@ -70,7 +70,7 @@ pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// A change is retried if the home node does not answer, or if another node has a newer version of
 /// the row. This node makes the last retry itself, without the home node. If another node has a
 /// newer version even then, the change fails.
-const TRIES_MAX: u32 = 5;
+const RETRIES_MAX: u32 = 5;
 
 /// What one node knows about the replication of its durable tables: other nodes, their clocks, and
 /// the changes and comparisons in progress. The rows themselves are in the store.
@@ -514,14 +514,14 @@ impl DurableCore {
     }
 }
 
-/// Returns the maximum number of retries for a change: [`TRIES_MAX`], plus one for each row after
+/// Returns the maximum number of retries for a change: [`RETRIES_MAX`], plus one for each row after
 /// the first.
 ///
 /// A change is retried when another node answers with newer versions of its rows. Answers have a
 /// size limit, so in the worst case each attempt brings the newer version of only one row.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
-    TRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
+    RETRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
 }
 
 /// The error for a change that cannot replace another node's version of a row. The timestamp of

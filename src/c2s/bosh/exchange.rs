@@ -315,7 +315,7 @@ impl BoshExchange {
     }
 
     /// Whether more elements can be queued.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.queued_bytes < QUEUED_BYTES_MAX && self.end.is_none()
     }
 

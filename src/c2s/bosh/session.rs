@@ -88,7 +88,7 @@ impl BoshSession {
                         self.unwritten.clear();
                     }
                 }
-                count = reader.read_buf(&mut read), if self.exchange.has_room() => {
+                count = reader.read_buf(&mut read), if self.exchange.has_capacity() => {
                     match count {
                         Ok(0) | Err(_) => self.exchange.stream_ended(None),
                         Ok(_) => {

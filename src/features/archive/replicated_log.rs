@@ -810,9 +810,9 @@ impl ReplicatedLog {
     fn queue_write(&self, write: u64, records: Vec<OwnedRecord>, is_foreign: bool) {
         let bytes: usize = records.iter().map(OwnedRecord::encoded_bytes).sum();
         let queued_bytes = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let has_room = queued_bytes == 0 || queued_bytes + bytes <= QUEUED_BYTES_MAX;
+        let has_capacity = queued_bytes == 0 || queued_bytes + bytes <= QUEUED_BYTES_MAX;
         let queued_write = QueuedWrite { write, records, bytes, is_foreign, flushed: None };
-        if !has_room || self.writes.try_send(queued_write).is_err() {
+        if !has_capacity || self.writes.try_send(queued_write).is_err() {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let reason = "too much waits to be written".into();
             let result = Err(StoreError { place: "queue".into(), reason });

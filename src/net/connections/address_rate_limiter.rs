@@ -62,7 +62,7 @@ impl AddressRateLimiter {
     pub fn acquire(&self, address: IpAddr, now: Instant) -> Result<(), AddressRateError> {
         let mut usage = self.lock();
         let client = network::client_key(address);
-        if !usage.full_at.contains_key(&client) && !usage.has_room(now) {
+        if !usage.full_at.contains_key(&client) && !usage.has_capacity(now) {
             return Err(AddressRateError::TableFull);
         }
         let full_at = usage.full_at.entry(client).or_insert(now);
@@ -77,7 +77,7 @@ impl AddressRateLimiter {
     pub fn charge(&self, address: IpAddr, times: u32, now: Instant) {
         let mut usage = self.lock();
         let client = network::client_key(address);
-        if usage.full_at.contains_key(&client) || usage.has_room(now) {
+        if usage.full_at.contains_key(&client) || usage.has_capacity(now) {
             let full_at = usage.full_at.entry(client).or_insert(now);
             let UseRateLimit { interval, use_interval } = self.limit;
             *full_at = (now.max(*full_at) + use_interval * times).min(now + interval);
@@ -105,7 +105,7 @@ impl AddressRateLimiter {
 impl AddressUsage {
     /// Whether the table has room for another address. A full table is first swept, at most once
     /// per `SWEEP_INTERVAL`. The sweep removes the addresses whose quota has refilled completely.
-    fn has_room(&mut self, now: Instant) -> bool {
+    fn has_capacity(&mut self, now: Instant) -> bool {
         if self.full_at.len() < ADDRESSES_MAX {
             return true;
         }

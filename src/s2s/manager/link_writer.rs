@@ -187,8 +187,8 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
                 .map(|expiry| expiry.saturating_duration_since(Instant::now()));
             let wait = wait.min(certificate_time.unwrap_or(Duration::MAX));
             let mut stanzas = VecDeque::new();
-            let has_room =
-                self.sender.has_room(self.link.outbox.bytes_max()) && write_paused_until.is_none();
+            let has_capacity = self.sender.has_capacity(self.link.outbox.bytes_max())
+                && write_paused_until.is_none();
             let stanzas_max = self.write_limiter.stanzas_max();
             tokio::select! {
                 event = self.connection.next_event_unless_paused(
@@ -209,7 +209,7 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
                 },
                 action = poll_fn(|cx| {
                     self.link.outbox.poll_take(cx, &mut stanzas, stanzas_max)
-                }), if has_room => {
+                }), if has_capacity => {
                     if let OutboxAction::Finish(_) = action {
                         return S2sLinkEnd::Requested;
                     }

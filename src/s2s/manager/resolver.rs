@@ -39,7 +39,7 @@ const ADDRESSES_MAX: usize = 8;
 
 /// Lower limit for the port in an SRV record. This server does not connect to lower ports, except
 /// `HTTPS_PORT`, because they belong to other services (RFC 6335 §6).
-const SYSTEM_PORTS: u16 = 1024;
+const SRV_PORT_MIN: u16 = 1024;
 
 /// The only port below 1024 that this server accepts in an SRV record. Some XMPP servers use this
 /// port to get through firewalls.
@@ -196,7 +196,7 @@ impl S2sResolver {
         };
         let is_allowed = |ip: &IpAddr| is_configured || self.allows_private || is_public(*ip);
         let port = endpoint.port;
-        let is_port_allowed = is_configured || port >= SYSTEM_PORTS || port == HTTPS_PORT;
+        let is_port_allowed = is_configured || port >= SRV_PORT_MIN || port == HTTPS_PORT;
         let reachable = ips.into_iter().filter(is_allowed).take(ADDRESSES_MAX);
         let addresses: Vec<_> = reachable.map(|ip| SocketAddr::new(ip, port)).collect();
         if addresses.is_empty() || !is_port_allowed {

@@ -45,7 +45,7 @@ impl<T: OutboxToken> S2sStreamSender<T> {
     /// Creates the sending side of a new stream, which carries no stanzas yet.
     /// [`Self::send_element`] fails while the outbox holds more than `elements_bytes_max` bytes.
     pub fn new(elements_bytes_max: usize) -> Self {
-        // the outbox has no limit of its own: `has_room` and `send_element` limit what is added
+        // the outbox has no limit of its own: `has_capacity` and `send_element` limit what is added
         Self {
             outbox: Outbox::new(usize::MAX),
             window: None,
@@ -134,7 +134,7 @@ impl<T: OutboxToken> S2sStreamSender<T> {
 
     /// Whether more stanzas may be taken from the link's queue. Returns `false` if the outbox is
     /// full, or if the unacknowledged stanzas add up to `queue_bytes_max` bytes or more.
-    pub fn has_room(&self, queue_bytes_max: usize) -> bool {
+    pub fn has_capacity(&self, queue_bytes_max: usize) -> bool {
         let unacknowledged = self.window.as_ref().map_or(0, AckWindow::bytes);
         self.outbox.len() < OUTBOX_BYTES_MAX && unacknowledged < queue_bytes_max
     }

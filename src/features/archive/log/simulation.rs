@@ -237,7 +237,7 @@ impl ArchiveRun {
         let mut random = StdRng::seed_from_u64(seed);
         let machines = random.random_range(1..=6);
         let loss = if random.random_bool(0.3) { 0.05 } else { 0.0 };
-        let mut story = Self {
+        let mut simulation = Self {
             now: 0,
             random,
             machines: Vec::new(),
@@ -255,10 +255,10 @@ impl ArchiveRun {
             removed: BTreeSet::new(),
             has_loss: loss > 0.0,
         };
-        story.machines.resize_with(machines, Machine::default);
-        (0..machines).for_each(|machine| story.start(machine));
-        story.put(1, Event::Work);
-        story
+        simulation.machines.resize_with(machines, Machine::default);
+        (0..machines).for_each(|machine| simulation.start(machine));
+        simulation.put(1, Event::Work);
+        simulation
     }
 
     /// Runs the whole simulation, and checks the result.
