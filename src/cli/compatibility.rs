@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use clap::{Command, CommandFactory};
 
 use super::Cli;
+use crate::cluster::cookie::COOKIE_VARIABLE;
 use crate::config::Config;
 use crate::features;
 use crate::util::metrics;
@@ -43,6 +44,20 @@ fn every_released_command_argument_and_flag_is_there() {
     });
     let missing: Vec<_> = released.filter(|line| !current.contains(*line)).collect();
     assert!(missing.is_empty(), "gone: {missing:#?}, there is: {current:#?}");
+}
+
+#[test]
+fn released_short_flags_and_environment_variables_are_there() {
+    let command = Cli::command();
+    assert!(command.get_arguments().any(|argument| {
+        argument.get_long() == Some("config") && argument.get_short() == Some('c')
+    }));
+    let status = command.find_subcommand("status").expect("a released command");
+    assert!(status.get_arguments().any(|argument| {
+        argument.get_long() == Some("socket")
+            && argument.get_env() == Some("JABIRU_SOCKET".as_ref())
+    }));
+    assert_eq!(COOKIE_VARIABLE, "JABIRU_COOKIE");
 }
 
 #[test]
